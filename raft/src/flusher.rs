@@ -26,8 +26,9 @@ use tripod_storage::{
 
 use crate::{Error, Platform, fatal::Fatal, log_store::Durable, measures::Histogram};
 
-/// Bytes written to the engine without a sync after which one is made.
-const SYNC_BYTES: u64 = 64 << 20;
+/// Bytes written to the engine without a sync after which one is made. Few: a sync of the write-ahead
+/// log, which clients wait for, queues behind this one on the same disk.
+const SYNC_BYTES: u64 = 1 << 20;
 /// Bytes written in one turn from which on the thread has worked.
 const WORK_BYTES: u64 = 64 << 10;
 
@@ -401,37 +402,50 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_store_that_takes_nothing_stops_the_member_instead_of_holding_it_up_for_ever() {
-        let (hold, held) = mpsc::channel();
-        let engine: Arc<dyn Engine> = Arc::new(Hangs(MemoryEngine::new(), Mutex::new(held)));
-        let mut state = StateMachine::open(engine.clone(), Default::default()).unwrap();
-        let put = Command::Put(Put { key: "k".into(), value: "v".into(), ..Put::default() });
-        state.apply(Mark { index: 1, payload: "mark".into() }, vec![put]).unwrap();
-        let pending = state.pending_bytes();
+    /// A flusher with one put of `value_bytes` to write, and no sync that is due by the clock.
+    fn flushing(engine: Arc<dyn Engine>, value_bytes: usize, fatal: Fatal) -> Flusher {
+        let state = StateMachine::open(engine.clone(), Default::default()).unwrap();
+        let state = Arc::new(RwLock::new(state));
         let settings = FlushSettings {
             bytes: 1,
-            interval: Duration::from_millis(1),
-            sync_interval: Duration::from_millis(1),
+            interval: Duration::from_secs(3600),
+            sync_interval: Duration::from_secs(3600),
             compact_keys: 1,
             compact_pause: Duration::from_millis(1),
             stall_max: Duration::from_millis(50),
         };
+        let (durable, machine) = (Durable::default(), &crate::ThisMachine);
+        let flusher =
+            Flusher::start(state.clone(), engine, settings, durable, fatal, machine).unwrap();
+        let put = Put { key: "k".into(), value: vec![7; value_bytes].into(), ..Put::default() };
+        let mut state = state.write();
+        state.apply(Mark { index: 1, payload: "mark".into() }, vec![Command::Put(put)]).unwrap();
+        flusher.note_pending(state.pending_bytes());
+        flusher
+    }
+
+    #[tokio::test]
+    async fn a_store_that_takes_nothing_stops_the_member_instead_of_holding_it_up_for_ever() {
+        let (hold, held) = mpsc::channel();
         let fatal = Fatal::new(Arc::new(|_: &str| {}));
-        let state = Arc::new(RwLock::new(state));
-        let flusher = Flusher::start(
-            state,
-            engine,
-            settings,
-            Durable::default(),
-            fatal.clone(),
-            &crate::ThisMachine,
-        )
-        .unwrap();
-        flusher.note_pending(pending);
+        let flusher =
+            flushing(Arc::new(Hangs(MemoryEngine::new(), Mutex::new(held))), 1, fatal.clone());
         flusher.wait_below(1, || {}).await;
         assert!(fatal.tripped());
         drop(hold);
         flusher.stop();
+    }
+
+    #[tokio::test]
+    async fn a_mebibyte_is_synced_at_once_and_a_little_is_not() {
+        for (value_bytes, is_synced) in [(1 << 20, true), (1 << 10, false)] {
+            let fatal = Fatal::new(Arc::new(|_: &str| {}));
+            let flusher = flushing(Arc::new(MemoryEngine::new()), value_bytes, fatal);
+            // Pruning ends a turn of the thread.
+            flusher.pruned().await;
+            assert_eq!(flusher.pending_bytes(), 0);
+            assert_eq!(flusher.durable_mark().is_some(), is_synced, "{value_bytes} bytes");
+            flusher.stop();
+        }
     }
 }
