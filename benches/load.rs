@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use tripod::cli::bench::{BenchArgs, run};
+use tripod_cli::bench::{BenchArgs, run};
 
 /// The allocator of the `tripod` program.
 #[global_allocator]

@@ -56,7 +56,6 @@ pub(crate) use maintenance::hash_of;
 pub use maintenance::{KvHash, MemberInfo, Status};
 pub use meters::{ClientReading, Upkeep};
 pub use program::{Listing, Swap};
-pub(crate) use snapshot::private_file;
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
 pub use tripod_raft::{Leadership, Leads};
 

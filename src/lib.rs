@@ -2,22 +2,15 @@
 
 pub mod api;
 pub mod auth;
-pub mod bench;
-pub mod cli;
 pub mod client;
 mod compactor;
-pub mod config;
-pub mod discovery;
 mod embed;
 pub mod frontend;
-mod linger;
 pub mod member_id;
 pub mod metrics;
 pub mod node;
 pub mod peer;
-pub mod tls;
-pub mod transport;
-pub mod version;
+pub mod program;
 
 /// Compiles the README's program.
 #[cfg(doctest)]
@@ -27,6 +20,10 @@ struct Readme;
 pub use client::Client;
 pub use embed::{Builder, Tripod};
 pub use tripod_centers::durability::{Durability, WhenSiteLost};
+pub use tripod_config::{self as config, discovery};
 pub use tripod_orchestrator as orchestrator;
+pub use tripod_proto::version;
 pub use tripod_raft::Error as RaftError;
 pub use tripod_storage as storage;
+pub use tripod_tls as tls;
+pub use tripod_transport as transport;

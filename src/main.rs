@@ -6,5 +6,5 @@ static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
 
 fn main() -> std::process::ExitCode {
     tripod_allocator::return_late();
-    tripod::cli::run(std::env::args_os())
+    tripod::program::run(std::env::args_os())
 }

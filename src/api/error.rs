@@ -3,10 +3,11 @@
 use hyper::StatusCode;
 use tripod_storage::Rejected;
 
-use crate::client;
-
 use super::json::put_string;
-use crate::transport::service::{ClientVersion, Code, Status};
+use crate::{
+    client,
+    transport::service::{ClientVersion, Code, Status},
+};
 
 /// From this version (3.N) on, etcd's client library takes `FailedPrecondition` for the refusal of a
 /// learner, and asks another member; older ones do so on `Unavailable`.
@@ -15,104 +16,97 @@ use crate::transport::service::{ClientVersion, Code, Status};
 /// `isSafeRetry` in `client/v3/retry_interceptor.go`, which compares code and text.
 const LEARNER_PRECONDITION_MINOR: u8 = 6;
 
-impl Code {
-    /// The HTTP status the JSON gateway answers with.
-    ///
-    /// Source: answers of etcd 3.5.1; the remaining codes as grpc-gateway maps them.
-    pub fn http_status(self) -> StatusCode {
-        match self {
-            Self::Ok => StatusCode::OK,
-            Self::Cancelled => StatusCode::REQUEST_TIMEOUT,
-            Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => {
-                StatusCode::BAD_REQUEST
-            }
-            Self::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-            Self::NotFound => StatusCode::NOT_FOUND,
-            Self::AlreadyExists | Self::Aborted => StatusCode::CONFLICT,
-            Self::PermissionDenied => StatusCode::FORBIDDEN,
-            Self::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-            Self::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Unauthenticated => StatusCode::UNAUTHORIZED,
-            Self::Unknown | Self::Internal | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+/// The HTTP status the JSON gateway answers with.
+///
+/// Source: answers of etcd 3.5.1; the remaining codes as grpc-gateway maps them.
+pub fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
         }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
-impl From<Rejected> for Status {
-    /// Source: etcd's `rpctypes`, which pairs each text with its code.
-    fn from(rejected: Rejected) -> Self {
-        let code = match &rejected {
-            Rejected::Compacted { .. } | Rejected::FutureRevision => Code::OutOfRange,
-            Rejected::LeaseNotFound => Code::NotFound,
-            Rejected::LeaseExists => Code::FailedPrecondition,
-            Rejected::KeyNotFound
-            | Rejected::InvalidSortOption
-            | Rejected::UserEmpty
-            | Rejected::RoleEmpty
-            | Rejected::AuthFailed
-            | Rejected::PermissionNotGiven
-            | Rejected::InvalidAuthManagement
-            | Rejected::AuthOldRevision => Code::InvalidArgument,
-            Rejected::PermissionDenied => Code::PermissionDenied,
-            Rejected::InvalidAuthToken => Code::Unauthenticated,
-            Rejected::RootUserMissing
-            | Rejected::RootRoleMissing
-            | Rejected::UserExists
-            | Rejected::UserNotFound
-            | Rejected::RoleExists
-            | Rejected::RoleNotFound
-            | Rejected::RoleNotGranted
-            | Rejected::PermissionNotGranted
-            | Rejected::AuthNotEnabled => Code::FailedPrecondition,
-            Rejected::NoSpace | Rejected::AnswerTooLarge => Code::ResourceExhausted,
-            Rejected::OtherTerm => Code::Unavailable,
-            Rejected::Corrupt => Code::DataLoss,
-            _ => Code::Unknown,
-        };
-        Self::new(code, rejected.to_string())
+/// Source: etcd's `rpctypes`, which pairs each text with its code.
+fn code_of(rejected: &Rejected) -> Code {
+    match rejected {
+        Rejected::Compacted { .. } | Rejected::FutureRevision => Code::OutOfRange,
+        Rejected::LeaseNotFound => Code::NotFound,
+        Rejected::LeaseExists => Code::FailedPrecondition,
+        Rejected::KeyNotFound
+        | Rejected::InvalidSortOption
+        | Rejected::UserEmpty
+        | Rejected::RoleEmpty
+        | Rejected::AuthFailed
+        | Rejected::PermissionNotGiven
+        | Rejected::InvalidAuthManagement
+        | Rejected::AuthOldRevision => Code::InvalidArgument,
+        Rejected::PermissionDenied => Code::PermissionDenied,
+        Rejected::InvalidAuthToken => Code::Unauthenticated,
+        Rejected::RootUserMissing
+        | Rejected::RootRoleMissing
+        | Rejected::UserExists
+        | Rejected::UserNotFound
+        | Rejected::RoleExists
+        | Rejected::RoleNotFound
+        | Rejected::RoleNotGranted
+        | Rejected::PermissionNotGranted
+        | Rejected::AuthNotEnabled => Code::FailedPrecondition,
+        Rejected::NoSpace | Rejected::AnswerTooLarge => Code::ResourceExhausted,
+        Rejected::OtherTerm => Code::Unavailable,
+        Rejected::Corrupt => Code::DataLoss,
+        _ => Code::Unknown,
     }
 }
 
-impl Status {
-    /// The failure as the caller's library knows it.
-    #[must_use]
-    pub fn known_to(self, client: ClientVersion) -> Self {
-        let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
-        if is_newer && self.message == client::Error::Learner.to_string() {
-            return Self { code: Code::FailedPrecondition, ..self };
-        }
-        self
+/// The failure as the caller's library knows it.
+#[must_use]
+pub fn known_to(status: Status, client: ClientVersion) -> Status {
+    let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
+    if is_newer && status.message == client::Error::Learner.to_string() {
+        return Status { code: Code::FailedPrecondition, ..status };
     }
+    status
+}
 
-    /// The JSON body of a failed call: 3.5's shape, which contains 3.6's.
-    pub fn json_body(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(2 * self.message.len() + 40);
-        body.extend_from_slice(b"{\"error\":");
-        put_string(&mut body, self.message.as_bytes());
-        body.extend_from_slice(format!(",\"code\":{},\"message\":", self.code as u8).as_bytes());
-        put_string(&mut body, self.message.as_bytes());
-        body.push(b'}');
-        body
-    }
+/// The JSON body of a failed call: 3.5's shape, which contains 3.6's.
+pub fn json_body(status: &Status) -> Vec<u8> {
+    let mut body = Vec::with_capacity(2 * status.message.len() + 40);
+    body.extend_from_slice(b"{\"error\":");
+    put_string(&mut body, status.message.as_bytes());
+    body.extend_from_slice(format!(",\"code\":{},\"message\":", status.code as u8).as_bytes());
+    put_string(&mut body, status.message.as_bytes());
+    body.push(b'}');
+    body
+}
 
-    /// The JSON line that ends a failed streaming call.
-    pub fn json_stream_body(&self) -> Vec<u8> {
-        let http = self.code.http_status();
-        let mut body = Vec::with_capacity(self.message.len() + 96);
-        let numbers = format!(
-            "{{\"error\":{{\"grpc_code\":{},\"http_code\":{}",
-            self.code as u8,
-            http.as_u16()
-        );
-        body.extend_from_slice(numbers.as_bytes());
-        body.extend_from_slice(b",\"message\":");
-        put_string(&mut body, self.message.as_bytes());
-        body.extend_from_slice(b",\"http_status\":");
-        put_string(&mut body, http.canonical_reason().unwrap_or_default().as_bytes());
-        body.extend_from_slice(b"}}");
-        body
-    }
+/// The JSON line that ends a failed streaming call.
+pub fn json_stream_body(status: &Status) -> Vec<u8> {
+    let http = http_status(status.code);
+    let mut body = Vec::with_capacity(status.message.len() + 96);
+    let numbers = format!(
+        "{{\"error\":{{\"grpc_code\":{},\"http_code\":{}",
+        status.code as u8,
+        http.as_u16()
+    );
+    body.extend_from_slice(numbers.as_bytes());
+    body.extend_from_slice(b",\"message\":");
+    put_string(&mut body, status.message.as_bytes());
+    body.extend_from_slice(b",\"http_status\":");
+    put_string(&mut body, http.canonical_reason().unwrap_or_default().as_bytes());
+    body.extend_from_slice(b"}}");
+    body
 }
 
 impl From<client::Error> for Status {
@@ -120,7 +114,9 @@ impl From<client::Error> for Status {
         use client::{DowngradeRefused, Error, MemberRefused};
         let message = error.to_string();
         let code = match error {
-            Error::Rejected(rejected) => return rejected.into(),
+            Error::Rejected(rejected) => {
+                return Self::new(code_of(&rejected), rejected.to_string());
+            }
             Error::Reserved => Code::PermissionDenied,
             Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
             // Neither is tried again by any client library.
@@ -163,7 +159,7 @@ impl From<client::Error> for Status {
 
 #[cfg(test)]
 mod tests {
-    use super::{ClientVersion, Code, Status, client};
+    use super::*;
 
     #[test]
     fn every_client_library_knows_the_refusal_of_a_learner() {
@@ -175,7 +171,7 @@ mod tests {
             ("", Code::Unavailable),
         ] {
             let version = ClientVersion::read(version.as_bytes());
-            let told = |error: client::Error| Status::from(error).known_to(version).code;
+            let told = |error: client::Error| known_to(error.into(), version).code;
             assert_eq!(told(client::Error::Learner), want, "{version:?}");
             assert_eq!(told(client::Error::NoLeader), Code::Unavailable, "{version:?}");
         }
@@ -199,7 +195,7 @@ mod tests {
             (Code::Unauthenticated, 401),
         ];
         for (code, status) in cases {
-            assert_eq!(code.http_status().as_u16(), status, "{code:?}");
+            assert_eq!(http_status(code).as_u16(), status, "{code:?}");
         }
     }
 
@@ -207,11 +203,11 @@ mod tests {
     fn error_bodies_are_those_of_etcd_3_5() {
         let status = Status::new(Code::Unknown, "auth: user name is <empty>");
         assert_eq!(
-            String::from_utf8(status.json_body()).unwrap(),
+            String::from_utf8(json_body(&status)).unwrap(),
             r#"{"error":"auth: user name is \u003cempty\u003e","code":2,"message":"auth: user name is \u003cempty\u003e"}"#
         );
         assert_eq!(
-            String::from_utf8(status.json_stream_body()).unwrap(),
+            String::from_utf8(json_stream_body(&status)).unwrap(),
             r#"{"error":{"grpc_code":2,"http_code":500,"message":"auth: user name is \u003cempty\u003e","http_status":"Internal Server Error"}}"#
         );
     }

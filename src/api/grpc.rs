@@ -32,6 +32,7 @@ use tripod_raft::SlowSteps;
 use self::methods::{Call, Handler, Method};
 use super::proto::etcdserverpb as pb;
 use crate::{
+    api::error::known_to,
     auth::Credentials,
     client::{Budgeted, Client, Header},
     metrics::calls::{Calls, Running, ThreadCalls},
@@ -139,7 +140,7 @@ impl Services for Rpc {
             } else {
                 call.await
             };
-            let result = result.map_err(|status| status.known_to(client));
+            let result = result.map_err(|status| known_to(status, client));
             running.ended(&result);
             result
         })

@@ -7,5 +7,6 @@ pub mod error;
 pub mod grpc;
 pub mod http;
 pub mod json;
-pub mod proto;
 pub mod v2;
+
+pub use tripod_proto as proto;

@@ -110,7 +110,7 @@ pub enum CompareError {
     Plan(#[from] PlanError),
     /// The certificates of the run cannot be made.
     #[error(transparent)]
-    Tls(#[from] crate::tls::Error),
+    Tls(#[from] tripod_tls::Error),
     /// Nothing to measure.
     #[error("no row matches the selection")]
     NoRow,

@@ -3,8 +3,7 @@
 use std::{net::ToSocketAddrs, path::PathBuf, sync::Arc, time::Duration};
 
 use serde::Serialize;
-
-use crate::tls::{self, Connector, Settings, Trust};
+use tripod_tls::{Connector, Settings, Trust};
 
 /// Clients that share a connection unless told otherwise, as in etcd's own benchmark guide
 /// (100 connections for 1,000 clients).
@@ -82,7 +81,7 @@ impl TlsFiles {
     ///
     /// # Errors
     /// The first file that cannot be used.
-    fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, tls::Error> {
+    fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, tripod_tls::Error> {
         let trust = if self.skip_verify {
             Trust::Anyone
         } else if self.cacert.as_os_str().is_empty() {
@@ -117,7 +116,7 @@ impl Encryption {
     ///
     /// # Errors
     /// The first file that cannot be used.
-    pub fn new(files: &TlsFiles) -> Result<Self, tls::Error> {
+    pub fn new(files: &TlsFiles) -> Result<Self, tripod_tls::Error> {
         let (grpc, http) = (files.connector(Protocol::Grpc)?, files.connector(Protocol::Http)?);
         Ok(Self { grpc, http })
     }

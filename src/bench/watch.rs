@@ -13,6 +13,7 @@ use std::{
 use prost::{Message, bytes::Bytes};
 use serde::Serialize;
 use tokio::task::{JoinSet, LocalSet};
+use tripod_proto::etcdserverpb::WatchResponse;
 
 use super::{
     plan::{Encryption, Plan},
@@ -21,7 +22,6 @@ use super::{
     stats::{Latency, Tally},
     wire::{Event, MESSAGE_PREFIX_BYTES, Method},
 };
-use crate::api::proto::etcdserverpb::WatchResponse;
 
 /// Time all watchers may take to be created.
 const CREATE_MAX: Duration = Duration::from_secs(60);
@@ -451,8 +451,9 @@ fn summary(shared: &Shared, without: &Phase, with: &Phase, expected: u64) -> Wat
 
 #[cfg(test)]
 mod tests {
+    use tripod_proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
+
     use super::*;
-    use crate::api::proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
 
     #[test]
     fn create_requests_decode_as_etcd_messages() {

@@ -7,9 +7,8 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-
-use crate::bench::{
-    self, Observer, Op, Plan, Progress, Protocol, Stop, Summary,
+use tripod_bench::{
+    Observer, Op, Plan, Progress, Protocol, Stop, Summary,
     compare::{self, Comparison, Filter},
     load, orchestrator,
     output::{self, grouped},
@@ -386,7 +385,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
         }
     }
     let mut shown = Shown::new(&plan, plan.stop, "requests");
-    let finished = bench::run(&plan, &mut shown)?;
+    let finished = tripod_bench::run(&plan, &mut shown)?;
     shown.progress.finish();
     let mut summary = finished.summary;
     if plan.op.writes() && !args.no_verify {

@@ -16,10 +16,10 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use tripod_bench::output;
 use tripod_centers::{manifest::Manifest, plan::Plan};
 
 use super::{EXIT_FAILURE, runtime};
-use crate::bench::output;
 
 /// Bytes of a manifest; a real one has a few thousand.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;

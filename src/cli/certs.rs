@@ -13,9 +13,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
+use tripod_tls::{Authority, Facts, Subject, read_facts, revoked_serials};
 
 use super::EXIT_FAILURE;
-use crate::tls::{Authority, Facts, Subject, read_facts, revoked_serials};
 
 /// Seconds of a day.
 const DAY_S: i64 = 24 * 3600;
@@ -98,7 +98,7 @@ pub(crate) fn run(command: &CertsCommand) -> ExitCode {
     };
     match done {
         Ok(text) => {
-            crate::bench::output::line(text.trim_end());
+            tripod_bench::output::line(text.trim_end());
             ExitCode::SUCCESS
         }
         Err(error) => {

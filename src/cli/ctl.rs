@@ -24,7 +24,6 @@ mod print;
 mod remote;
 mod snapshot;
 mod txn;
-mod unary;
 mod watch;
 
 use std::{ffi::OsString, io::Write as _, process::ExitCode};
@@ -38,7 +37,7 @@ use self::{
     exit::{BAD_FEATURE, Exit, FAILED},
     print::{Answer, Style},
 };
-use super::{runtime, version};
+use super::{members::Members, runtime, version};
 
 /// What every command works with.
 struct Session {
@@ -60,7 +59,7 @@ fn write(bytes: &[u8]) -> Result<(), Exit> {
 }
 
 /// Runs a command. `program` is how help calls it, `args` are the arguments behind it.
-pub(super) fn run(program: &'static str, args: &[OsString]) -> ExitCode {
+pub(super) fn run(program: &'static str, args: &[OsString], members: &dyn Members) -> ExitCode {
     let separator_last = args.last().is_some_and(|arg| arg == "--");
     let ctl = match args::parse(program, args, std::env::vars_os()) {
         Ok(ctl) => ctl,
@@ -79,7 +78,7 @@ pub(super) fn run(program: &'static str, args: &[OsString]) -> ExitCode {
             .map_or(ExitCode::from(FAILED), |()| ExitCode::SUCCESS);
     }
     let done = match runtime() {
-        Ok(runtime) => runtime.block_on(dispatch(ctl, separator_last)),
+        Ok(runtime) => runtime.block_on(dispatch(ctl, separator_last, members)),
         Err(error) => Err(Exit::new(FAILED, error.to_string())),
     };
     match done {
@@ -107,7 +106,7 @@ fn completion(program: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
     script
 }
 
-async fn dispatch(ctl: Ctl, separator_last: bool) -> Result<(), Exit> {
+async fn dispatch(ctl: Ctl, separator_last: bool, members: &dyn Members) -> Result<(), Exit> {
     let Ctl { mut global, command } = ctl;
     if matches!(command, Command::Version) {
         let text = format!("etcdctl version: {}\nAPI version: 3.6\n", version::ETCD_VERSION);
@@ -117,7 +116,7 @@ async fn dispatch(ctl: Ctl, separator_last: bool) -> Result<(), Exit> {
         .map_err(|_| Exit::new(BAD_FEATURE, "unsupported output format"))?;
     let style = Style { format, hex: global.hex, value_only: false };
     if let Command::Snapshot(command) = &command
-        && let Some(done) = snapshot::run_offline(style, command)
+        && let Some(done) = snapshot::run_offline(style, command, members)
     {
         return done;
     }

@@ -11,15 +11,13 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use tripod_config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator};
 
 use super::{
-    EXIT_FAILURE, EXIT_USAGE, logging, runtime,
+    EXIT_FAILURE, EXIT_USAGE, logging,
+    members::{Members, Running},
+    runtime,
     signals::StopSignals,
-    start::{self, Running},
-};
-use crate::{
-    config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
-    node::kubeconfig_of,
 };
 
 /// Members of the cluster.
@@ -61,8 +59,8 @@ pub(crate) struct DevArgs {
 }
 
 /// Runs the cluster until Ctrl-C.
-pub(crate) fn run(args: DevArgs) -> ExitCode {
-    match runtime().and_then(|runtime| runtime.block_on(serve(&args))) {
+pub(crate) fn run(args: DevArgs, members: &dyn Members) -> ExitCode {
+    match runtime().and_then(|runtime| runtime.block_on(serve(&args, members))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<PortTaken>() => {
             eprintln!("{error}");
@@ -87,7 +85,7 @@ struct PortTaken {
     suggestion: u16,
 }
 
-async fn serve(args: &DevArgs) -> anyhow::Result<()> {
+async fn serve(args: &DevArgs, members: &dyn Members) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
     check_data(args)?;
     check_ports(args.base_port)?;
@@ -101,7 +99,8 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     };
     logging::init(LogLevel::Info, LogFormat::Json, &outputs).context("cannot open the log")?;
     // All at once: a member serves only when a quorum runs.
-    let starting = futures::future::try_join_all(configs(args)?.into_iter().map(start::member));
+    let starting = configs(args)?.into_iter().map(|config| members.start(config));
+    let starting = futures::future::try_join_all(starting);
     let hint = async {
         tokio::time::sleep(PATIENCE).await;
         if !args.verbose {
@@ -110,29 +109,29 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         }
         std::future::pending::<()>().await;
     };
-    let members = tokio::select! {
-        members = starting => members?,
+    let running = tokio::select! {
+        running = starting => running?,
         () = hint => return Ok(()),
         _ = signals.wait() => return Ok(()),
     };
-    let kubernetes = members.iter().any(|member| member.kubernetes_addr().is_some());
+    let kubernetes = running.iter().any(|member| member.kubernetes_addr().is_some());
     let kubeconfig = args.data_dir.join(KUBECONFIG);
     if kubernetes {
         let first =
-            members.iter().position(|member| member.kubernetes_addr().is_some()).unwrap_or(0);
-        let own = kubeconfig_of(&args.data_dir.join(format!("tripod{}", first + 1)));
+            running.iter().position(|member| member.kubernetes_addr().is_some()).unwrap_or(0);
+        let own = members.kubeconfig(&args.data_dir.join(format!("tripod{}", first + 1)));
         let own = own.strip_prefix(&args.data_dir).unwrap_or(&own);
         lead_to(&kubeconfig, own)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     }
     say(&banner(args, kubernetes.then_some(&kubeconfig)));
-    let failures = members.iter().map(|member| Box::pin(member.failed()));
+    let failures = running.iter().map(|member| member.failed());
     let failed = tokio::select! {
         _ = signals.wait() => None,
         (error, ..) = futures::future::select_all(failures) => Some(error),
     };
     say("stopping\n");
-    let all = futures::future::join_all(members.into_iter().map(Running::shutdown));
+    let all = futures::future::join_all(running.into_iter().map(Running::shutdown));
     signals.abortable(async { drop(all.await) }).await;
     match failed {
         Some(error) => bail!(error.context("a member failed")),

@@ -19,8 +19,7 @@ mod value;
 use std::{fmt, net::IpAddr};
 
 use serde_json::{Map, Value};
-
-use crate::config::{Config, ConfigError};
+use tripod_config::{Config, ConfigError};
 
 pub(crate) use help::usage;
 

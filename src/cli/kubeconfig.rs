@@ -2,8 +2,7 @@
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
-use super::EXIT_FAILURE;
-use crate::node::kubeconfig_of;
+use super::{EXIT_FAILURE, members::Members};
 
 /// Arguments of `kubeconfig`.
 #[derive(Clone, Debug, clap::Args)]
@@ -17,8 +16,8 @@ pub(crate) struct KubeconfigArgs {
 }
 
 /// Prints it.
-pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
-    let path = kubeconfig_of(&args.data_dir);
+pub(crate) fn run(args: &KubeconfigArgs, members: &dyn Members) -> ExitCode {
+    let path = members.kubeconfig(&args.data_dir);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {

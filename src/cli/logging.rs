@@ -22,8 +22,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
     util::SubscriberInitExt as _,
 };
-
-use crate::config::{LogFormat, LogLevel, LogOutput, LogOutputs};
+use tripod_config::{LogFormat, LogLevel, LogOutput, LogOutputs};
 
 /// Sends all events of this process to `outputs`. The first call wins; later ones do nothing.
 ///

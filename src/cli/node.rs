@@ -6,13 +6,11 @@ use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
 use tokio::net::TcpStream;
 use tripod_agent::{Access, Options, Request, Security, Stream};
+use tripod_config::{LogFormat, LogLevel, LogOutputs, duration};
 use tripod_orchestrator::authority;
+use tripod_tls::{Connector, Settings, Trust};
 
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
-use crate::{
-    config::{LogFormat, LogLevel, LogOutputs, duration},
-    tls::{Connector, Settings, Trust},
-};
 
 /// Threads of the agent: one may wait for a disk.
 const THREADS: usize = 2;

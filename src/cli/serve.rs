@@ -7,24 +7,25 @@ use std::{
 };
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tripod_config::Config;
 
 use super::{
     EXIT_FAILURE, EXIT_USAGE, dns,
     flags::{self, Notice, Parsed},
-    logging, runtime,
+    logging,
+    members::{Ending, Members},
+    runtime,
     signals::StopSignals,
-    start::{self, Running},
     systemd, version,
 };
-use crate::config::Config;
 
 /// Runs `serve` with `args`, the arguments behind the command. `program` is how help calls it.
-pub(crate) fn run(program: &str, args: &[String]) -> ExitCode {
+pub(crate) fn run(program: &str, args: &[String], members: &dyn Members) -> ExitCode {
     match flags::parse_on(args, std::env::vars_os().filter_map(utf8), default_host) {
         Ok(Parsed::Run(mut config, notices)) => match dns::resolver() {
             Ok(resolver) => {
                 config.dns_resolver = resolver;
-                run_member(*config, &notices)
+                run_member(*config, &notices, members)
             }
             Err(why) => {
                 eprintln!("{why}");
@@ -61,7 +62,7 @@ fn print(text: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
+fn run_member(config: Config, notices: &[Notice], members: &dyn Members) -> ExitCode {
     if let Err(error) = logging::init(config.log_level, config.log_format, &config.log_outputs) {
         eprintln!("cannot open the log: {error}");
         return ExitCode::from(EXIT_USAGE);
@@ -70,17 +71,16 @@ fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
         tracing::warn!("{text}");
     }
     raise_file_limit();
-    match runtime().and_then(|runtime| runtime.block_on(serve(config))) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if start::is_removal(&error) => {
-            tracing::warn!(reason = %format!("{error:#}"), "member stopped");
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            tracing::error!(error = %format!("{error:#}"), "member stopped");
-            ExitCode::from(if start::is_usage(&error) { EXIT_USAGE } else { EXIT_FAILURE })
-        }
+    let Err(error) = runtime().and_then(|runtime| runtime.block_on(serve(config, members))) else {
+        return ExitCode::SUCCESS;
+    };
+    let ending = members.ending(&error);
+    if ending == Ending::Removed {
+        tracing::warn!(reason = %format!("{error:#}"), "member stopped");
+        return ExitCode::SUCCESS;
     }
+    tracing::error!(error = %format!("{error:#}"), "member stopped");
+    ExitCode::from(if ending == Ending::Usage { EXIT_USAGE } else { EXIT_FAILURE })
 }
 
 /// Connections are files. The lower limit is there for programs that use `select`; we do not.
@@ -93,7 +93,7 @@ fn raise_file_limit() {
 }
 
 /// Starts the member and keeps it until a signal, or until it fails by itself.
-async fn serve(config: Config) -> anyhow::Result<()> {
+async fn serve(config: Config, members: &dyn Members) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
     let name = config.name.clone();
     tracing::info!(
@@ -114,7 +114,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         .map(|url| url.scheme().is_secure())
         .collect();
     let member = tokio::select! {
-        member = start::member(config) => member?,
+        member = members.start(config) => member?,
         signal = signals.wait() => {
             tracing::info!(signal, "stopped before serving");
             return Ok(());

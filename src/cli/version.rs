@@ -1,6 +1,6 @@
 //! Version texts.
 
-pub use crate::version::ETCD as ETCD_VERSION;
+pub(crate) use tripod_proto::version::ETCD as ETCD_VERSION;
 
 /// What `etcd --version` prints: the first line is read by test suites, the others by people.
 pub(crate) fn etcd_text() -> String {

@@ -9,9 +9,8 @@
 //! - at most [`SNAPSHOTS_MAX`] such files exist, and none goes on being written for nobody.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, BufWriter, Read, Seek, SeekFrom, Write},
-    os::unix::fs::OpenOptionsExt as _,
     path::Path,
     sync::{
         Arc,
@@ -29,6 +28,7 @@ use tripod_storage::{
     Revision,
     auth::Ask,
     bbolt,
+    disk::private_file,
     etcd::{About, Backup, BackupMember, BackupWriter},
 };
 
@@ -43,8 +43,6 @@ const CLUSTER_VERSION: &str = "3.5.0";
 /// Bytes of the file read at once.
 const READ_BYTES: usize = 1 << 20;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
-/// Mode of files that hold a whole state.
-const PRIVATE_MODE: u32 = 0o600;
 
 /// Which snapshots are under way. Shared by all clients of a member.
 #[derive(Clone, Debug)]
@@ -202,16 +200,6 @@ fn nameless(dir: &Path, name: u64) -> io::Result<File> {
     let file = private_file(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
-}
-
-/// A new, empty file that its owner alone may open, from its first moment on: it is to hold every
-/// key and password hash. Whatever had that name is gone.
-pub(crate) fn private_file(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE_MODE).open(path)
 }
 
 fn about(node: &Node) -> About {

@@ -47,7 +47,7 @@ impl Orchestrator {
     ///
     /// # Errors
     /// A sentence that says what cannot be.
-    pub(crate) fn settings(&self) -> Result<Settings, String> {
+    pub fn settings(&self) -> Result<Settings, String> {
         let subnet = |flag: &str, text: &str| {
             text.parse::<Subnet>().map_err(|error| format!("--{flag}: {error}"))
         };
@@ -69,7 +69,7 @@ impl Orchestrator {
 
     /// What automatic compaction keeps where nobody has said it: Kubernetes' clients read what they have missed from
     /// history, and its objects change too often to keep more.
-    pub(crate) fn compaction(&self) -> Option<AutoCompaction> {
+    pub fn compaction(&self) -> Option<AutoCompaction> {
         (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(HISTORY))
     }
 

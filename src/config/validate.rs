@@ -223,7 +223,7 @@ impl Config {
     }
 
     /// Consistency of TLS settings. The files are read when the member starts.
-    pub(crate) fn validate_tls(&self) -> Result<(), ConfigError> {
+    pub fn validate_tls(&self) -> Result<(), ConfigError> {
         let name = |version| match version {
             TlsVersion::Tls12 => "TLS1.2",
             TlsVersion::Tls13 => "TLS1.3",
@@ -237,7 +237,7 @@ impl Config {
         if self.tls_min_version == TlsVersion::Tls13 && !self.cipher_suites.is_empty() {
             return Err(ConfigError::CipherSuites);
         }
-        crate::tls::check_cipher_suites(&self.cipher_suites)
+        tripod_tls::check_cipher_suites(&self.cipher_suites)
             .map_err(|error| ConfigError::CipherSuite(error.to_string()))?;
         let years = self.self_signed_cert_validity_years;
         if !(1..=SELF_SIGNED_YEARS_MAX).contains(&years) {

@@ -274,7 +274,7 @@ mod tests {
         let (cert, key) = self_signed(&dir, &hosts, 1, 1_000_000).unwrap();
         let first = fs::read(&cert).unwrap();
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, KEY_MODE);
-        let facts = crate::tls::read_facts(&cert).unwrap().remove(0);
+        let facts = crate::read_facts(&cert).unwrap().remove(0);
         assert!(facts.has_host("127.0.0.1") && facts.has_host("localhost"));
         assert_eq!(facts.not_after, 1_000_000 + YEAR_S);
         self_signed(&dir, &hosts, 1, 2_000_000).unwrap();
@@ -299,10 +299,10 @@ mod tests {
         let leaf = authority.issue(&Subject { hosts: vec!["m1".into()], ..subject }).unwrap();
         let file = dir.path().join("leaf.pem");
         fs::write(&file, &leaf.cert_pem).unwrap();
-        let facts = crate::tls::read_facts(&file).unwrap().remove(0);
+        let facts = crate::read_facts(&file).unwrap().remove(0);
         assert!(!facts.is_ca && !facts.for_clients && facts.dns == ["m1"]);
         let list = authority.revoke(std::slice::from_ref(&facts.serial), 0, 100).unwrap();
-        let revoked = crate::tls::crl::Revoked::parse(list.as_bytes()).unwrap();
+        let revoked = crate::crl::Revoked::parse(list.as_bytes()).unwrap();
         assert_eq!(revoked.next_update, Some(100));
         let leaf = files::certificates(&file).unwrap().remove(0);
         let ca = files::certificates(&cert).unwrap().remove(0);

@@ -12,6 +12,7 @@ use rustls::{
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tripod_transport::linger::linger;
 
 use super::{
     Endpoint, Error, Facts, Settings, alert, files,
@@ -21,7 +22,6 @@ use super::{
     verify::ClientPolicy,
     watched::{RELOAD_INTERVAL, Watched},
 };
-use crate::linger::linger;
 
 /// Time for a whole handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

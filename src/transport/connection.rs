@@ -131,10 +131,7 @@ impl Drain {
     }
 
     /// Does `work`, unless the drain begins before it is done.
-    pub(crate) async fn unless_begun<T>(
-        self: &Rc<Self>,
-        work: impl Future<Output = T>,
-    ) -> Option<T> {
+    pub async fn unless_begun<T>(self: &Rc<Self>, work: impl Future<Output = T>) -> Option<T> {
         let (mut ticket, mut work) = (self.ticket(), std::pin::pin!(work));
         std::future::poll_fn(|context| {
             ticket.register(context.waker());

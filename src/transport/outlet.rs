@@ -27,7 +27,7 @@ pub const OUTLET_BYTES_MAX: usize = 64 << 10;
 
 /// Where the messages for one connection wait, for as long as its task needs to run.
 #[derive(Debug, Default)]
-pub(crate) struct Outlet {
+pub struct Outlet {
     left: Mutex<Left>,
     any: AtomicBool,
     task: AtomicWaker,
@@ -35,7 +35,7 @@ pub(crate) struct Outlet {
 
 /// Messages of several streams, in the order they came.
 #[derive(Debug, Default)]
-pub(crate) struct Left {
+pub struct Left {
     bytes: Vec<u8>,
     /// The stream of each message, and where in `bytes` it ends.
     ends: Vec<(u32, usize)>,
@@ -43,7 +43,7 @@ pub(crate) struct Left {
 
 impl Left {
     /// Streams and their messages.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &[u8])> {
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(stream, end)| {
             let message = self.bytes.get(start..end).unwrap_or_default();
@@ -55,12 +55,12 @@ impl Left {
 
 impl Outlet {
     /// The task to wake from now on.
-    pub(crate) fn register(&self, task: &Waker) {
+    pub fn register(&self, task: &Waker) {
         self.task.register(task);
     }
 
     /// What was left, if anything.
-    pub(crate) fn take(&self) -> Option<Left> {
+    pub fn take(&self) -> Option<Left> {
         self.any.swap(false, Ordering::AcqRel).then(|| std::mem::take(&mut *self.left.lock()))
     }
 }
@@ -76,12 +76,12 @@ pub struct Tap {
 
 impl Tap {
     /// A closed tap that counts what it lets in.
-    pub(crate) fn new(outlet: Arc<Outlet>, stream: u32, traffic: Option<Traffic>) -> Arc<Self> {
+    pub fn new(outlet: Arc<Outlet>, stream: u32, traffic: Option<Traffic>) -> Arc<Self> {
         Arc::new(Self { outlet, stream, open: AtomicBool::new(false), traffic })
     }
 
     /// Lets messages in, or not.
-    pub(crate) fn set_open(&self, open: bool) {
+    pub fn set_open(&self, open: bool) {
         self.open.store(open, Ordering::Release);
     }
 

@@ -133,10 +133,10 @@ pub struct CertificateOwner {
     pub organizations: Vec<String>,
 }
 
-#[cfg(test)]
 impl CertificateOwner {
     /// An owner with nothing but a common name.
-    pub(crate) fn named(common_name: &str) -> Option<Rc<Self>> {
+    #[must_use]
+    pub fn named(common_name: &str) -> Option<Rc<Self>> {
         Some(Rc::new(Self { common_name: Some(common_name.to_owned()), ..Self::default() }))
     }
 }

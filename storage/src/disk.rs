@@ -19,7 +19,7 @@ mod fault;
 use std::{fmt, io, sync::Arc};
 
 pub use self::{
-    dir::{DirDisk, sync_above},
+    dir::{DirDisk, private_file, sync_above},
     fault::{FaultDisk, Faults},
 };
 

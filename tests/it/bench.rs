@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tripod::bench::{
+use tripod_bench::{
     Op, Plan, Progress, Protocol, Stop,
     compare::{self, Comparison},
     load,

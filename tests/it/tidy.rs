@@ -15,9 +15,6 @@ const FILE_LINES_MAX: usize = 600;
 /// Files that may be longer, and why. Keep it short.
 const LONG_FILES: &[(&str, &str)] = &[];
 
-/// Parts of `src/` that must not know each other.
-const STRANGERS: [&str; 2] = ["api", "cli"];
-
 /// A source file: its path below the repository and its text.
 pub(super) struct Source {
     pub(super) path: String,
@@ -76,24 +73,13 @@ pub(super) fn expect_none(rule: &str, findings: &[String]) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
 }
 
+/// The other way round Cargo refuses: the command line is a crate below the server.
 #[test]
-fn api_and_cli_do_not_know_each_other() -> Result<()> {
-    let mut findings = Vec::new();
-    for source in sources(&["src"])? {
-        let part = source.path.trim_start_matches("src/");
-        let part = part.split(['/', '.']).next().unwrap_or("");
-        if !STRANGERS.contains(&part) {
-            continue;
-        }
-        for (number, line) in source.code() {
-            let stranger =
-                STRANGERS.iter().find(|other| **other != part && names_module(line, other));
-            if let Some(stranger) = stranger {
-                findings.push(format!("{}:{number} names {stranger}", source.path));
-            }
-        }
-    }
-    expect_none("api and cli reach each other only through node and client", &findings);
+fn only_the_program_knows_the_command_line() -> Result<()> {
+    let mut sources = sources(&["src"])?;
+    sources.retain(|source| source.code().any(|(_, line)| line.contains("tripod_cli")));
+    let knowing: Vec<_> = sources.iter().map(|source| &source.path).collect();
+    assert_eq!(knowing, ["src/program.rs"]);
     Ok(())
 }
 
@@ -107,22 +93,13 @@ fn transport_and_front_end_know_no_api() -> Result<()> {
         if !is_below || source.is_tests() {
             continue;
         }
-        let named = source.code().filter(|(_, line)| line.contains("api::"));
+        let named = source
+            .code()
+            .filter(|(_, line)| line.contains("api::") || line.contains("tripod_proto"));
         findings.extend(named.map(|(number, _)| format!("{}:{number} names api", source.path)));
     }
     expect_none("api stands on transport and frontend, never the other way", &findings);
     Ok(())
-}
-
-/// Whether a line names `crate::MODULE`, and not one whose name only begins like it. The
-/// generated messages are common ground: the command line speaks gRPC to a server.
-fn names_module(line: &str, module: &str) -> bool {
-    let path = format!("crate::{module}");
-    line.match_indices(&path).any(|(at, _)| {
-        let rest = &line[at + path.len()..];
-        !rest.starts_with("::proto")
-            && !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_')
-    })
 }
 
 #[test]

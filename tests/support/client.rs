@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::Stream;
 use tonic::{
     Request, Status, Streaming,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     transport::{Channel, Endpoint},
 };
 use tripod::api::proto::{
@@ -17,6 +16,7 @@ use tripod::api::proto::{
         watch_client::WatchClient,
     },
     mvccpb,
+    unary::Verbatim,
 };
 
 /// Limit of one call; a member without a leader answers nothing for long.
@@ -186,7 +186,7 @@ impl Client {
     pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
         let mut grpc = self.raw().await?;
         let path = path.parse().map_err(|_| Status::internal("path"))?;
-        Ok(grpc.unary(Request::new(request), path, Encoded).await?.into_inner())
+        Ok(grpc.unary(Request::new(request), path, Verbatim).await?.into_inner())
     }
 
     /// A bidirectional call with encoded messages.
@@ -197,7 +197,7 @@ impl Client {
     ) -> Result<Streaming<Bytes>, Status> {
         let mut grpc = self.raw().await?;
         let path = path.parse().map_err(|_| Status::internal("path"))?;
-        Ok(grpc.streaming(Request::new(requests), path, Encoded).await?.into_inner())
+        Ok(grpc.streaming(Request::new(requests), path, Verbatim).await?.into_inner())
     }
 
     async fn raw(&self) -> Result<tonic::client::Grpc<Channel>, Status> {
@@ -212,43 +212,4 @@ impl Client {
 pub(crate) fn open_ended<T: Send + 'static>(items: Vec<T>) -> impl Stream<Item = T> + Send {
     use futures::StreamExt as _;
     futures::stream::iter(items).chain(futures::stream::pending())
-}
-
-/// Passes encoded messages through.
-#[derive(Clone, Copy, Debug)]
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, target: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        target.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        let length = source.remaining();
-        Ok(Some(source.copy_to_bytes(length)))
-    }
 }

@@ -11,7 +11,10 @@ use super::{
     IntoWire as _, Shared, auth, cluster, decode, election, health, kv, lease, lock, maintenance,
     reflection, watch,
 };
-use crate::transport::service::{CallContext, MethodKind, Status};
+use crate::{
+    api::error::known_to,
+    transport::service::{CallContext, MethodKind, Status},
+};
 
 /// A unary call on its way to its handler.
 pub(super) struct Call {
@@ -103,7 +106,7 @@ macro_rules! call {
                 };
                 let result = result.await;
                 let result =
-                    result.map_err(|status: Status| status.known_to(context.client_version));
+                    result.map_err(|status: Status| known_to(status, context.client_version));
                 let took = rpc.note_time(stringify!($handler), size, &result, &context, began);
                 running.answered(&result, took);
                 result

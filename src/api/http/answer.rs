@@ -9,7 +9,10 @@ use hyper::{
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
 
-use crate::transport::service::{Code, Endless, HttpBody, Status};
+use crate::{
+    api::error::{http_status, json_body},
+    transport::service::{Code, Endless, HttpBody, Status},
+};
 
 const METADATA_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -76,7 +79,7 @@ pub(in crate::api) fn with_metadata(response: Response<HttpBody>) -> Response<Ht
 
 /// The failure of a call.
 pub(in crate::api) fn failure(status: &Status) -> Response<HttpBody> {
-    json(status.code.http_status(), status.json_body())
+    json(http_status(status.code), json_body(status))
 }
 
 /// The body of a streaming call; its length is not known.

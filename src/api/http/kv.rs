@@ -36,6 +36,7 @@ use super::{
     gateway::{malformed, within},
 };
 use crate::{
+    api::error::http_status,
     client::prefix_end,
     transport::service::{CallContext, Code, HttpBody, Status},
 };
@@ -62,7 +63,7 @@ impl From<Status> for Refusal {
     fn from(status: Status) -> Self {
         let http = match status.message.as_str() {
             "etcdserver: request is too large" => StatusCode::PAYLOAD_TOO_LARGE,
-            _ => status.code.http_status(),
+            _ => http_status(status.code),
         };
         Self(http, status.message)
     }

@@ -27,7 +27,10 @@ use super::{
     routes::Route,
 };
 use crate::{
-    api::json::{JsonError, MessageId, Schema},
+    api::{
+        error::{http_status, json_stream_body},
+        json::{JsonError, MessageId, Schema},
+    },
     transport::service::{
         CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
         Services, Status, Traffic, Websocket,
@@ -64,7 +67,7 @@ impl Gateway {
                 answer::stream(StatusCode::OK, Lines { messages, first: None }.boxed_unsync())
             }
             Next::End(Err(status)) => {
-                let http = status.code.http_status();
+                let http = http_status(status.code);
                 messages.end = End::Known(Err(status));
                 answer::stream(http, Lines { messages, first: None }.boxed_unsync())
             }
@@ -293,7 +296,7 @@ impl Lines {
             Err(error) => {
                 self.messages.received.close();
                 self.messages.end = End::Told;
-                malformed(error).json_stream_body()
+                json_stream_body(&malformed(error))
             }
         }
     }
@@ -313,7 +316,7 @@ impl Body for Lines {
         };
         let line = match next {
             Next::Message(wire) => self.line(&wire),
-            Next::End(Err(status)) => status.json_stream_body(),
+            Next::End(Err(status)) => json_stream_body(&status),
             Next::End(Ok(())) => return Poll::Ready(None),
         };
         Poll::Ready(Some(Ok(Frame::data(line.into()))))

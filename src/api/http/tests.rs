@@ -26,12 +26,9 @@ use tokio::{sync::mpsc, task::LocalSet};
 use super::{Gateway, GatewayConfig, HealthSource};
 use crate::{
     api::proto::etcdserverpb as pb,
-    transport::{
-        running::Running,
-        service::{
-            CallContext, CertificateOwner, Code, HttpBody, HttpHandler as _, MethodKind, Services,
-            Status,
-        },
+    transport::service::{
+        CallContext, CertificateOwner, Code, HttpBody, HttpHandler as _, MethodKind, Services,
+        Status,
     },
 };
 
@@ -47,7 +44,8 @@ struct Script {
     /// The last context and request.
     seen: RefCell<Option<(CallContext, Bytes)>>,
     /// Calls under way.
-    running: Rc<Cell<usize>>,
+    /// Each call under way holds a weak reference to it.
+    running: Rc<()>,
     /// Calls never answer.
     stuck: Cell<bool>,
     /// The last stream fails after its first message.
@@ -71,7 +69,7 @@ impl Services for Script {
         request: Bytes,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
-        let running = Running::new(&self.running);
+        let running = Rc::downgrade(&self.running);
         *self.seen.borrow_mut() = Some((context, request.clone()));
         let (failure, stuck) = (self.failure.borrow().clone(), self.stuck.get());
         Box::pin(async move {
@@ -97,7 +95,7 @@ impl Services for Script {
         responses: mpsc::Sender<Bytes>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<(), Status>> {
-        let running = Running::new(&self.running);
+        let running = Rc::downgrade(&self.running);
         *self.seen.borrow_mut() = Some((context, Bytes::new()));
         let failure = self.failure.borrow().clone();
         let fails_later = self.fails_later.get();
@@ -216,7 +214,7 @@ impl Fixture {
 
     async fn until_idle(&self) {
         let idle = async {
-            while self.script.running.get() > 0 {
+            while Rc::weak_count(&self.script.running) > 0 {
                 tokio::task::yield_now().await;
             }
         };
@@ -408,14 +406,14 @@ fn a_call_ends_with_its_deadline_or_its_client() {
         let response = fixture.send(timed).await;
         assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
         assert!(text(response).await.contains("context deadline exceeded"));
-        assert_eq!(fixture.script.running.get(), 0);
+        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
 
         let call = request("POST", "/v3/kv/put", full("{}"));
         let mut call = fixture.gateway.handle(call, CallContext::default());
         assert!(futures::poll!(&mut call).is_pending());
-        assert_eq!(fixture.script.running.get(), 1);
+        assert_eq!(Rc::weak_count(&fixture.script.running), 1);
         drop(call);
-        assert_eq!(fixture.script.running.get(), 0);
+        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
     });
 }
 

@@ -5,15 +5,16 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use tripod_tls::{Authority, Error, Subject};
+
 use super::super::plan::{Encryption, TlsFiles};
-use crate::tls::{Authority, Error, Subject};
 
 /// Seconds around now in which they are valid.
 const VALID_S: i64 = 7 * 24 * 3600;
 
 /// An authority, and one certificate for members and load alike; gone with its folder.
 #[derive(Debug)]
-pub(in crate::bench) struct Certificates {
+pub(crate) struct Certificates {
     dir: folder::Dir,
     /// What the load connects with.
     pub(super) encryption: Encryption,

@@ -12,7 +12,7 @@ use std::{
 use serde::Serialize;
 
 use super::Side;
-use crate::bench::stats::median;
+use crate::stats::median;
 
 /// Writes whose sync is timed.
 const SYNCS: usize = 200;

@@ -6,7 +6,7 @@ use super::{
     Comparison, Environment, Sample,
     rows::{Group, Row, RowOp},
 };
-use crate::bench::{
+use crate::{
     output::{self, grouped},
     stats::median,
 };

@@ -82,12 +82,12 @@ pub struct Side {
 
 impl Side {
     /// The real etcd.
-    pub(in crate::bench) fn etcd(path: &Path) -> Self {
+    pub(crate) fn etcd(path: &Path) -> Self {
         Self { name: "etcd", program: path.to_owned(), arguments: vec![FLAGS.into()] }
     }
 
     /// Another build of this program.
-    pub(in crate::bench) fn before(path: &Path) -> Self {
+    pub(crate) fn before(path: &Path) -> Self {
         let arguments = vec!["serve".into(), FLAGS.into()];
         Self { name: "before", program: path.to_owned(), arguments }
     }
@@ -97,7 +97,7 @@ impl Side {
     ///
     /// # Errors
     /// An empty command.
-    pub(in crate::bench) fn candidate(words: &[String]) -> Result<Self, StartError> {
+    pub(crate) fn candidate(words: &[String]) -> Result<Self, StartError> {
         let (program, arguments) = words.split_first().ok_or(StartError::NoProgram)?;
         let mut arguments = arguments.to_vec();
         if !arguments.iter().any(|word| word == FLAGS) {
@@ -142,13 +142,13 @@ impl Running {
 
 /// Ends everything when the program is told to end.
 #[derive(Clone, Debug)]
-pub(in crate::bench) struct Supervisor {
+pub(crate) struct Supervisor {
     running: Arc<Mutex<Running>>,
 }
 
 impl Supervisor {
     /// Starts to listen for Ctrl-C and SIGTERM.
-    pub(in crate::bench) fn new() -> Result<Self, StartError> {
+    pub(crate) fn new() -> Result<Self, StartError> {
         let running = Arc::new(Mutex::new(Running::default()));
         let theirs = running.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -215,7 +215,7 @@ async fn told_to_end() -> io::Result<()> {
 
 /// A running cluster; dropping it ends its processes and removes its data.
 #[derive(Debug)]
-pub(in crate::bench) struct Cluster {
+pub(crate) struct Cluster {
     supervisor: Supervisor,
     dir: PathBuf,
     pids: Vec<u32>,
@@ -225,7 +225,7 @@ pub(in crate::bench) struct Cluster {
 
 impl Cluster {
     /// Starts a cluster on fresh data and waits until every member is healthy.
-    pub(in crate::bench) fn start(
+    pub(crate) fn start(
         supervisor: &Supervisor,
         side: &Side,
         members: usize,
@@ -301,17 +301,17 @@ impl Cluster {
     }
 
     /// `host:port` of each member.
-    pub(in crate::bench) fn endpoints(&self) -> &[String] {
+    pub(crate) fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
     /// Where a member has its data.
-    pub(in crate::bench) fn data_dir(&self, member: usize) -> PathBuf {
+    pub(crate) fn data_dir(&self, member: usize) -> PathBuf {
         self.dir.join(format!("m{member}"))
     }
 
     /// Process ids of the members.
-    pub(in crate::bench) fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         self.pids.clone()
     }
 }
@@ -360,7 +360,7 @@ fn flags(
 }
 
 /// Ports that were free a moment ago, all different.
-pub(in crate::bench) fn free_ports(count: usize) -> io::Result<Vec<u16>> {
+pub(crate) fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let listeners =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
     listeners.iter().map(|listener| listener.local_addr().map(|address| address.port())).collect()

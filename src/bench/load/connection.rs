@@ -15,7 +15,7 @@ use super::{
     LoadError,
     worker::{Group, Shared},
 };
-use crate::bench::{
+use crate::{
     plan::{Plan, Protocol},
     render::{Action, Rng, Stamp},
     verify::Witness,

@@ -18,7 +18,7 @@ use super::{
     LoadError, Message, ThreadResult,
     connection::{self, Client, Link},
 };
-use crate::bench::{
+use crate::{
     plan::{Plan, Stop},
     process,
     render::Renderer,

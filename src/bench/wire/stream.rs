@@ -12,8 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-
-use crate::tls::Connector;
+use tripod_tls::Connector;
 
 /// A TCP connection, with TLS on top if the run is one with TLS.
 pub(crate) enum Stream {

@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use tripod_bench::output;
 use tripod_centers::{
     deploy,
     manifest::Manifest,
@@ -21,7 +22,7 @@ use super::{
     control::{self, How, Request},
     render, status,
 };
-use crate::{bench::output, cli::ctl::Remote};
+use crate::ctl::Remote;
 
 /// Writing before the fault, to have something to compare with.
 const LEAD_IN: Duration = Duration::from_secs(1);

@@ -16,6 +16,7 @@ use tokio::{
     process::{Child, Command},
     time::{Instant, sleep, timeout},
 };
+use tripod_bench::output;
 use tripod_centers::{
     deploy,
     manifest::{CLIENT_DIR, Manifest},
@@ -26,7 +27,7 @@ use super::{
     render, status,
     wan::{self, Wan},
 };
-use crate::{bench::output, cli::signals::StopSignals};
+use crate::signals::StopSignals;
 
 /// As `RestartSec` of the units.
 const RESTART_AFTER: Duration = Duration::from_secs(2);

@@ -15,8 +15,7 @@ use tripod_centers::{
     deploy::{self, CA_FILE, CERT_FILE, KEY_FILE},
     manifest::{AUTHORITY_DIR, BROWSER_DIR, CLIENT_DIR, Manifest, Member},
 };
-
-use crate::tls::{Authority, Subject, read_facts};
+use tripod_tls::{Authority, Subject, read_facts};
 
 /// The manifest that the folder was made from.
 const MANIFEST_FILE: &str = "manifest.yaml";

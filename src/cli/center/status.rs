@@ -5,17 +5,15 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context as _, bail};
 use futures::future::join_all;
 use tokio::time::timeout;
+use tripod_bench::output;
 use tripod_centers::{
     deploy,
     manifest::{Center, Manifest, Member},
 };
+use tripod_proto::etcdserverpb::{SiteLoss, StatusResponse};
 
 use super::render;
-use crate::{
-    api::proto::etcdserverpb::{SiteLoss, StatusResponse},
-    bench::output,
-    cli::ctl::Remote,
-};
+use crate::ctl::Remote;
 
 /// A member that takes longer does not answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);

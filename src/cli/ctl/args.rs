@@ -11,13 +11,13 @@ mod users;
 use std::{ffi::OsString, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use tripod_config::duration;
 
 pub(super) use self::{
     copies::{MirrorArgs, RestoreArgs, SnapshotCommand},
     typed::{command, parse, parse_line},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
-use crate::config::duration;
 
 /// A client of any etcd-compatible server
 #[derive(Debug, Parser)]

@@ -1,6 +1,10 @@
 //! auth, user, role: the switch of authentication, users, roles and their permissions.
 
 use prost::Message;
+use tripod_proto::{
+    authpb::{Permission, UserAddOptions, permission::Type},
+    etcdserverpb as pb,
+};
 
 use super::{
     Session,
@@ -10,10 +14,6 @@ use super::{
     kv::prefix_end,
     password,
     print::{Answer, range_text},
-};
-use crate::api::proto::{
-    authpb::{Permission, UserAddOptions, permission::Type},
-    etcdserverpb as pb,
 };
 
 /// The user and the role that may do everything.

@@ -9,6 +9,9 @@ mod memory;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use tripod_proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, RangeRequest,
+};
 
 use self::load::Outcome;
 use super::{
@@ -16,9 +19,6 @@ use super::{
     args::Global,
     client::{Client, Effect},
     exit::{BAD_FEATURE, Exit, FAILED, INVALID_INPUT},
-};
-use crate::api::proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, RangeRequest,
 };
 
 /// Bytes of a megabyte, as etcdctl counts.

@@ -14,15 +14,17 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
+use tripod_proto::{
+    etcdserverpb::AuthenticateRequest,
+    unary::{self, Unary},
+};
 
 use super::{
     args::Global,
     dial::{Address, Dialer},
     exit::{BAD_CONNECTION, Exit, dial_text, status_text},
     password,
-    unary::{self, Unary},
 };
-use crate::api::proto::etcdserverpb::AuthenticateRequest;
 
 /// Pause before the endpoints are tried again after all of them failed.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);

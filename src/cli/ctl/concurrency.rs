@@ -8,6 +8,14 @@ use std::{cell::Cell, ffi::OsString, process::Stdio};
 use bytes::Bytes;
 use prost::bytes::Buf as _;
 use tokio::process::Command;
+use tripod_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    unary,
+    v3electionpb::{
+        CampaignRequest, LeaderKey, LeaderRequest, ResignRequest, election_client::ElectionClient,
+    },
+    v3lockpb::{LockRequest, UnlockRequest},
+};
 
 use super::{
     Session,
@@ -17,19 +25,8 @@ use super::{
     kv::bytes,
     lease,
     print::Answer,
-    unary,
 };
-use crate::{
-    api::proto::{
-        etcdserverpb::{RangeRequest, RangeResponse},
-        v3electionpb::{
-            CampaignRequest, LeaderKey, LeaderRequest, ResignRequest,
-            election_client::ElectionClient,
-        },
-        v3lockpb::{LockRequest, UnlockRequest},
-    },
-    cli::signals::StopSignals,
-};
+use crate::signals::StopSignals;
 
 /// How a command under a lock is told its key and revision.
 const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";

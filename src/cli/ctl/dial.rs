@@ -13,9 +13,9 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
+use tripod_tls::{Connector, Settings, Trust};
 
 use super::{args::Global, exit::Exit};
-use crate::tls::{Connector, Settings, Trust};
 
 /// Port of an `https` endpoint that names none.
 const DEFAULT_PORT: u16 = 443;
@@ -136,9 +136,9 @@ mod tests {
     use std::{fs, path::Path};
 
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+    use tripod_tls::{Acceptor, Authority, Subject};
 
     use super::{super::args, *};
-    use crate::tls::{Acceptor, Authority, Subject};
 
     /// The years 2000 and 2100, in seconds since 1970.
     const BEGIN: i64 = 946_684_800;

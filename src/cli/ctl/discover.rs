@@ -1,10 +1,12 @@
 //! Endpoints by DNS SRV records: `--discovery-srv`.
 
+use tripod_config::discovery;
+
 use super::{
     args::Global,
     exit::{BAD_ARGS, Exit, FAILED},
 };
-use crate::{cli::dns, discovery};
+use crate::dns;
 
 /// Puts the servers that the records of `--discovery-srv` name in the place of `--endpoints`;
 /// nothing without that flag.

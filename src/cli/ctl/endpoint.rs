@@ -3,6 +3,10 @@
 use std::{path::Path, time::Instant};
 
 use futures::future::join_all;
+use tripod_proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, HashKvRequest, RangeRequest,
+    StatusRequest, alarm_request::AlarmAction,
+};
 
 use super::{
     Session,
@@ -11,10 +15,6 @@ use super::{
     exit::{Exit, FAILED},
     member,
     print::{Answer, EndpointHash, EndpointHealth, EndpointStatus},
-};
-use crate::api::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, HashKvRequest, RangeRequest,
-    StatusRequest, alarm_request::AlarmAction,
 };
 
 /// Runs one of the commands.

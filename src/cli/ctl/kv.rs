@@ -7,6 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use tripod_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+    range_request::{SortOrder, SortTarget},
+};
 
 use super::{
     Session,
@@ -15,10 +19,6 @@ use super::{
     exit::{BAD_FEATURE, Exit, FAILED},
     go,
     print::Answer,
-};
-use crate::api::proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-    range_request::{SortOrder, SortTarget},
 };
 
 /// Range end that means "every key from here on".

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tripod_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient,
+};
 
 use super::{
     Session,
@@ -11,10 +15,6 @@ use super::{
     exit::{BAD_CONNECTION, Exit, FAILED},
     go,
     print::Answer,
-};
-use crate::api::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient,
 };
 
 /// A lease is renewed this many times within its TTL.

@@ -1,5 +1,11 @@
 //! member: add, remove, update, list, promote; move-leader.
 
+use tripod_config::Urls;
+use tripod_proto::etcdserverpb::{
+    MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
+};
+
 use super::{
     Session,
     args::{Format, Global, MemberCommand, Positional},
@@ -7,13 +13,6 @@ use super::{
     exit::{BAD_FEATURE, Exit, FAILED},
     go, kv,
     print::Answer,
-};
-use crate::{
-    api::proto::etcdserverpb::{
-        MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-        MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
-    },
-    config::Urls,
 };
 
 /// Runs one of the commands.

@@ -12,6 +12,14 @@ use std::{cell::Cell, time::Duration};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::time::sleep;
+use tripod_proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+        WatchRequest, WatchResponse, request_op::Request, watch_client::WatchClient,
+        watch_request::RequestUnion,
+    },
+    mvccpb::{Event, event::EventType},
+};
 
 use super::{
     Session,
@@ -19,14 +27,6 @@ use super::{
     client::{Client, Effect, is_lost},
     exit::{Exit, FAILED, INTERRUPTED, status_text},
     kv::{FROM_KEY, prefix_end},
-};
-use crate::api::proto::{
-    etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        WatchRequest, WatchResponse, request_op::Request, watch_client::WatchClient,
-        watch_request::RequestUnion,
-    },
-    mvccpb::{Event, event::EventType},
 };
 
 /// Pairs read from the source at once.

@@ -10,13 +10,13 @@ mod table;
 use std::time::Duration;
 
 use prost::Message as _;
+use tripod_proto::etcdserverpb as pb;
 use tripod_storage::etcd::FileStatus;
 
 use super::{
     args::Format,
     exit::{BAD_FEATURE, Exit},
 };
-use crate::api::proto::etcdserverpb as pb;
 
 /// State of one endpoint.
 #[derive(Debug)]
@@ -163,7 +163,8 @@ fn is_placed(members: &[pb::Member]) -> bool {
 
 /// Name of a permission's kind.
 fn permission_name(kind: i32) -> String {
-    use crate::api::proto::authpb::permission::Type;
+    use tripod_proto::authpb::permission::Type;
+
     Type::try_from(kind).map_or_else(|_| kind.to_string(), |kind| kind.as_str_name().to_owned())
 }
 

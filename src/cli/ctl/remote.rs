@@ -2,17 +2,18 @@
 
 use std::ffi::OsString;
 
+use tripod_proto::etcdserverpb::{
+    MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse,
+};
+
 use super::{
     args,
     client::{Client, Effect},
     exit::Exit,
 };
-use crate::api::proto::etcdserverpb::{
-    MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse,
-};
 
 /// Endpoints and who asks them, as `ETCDCTL_*` variables say it.
-pub(in crate::cli) struct Remote {
+pub(crate) struct Remote {
     client: Client,
     global: args::Global,
 }
@@ -22,7 +23,7 @@ impl Remote {
     ///
     /// # Errors
     /// Endpoints or certificates that cannot be used.
-    pub(in crate::cli) fn new(variables: &[(String, String)]) -> anyhow::Result<Self> {
+    pub(crate) fn new(variables: &[(String, String)]) -> anyhow::Result<Self> {
         let variables = variables.iter().map(|(name, value)| (OsString::from(name), value.into()));
         let line = ["endpoint", "status"].map(OsString::from);
         let mut global = args::parse("tripod ctl", &line, variables)?.global;
@@ -34,19 +35,19 @@ impl Remote {
     ///
     /// # Errors
     /// As [`Remote::new`].
-    pub(in crate::cli) fn at(&self, endpoint: &str) -> anyhow::Result<Self> {
+    pub(crate) fn at(&self, endpoint: &str) -> anyhow::Result<Self> {
         let client = self.client.single(&self.global, endpoint).map_err(told)?;
         Ok(Self { client, global: self.global.clone() })
     }
 
     /// What a member says of itself.
-    pub(in crate::cli) async fn status(&self) -> anyhow::Result<StatusResponse> {
+    pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let asked = self.client.call(Effect::Reads, &StatusRequest {});
         asked.await.map_err(told)
     }
 
     /// Writes once: whoever gets an error does not know whether it took effect.
-    pub(in crate::cli) async fn put(&self, key: &str, value: &str) -> anyhow::Result<()> {
+    pub(crate) async fn put(&self, key: &str, value: &str) -> anyhow::Result<()> {
         let request = PutRequest {
             key: key.to_owned().into(),
             value: value.to_owned().into(),
@@ -57,7 +58,7 @@ impl Remote {
     }
 
     /// Has this member, which leads, hand over to another one.
-    pub(in crate::cli) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
+    pub(crate) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
         self.client
             .call(Effect::Writes, &MoveLeaderRequest { target_id })
             .await
@@ -66,7 +67,7 @@ impl Remote {
     }
 
     /// The value of a key, if it is there.
-    pub(in crate::cli) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
+    pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let read = self.client.call(Effect::Reads, &request);
         let found = read.await.map_err(told)?.kvs.into_iter().next();

@@ -9,7 +9,10 @@ use std::{
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
-use tripod_storage::etcd::Bump;
+use tripod_bench::Progress;
+use tripod_config::{Config, duration};
+use tripod_proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
+use tripod_storage::{disk::private_file, etcd::Bump};
 
 use super::{
     args::{COMMAND_TIMEOUT, Global, RestoreArgs, SnapshotCommand},
@@ -18,13 +21,7 @@ use super::{
     go::byte_size,
     print::{Answer, Style},
 };
-use crate::{
-    api::proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
-    bench::progress::Progress,
-    client::private_file,
-    config::{Config, duration},
-    node::restore::{self, Restore},
-};
+use crate::members::Members;
 
 /// Bytes of the checksum that ends the stream.
 const CHECKSUM_BYTES: usize = 32;
@@ -115,23 +112,27 @@ fn sync_parent(path: &Path) -> std::io::Result<()> {
 }
 
 /// Runs a command that needs no server; `None` for one that does.
-pub(super) fn run_offline(style: Style, command: &SnapshotCommand) -> Option<Result<(), Exit>> {
+pub(super) fn run_offline(
+    style: Style,
+    command: &SnapshotCommand,
+    members: &dyn Members,
+) -> Option<Result<(), Exit>> {
     match command {
         SnapshotCommand::Save(_) => None,
-        SnapshotCommand::Status(args) => Some(status(style, &args.args)),
-        SnapshotCommand::Restore(args) => Some(restore_file(args)),
+        SnapshotCommand::Status(args) => Some(status(style, &args.args, members)),
+        SnapshotCommand::Restore(args) => Some(restore_file(args, members)),
     }
 }
 
-fn status(style: Style, args: &[String]) -> Result<(), Exit> {
+fn status(style: Style, args: &[String], members: &dyn Members) -> Result<(), Exit> {
     let [path] = args else {
         return Err(Exit::args("snapshot status requires exactly one argument"));
     };
-    let status = restore::file_status(Path::new(path)).map_err(|error| explained(&error))?;
+    let status = members.file_status(Path::new(path)).map_err(|error| explained(&error))?;
     super::write(&style.print(&Answer::File(&status))?)
 }
 
-fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
+fn restore_file(args: &RestoreArgs, members: &dyn Members) -> Result<(), Exit> {
     let [file] = args.file.args.as_slice() else {
         return Err(Exit::args("snapshot restore requires exactly one argument"));
     };
@@ -154,8 +155,8 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         ..Config::default()
     };
     config.complete();
-    let order = Restore { file: file.into(), skip_hash_check: args.skip_hash_check, bump };
-    let restored = restore::restore(&config, &order).map_err(|error| explained(&error))?;
+    let restored = members.restore(&config, Path::new(file), args.skip_hash_check, bump);
+    let restored = restored.map_err(|error| explained(&error))?;
     eprintln!(
         "restored {} at revision {}: {} changes, {} leases; start the member with --data-dir={}",
         file,
@@ -174,12 +175,6 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
 }
 
 /// An error with its causes.
-fn explained(error: &(dyn std::error::Error + 'static)) -> Exit {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    Exit::new(FAILED, text)
+fn explained(error: &anyhow::Error) -> Exit {
+    Exit::new(FAILED, format!("{error:#}"))
 }

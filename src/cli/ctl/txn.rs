@@ -10,6 +10,11 @@ use std::{
 };
 
 use clap::Parser;
+use tripod_proto::etcdserverpb::{
+    Compare, RequestOp, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+};
 
 use super::{
     Session,
@@ -18,11 +23,6 @@ use super::{
     exit::{Exit, INVALID_INPUT},
     go, kv,
     print::Answer,
-};
-use crate::api::proto::etcdserverpb::{
-    Compare, RequestOp, TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request,
 };
 
 /// Lines of one block; a transaction that large is refused by any server.

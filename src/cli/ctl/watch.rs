@@ -16,6 +16,13 @@ use bytes::Bytes;
 use clap::Parser;
 use tokio::{sync::mpsc, time::sleep};
 use tonic::{Request, Status};
+use tripod_proto::{
+    etcdserverpb::{
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_client::WatchClient, watch_request::RequestUnion,
+    },
+    mvccpb::Event,
+};
 
 use super::{
     Session,
@@ -24,13 +31,6 @@ use super::{
     exit::{BAD_CONNECTION, Exit, FAILED, INTERRUPTED, INVALID_INPUT, status_text},
     go, kv,
     print::Answer,
-};
-use crate::api::proto::{
-    etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
-    },
-    mvccpb::Event,
 };
 
 /// Requests that may wait to be sent on a stream, and lines of input that may wait.

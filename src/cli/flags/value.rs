@@ -1,9 +1,9 @@
 //! Texts of flags as values, by the rules of Go's `strconv` and `flag`.
 
 use serde_json::Value;
+use tripod_config::{Urls, duration};
 
 use super::Kind;
-use crate::config::{Urls, duration};
 
 /// What Go says to a number that is none.
 const PARSE_ERROR: &str = "parse error";

@@ -17,7 +17,7 @@ mod frame;
 mod fuzz;
 mod grpc;
 mod head;
-pub(crate) mod hpack;
+pub mod hpack;
 mod inbox;
 mod limits;
 mod plain;

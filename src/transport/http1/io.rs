@@ -27,7 +27,7 @@ use tokio::{
     time::Sleep,
 };
 
-use crate::transport::{h2::Limits, odd, pace::Pace, service::Duplex};
+use crate::{h2::Limits, odd, pace::Pace, service::Duplex};
 
 /// How long a client may have ended its side before a call of its is given up.
 const END_HELD: Duration = Duration::from_secs(1);

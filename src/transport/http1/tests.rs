@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::transport::{
+use crate::{
     connection::Http1Limits,
     service::{HttpHandler, NoServices},
 };
@@ -62,7 +62,7 @@ fn with_connection<F: Future<Output = ()>>(client: impl FnOnce(DuplexStream) -> 
         };
         let (io, server) = tokio::io::duplex(1 << 16);
         let (info, environment) = (ConnectionInfo::default(), Rc::new(environment));
-        let served = crate::transport::connection::serve(Box::new(server), info, environment);
+        let served = crate::connection::serve(Box::new(server), info, environment);
         let both = futures::future::join(client(io), served);
         timeout(PATIENCE, both).await.expect("it hangs");
     });

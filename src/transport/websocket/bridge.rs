@@ -21,7 +21,7 @@ use super::{
     frame::{self, Decoder, Event, Kind, code},
     handshake::{self, Accepted},
 };
-use crate::transport::{
+use crate::{
     body::next_piece,
     connection::{DrainTicket, Environment},
     service::{CallContext, Duplex, HttpBody, Websocket},

@@ -20,9 +20,9 @@ const BEARER: &str = "Bearer";
 
 /// An answer that makes its connection a websocket. Extension of a response with status 101.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Accepted {
+pub struct Accepted {
     /// Payload of one message, in bytes.
-    pub(crate) message_bytes_max: usize,
+    pub message_bytes_max: usize,
 }
 
 /// Whether a comma-separated header names `token`, in any case.
@@ -32,7 +32,7 @@ fn names(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
 }
 
 /// Whether a request asks for a websocket.
-pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
+pub fn is_asked(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
         && names(headers, header::UPGRADE, "websocket")
         && names(headers, header::CONNECTION, "upgrade")
@@ -42,7 +42,7 @@ pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
 ///
 /// # Errors
 /// The status of the refusal.
-pub(crate) fn accept(
+pub fn accept(
     method: &Method,
     headers: &HeaderMap,
 ) -> Result<Vec<(HeaderName, HeaderValue)>, StatusCode> {

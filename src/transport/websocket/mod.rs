@@ -31,4 +31,4 @@ mod handshake;
 mod tests;
 
 pub(super) use bridge::{Opening, serve};
-pub(crate) use handshake::{Accepted, accept, is_asked};
+pub use handshake::{Accepted, accept, is_asked};

@@ -1,7 +1,10 @@
 //! Websockets over a whole connection, in front of a handler that answers from a script. The client
 //! is another implementation, or writes bytes that no client would.
 
-use std::{cell::Cell, rc::Rc, time::Duration};
+use std::{
+    rc::{Rc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _, future::LocalBoxFuture};
@@ -18,11 +21,10 @@ use tokio_tungstenite::{
 };
 
 use super::{Accepted, accept, frame::tests::client_frame, is_asked};
-use crate::transport::{
+use crate::{
     body::next_piece,
     connection::{self, ConnectionInfo, Drain, Environment, Http1Limits},
     h2::Limits,
-    running::Running,
     service::{CallContext, HttpBody, HttpHandler, NoServices, Websocket},
 };
 
@@ -37,7 +39,8 @@ const MESSAGE_BYTES_MAX: usize = 100_000;
 #[derive(Default)]
 struct Script {
     /// Calls under way.
-    running: Rc<Cell<usize>>,
+    /// Each call under way holds a weak reference to it.
+    running: Rc<()>,
 }
 
 fn full(bytes: impl Into<Bytes>) -> HttpBody {
@@ -46,7 +49,7 @@ fn full(bytes: impl Into<Bytes>) -> HttpBody {
 
 /// A body that calls `next` for each piece, and that counts as a call.
 fn pieces<S: 'static>(
-    running: Running,
+    running: Weak<()>,
     state: S,
     next: impl AsyncFn(&mut S) -> Option<Bytes> + 'static,
 ) -> HttpBody {
@@ -77,7 +80,7 @@ impl HttpHandler for Script {
         request: Request<HttpBody>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
-        let running = Running::new(&self.running);
+        let running = Rc::downgrade(&self.running);
         Box::pin(async move {
             let (head, mut body) = request.into_parts();
             if context.websocket == Websocket::Possible && is_asked(&head.headers) {
@@ -124,7 +127,7 @@ impl HttpHandler for Script {
 
 /// Connections to a [`Script`].
 struct Fixture {
-    running: Rc<Cell<usize>>,
+    running: Rc<()>,
     environment: Rc<Environment>,
 }
 
@@ -184,7 +187,7 @@ impl Fixture {
 
     async fn until_idle(&self) {
         let idle = async {
-            while self.running.get() > 0 {
+            while Rc::weak_count(&self.running) > 0 {
                 tokio::task::yield_now().await;
             }
         };
@@ -290,7 +293,7 @@ fn a_client_that_leaves_ends_the_call() {
         for path in ["/echo", "/silent", "/flood", "/deaf"] {
             let client = fixture.open_raw(path, b"").await;
             timeout(PATIENCE, async {
-                while fixture.running.get() == 0 {
+                while Rc::weak_count(&fixture.running) == 0 {
                     tokio::task::yield_now().await;
                 }
             })
@@ -357,7 +360,7 @@ fn a_client_that_reads_nothing_is_given_up_and_holds_back_the_call_meanwhile() {
         let fixture = Fixture::with(Http1Limits::default(), limits);
         let client = fixture.open_raw("/flood", b"").await;
         timeout(PATIENCE, async {
-            while fixture.running.get() == 0 {
+            while Rc::weak_count(&fixture.running) == 0 {
                 tokio::task::yield_now().await;
             }
         })

@@ -5,7 +5,7 @@ use std::{
     hash::{BuildHasher as _, Hasher as _, RandomState},
     io,
     num::NonZeroU64,
-    os::unix::fs::{FileExt as _, MetadataExt as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -19,6 +19,8 @@ use rustix::{
 
 use super::{Disk, DiskFile, DiskLock};
 
+/// Mode of files that hold a whole state.
+const PRIVATE_MODE: u32 = 0o600;
 /// File whose `flock` marks the directory as taken.
 const LOCK_FILE: &str = "lock";
 /// A program that closes a store and opens it again may have threads that still let go of it: so often,
@@ -181,4 +183,17 @@ impl DiskFile for RealFile {
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         self.0.set_len(bytes)
     }
+}
+
+/// A new, empty file that its owner alone may open, from its first moment on: it is to hold every
+/// key and password hash. Whatever had that name is gone.
+///
+/// # Errors
+/// What the system says.
+pub fn private_file(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    OpenOptions::new().read(true).write(true).create_new(true).mode(PRIVATE_MODE).open(path)
 }

@@ -30,7 +30,7 @@ fn a_watch_answers_nothing_before_its_first_message_and_stays_open() {
             tokio::task::yield_now().await;
             assert!(futures::poll!(body.frame()).is_pending(), "the watch stays");
         }
-        assert_eq!(fixture.script.running.get(), 1);
+        assert_eq!(Rc::weak_count(&fixture.script.running), 1);
         drop(body);
         fixture.until_idle().await;
     });
@@ -42,7 +42,7 @@ fn a_client_that_leaves_before_the_first_message_ends_the_call() {
         let fixture = Fixture::new();
         let call = request("POST", "/v3/watch", full(""));
         let mut call = fixture.gateway.handle(call, CallContext::default());
-        while fixture.script.running.get() == 0 {
+        while Rc::weak_count(&fixture.script.running) == 0 {
             assert!(futures::poll!(&mut call).is_pending());
             tokio::task::yield_now().await;
         }
@@ -113,7 +113,7 @@ fn a_malformed_first_request_of_a_stream_is_code_2() {
         let (status, answer) = fixture.call("POST", "/v3/maintenance/snapshot", "{").await;
         assert_eq!(status, 400);
         assert!(answer.contains(r#","code":3,"message":""#), "{answer}");
-        assert_eq!(fixture.script.running.get(), 0);
+        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
     });
 }
 

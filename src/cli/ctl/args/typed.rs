@@ -49,7 +49,7 @@ fn with_values(command: Command) -> Command {
 }
 
 /// All commands and flags, for a program called `name`.
-pub(in crate::cli::ctl) fn command(name: &'static str) -> Command {
+pub(in crate::ctl) fn command(name: &'static str) -> Command {
     with_values(Ctl::command().name(name).bin_name(name))
 }
 
@@ -57,7 +57,7 @@ pub(in crate::cli::ctl) fn command(name: &'static str) -> Command {
 ///
 /// # Errors
 /// clap's, for nobody to read.
-pub(in crate::cli::ctl) fn parse_line<T: Parser>(
+pub(in crate::ctl) fn parse_line<T: Parser>(
     words: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
     T::from_arg_matches(&with_values(T::command()).try_get_matches_from(words)?)
@@ -67,7 +67,7 @@ pub(in crate::cli::ctl) fn parse_line<T: Parser>(
 ///
 /// # Errors
 /// clap's: a question for help, or arguments that cannot be read.
-pub(in crate::cli::ctl) fn parse(
+pub(in crate::ctl) fn parse(
     program: &'static str,
     args: &[OsString],
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -153,7 +153,7 @@ fn flags_behind_commands(command: &Command, args: &[OsString]) -> Vec<OsString> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::ctl::args::{Command, LeaseCommand};
+    use crate::ctl::args::{Command, LeaseCommand};
 
     fn parse(line: &str, env: &[(&str, &str)]) -> Result<Ctl, clap::Error> {
         let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();

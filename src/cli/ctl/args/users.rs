@@ -5,7 +5,7 @@ use clap::Subcommand;
 use super::{Positional, RangeOfKeys};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli::ctl) enum AuthCommand {
+pub(in crate::ctl) enum AuthCommand {
     /// Switch authentication on
     Enable(Positional),
     /// Switch authentication off
@@ -15,7 +15,7 @@ pub(in crate::cli::ctl) enum AuthCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli::ctl) enum UserCommand {
+pub(in crate::ctl) enum UserCommand {
     /// Add a user: NAME:PASSWORD, or NAME and be asked
     Add {
         #[command(flatten)]
@@ -57,7 +57,7 @@ pub(in crate::cli::ctl) enum UserCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli::ctl) enum RoleCommand {
+pub(in crate::ctl) enum RoleCommand {
     /// Add a role
     Add(Positional),
     /// Remove a role

@@ -4,6 +4,8 @@ use std::{cell::Cell, cell::RefCell, collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
+use tripod_bench::Progress;
+use tripod_proto::etcdserverpb::PutRequest;
 
 use super::super::{
     Session,
@@ -11,7 +13,6 @@ use super::super::{
     client::{Client, Effect},
     exit::Exit,
 };
-use crate::{api::proto::etcdserverpb::PutRequest, bench::Progress};
 
 /// What is put.
 pub(super) struct Load<'a> {

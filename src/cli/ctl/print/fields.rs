@@ -2,12 +2,11 @@
 
 use std::fmt::{Display, Write as _};
 
+use tripod_config::duration;
+use tripod_proto::{etcdserverpb as pb, mvccpb};
+
 use super::{Answer, alarm_name, is_placed, permission_name, unsupported};
-use crate::{
-    api::proto::{etcdserverpb as pb, mvccpb},
-    cli::ctl::{args::Format, exit::Exit, go::quote},
-    config::duration,
-};
+use crate::ctl::{args::Format, exit::Exit, go::quote};
 
 /// Lines under construction.
 #[derive(Default)]

@@ -4,13 +4,11 @@
 use std::fmt::Display;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use tripod_config::duration;
+use tripod_proto::{authpb, etcdserverpb as pb, mvccpb};
 
 use super::{Answer, EndpointHash, EndpointHealth, EndpointStatus};
-use crate::{
-    api::proto::{authpb, etcdserverpb as pb, mvccpb},
-    cli::ctl::go::json_string,
-    config::duration,
-};
+use crate::ctl::go::json_string;
 
 /// One member of an object, absent if its value is left out.
 type Part = Option<String>;

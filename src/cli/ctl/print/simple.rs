@@ -1,10 +1,9 @@
 //! The default form: what a person or a shell script wants.
 
+use tripod_proto::{authpb, etcdserverpb as pb, mvccpb};
+
 use super::{Answer, Style, alarm_name, table};
-use crate::{
-    api::proto::{authpb, etcdserverpb as pb, mvccpb},
-    cli::ctl::kv::prefix_end,
-};
+use crate::ctl::kv::prefix_end;
 
 /// Lines under construction; keys and values are any bytes.
 struct Lines {
@@ -202,7 +201,7 @@ pub(super) fn print(style: Style, answer: &Answer<'_>) -> Vec<u8> {
         }
         Answer::Health(list) => {
             for health in list.iter().filter(|health| health.error.is_empty()) {
-                let took = crate::config::duration::format(health.took);
+                let took = tripod_config::duration::format(health.took);
                 lines.line(format!(
                     "{} is healthy: successfully committed proposal: took = {took}",
                     health.endpoint

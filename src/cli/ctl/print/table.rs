@@ -1,11 +1,10 @@
 //! Tables for people: members and endpoints only.
 
+use tripod_config::duration;
+use tripod_proto::etcdserverpb as pb;
+
 use super::{Answer, is_placed, unsupported};
-use crate::{
-    api::proto::etcdserverpb as pb,
-    cli::ctl::{args::Format, exit::Exit, go::byte_size},
-    config::duration,
-};
+use crate::ctl::{args::Format, exit::Exit, go::byte_size};
 
 /// Header and rows.
 pub(super) struct Table {

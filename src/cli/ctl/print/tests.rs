@@ -1,7 +1,9 @@
 //! Golden outputs, recorded from etcdctl 3.5.1 on etcd 3.5.1.
 
+use tripod_proto::mvccpb;
+
 use super::*;
-use crate::{api::proto::mvccpb, cli::ctl::args::Format::*};
+use crate::ctl::args::Format::*;
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {

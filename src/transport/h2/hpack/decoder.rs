@@ -15,7 +15,7 @@ const TABLE_BYTES_MAX: usize = 4096;
 
 /// A block that cannot be decoded; the connection is lost, since both tables differ from now on.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct HpackError;
+pub struct HpackError;
 
 thread_local! {
     static STATICS: Rc<[Rc<Field>]> = STATIC_FIELDS
@@ -26,7 +26,7 @@ thread_local! {
 
 /// The receiving half of one connection's header compression.
 #[derive(Debug)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     statics: Rc<[Rc<Field>]>,
     /// Newest field first.
     table: VecDeque<Rc<Field>>,
@@ -37,8 +37,15 @@ pub(crate) struct Decoder {
     value: Vec<u8>,
 }
 
+impl Default for Decoder {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Decoder {
-    pub(crate) fn new() -> Self {
+    /// With an empty table, as at the start of a connection.
+    pub fn new() -> Self {
         Self {
             statics: STATICS.with(Rc::clone),
             table: VecDeque::new(),
@@ -51,14 +58,17 @@ impl Decoder {
     }
 
     /// Changes with every change of the dynamic table.
-    pub(crate) fn generation(&self) -> u64 {
+    pub fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Decodes a whole block into `fields`, which keeps at most `list_bytes_max` bytes as
     /// counted by RFC 7541 section 4.1. Returns whether the list fitted; the table is right
     /// either way.
-    pub(crate) fn decode(
+    ///
+    /// # Errors
+    /// The block is malformed.
+    pub fn decode(
         &mut self,
         block: &[u8],
         list_bytes_max: usize,

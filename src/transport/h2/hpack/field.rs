@@ -27,7 +27,7 @@ pub(crate) enum Known {
 
 /// A field's name and value in one allocation, with its meaning.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Field {
+pub struct Field {
     text: Box<[u8]>,
     name_length: usize,
     pub(crate) known: Known,
@@ -45,16 +45,18 @@ impl Field {
         }
     }
 
-    pub(crate) fn name(&self) -> &[u8] {
+    /// The name, as it was sent.
+    pub fn name(&self) -> &[u8] {
         self.text.get(..self.name_length).unwrap_or_default()
     }
 
-    pub(crate) fn value(&self) -> &[u8] {
+    /// The value, as it was sent.
+    pub fn value(&self) -> &[u8] {
         self.text.get(self.name_length..).unwrap_or_default()
     }
 
     /// The value as text; empty when it is not UTF-8.
-    pub(crate) fn value_text(&self) -> &str {
+    pub fn value_text(&self) -> &str {
         std::str::from_utf8(self.value()).unwrap_or_default()
     }
 

@@ -9,8 +9,8 @@ mod huffman;
 mod request;
 mod static_table;
 
-pub(crate) use decoder::Decoder;
+pub use decoder::{Decoder, HpackError};
 pub(super) use encoder::Encoder;
-pub(crate) use field::Field;
+pub use field::Field;
 pub(super) use field::Known;
-pub(crate) use request::{RequestEncoder, TABLE_BYTES};
+pub use request::{RequestEncoder, TABLE_BYTES};

@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Dynamic table size both sides start with, in bytes (RFC 7541 section 4.2, RFC 9113 6.5.2).
-pub(crate) const TABLE_BYTES: usize = 4096;
+pub const TABLE_BYTES: usize = 4096;
 /// What an entry costs beyond its text (RFC 7541 section 4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
@@ -24,7 +24,7 @@ const COMMON: [(&[u8], usize, &[u8]); 4] = [
 
 /// The sending half of a client connection's header compression.
 #[derive(Debug)]
-pub(crate) struct RequestEncoder {
+pub struct RequestEncoder {
     authority: Vec<u8>,
     /// What was inserted, oldest first: paths as they appear, and the common fields.
     inserted: Vec<(&'static [u8], Vec<u8>)>,
@@ -35,7 +35,7 @@ pub(crate) struct RequestEncoder {
 
 impl RequestEncoder {
     /// An encoder for a server that allows a dynamic table of `table_bytes`.
-    pub(crate) fn new(authority: &str, table_bytes: usize) -> Self {
+    pub fn new(authority: &str, table_bytes: usize) -> Self {
         Self {
             authority: authority.as_bytes().to_vec(),
             inserted: vec![],
@@ -46,7 +46,7 @@ impl RequestEncoder {
 
     /// Renders the block of a call of `path`. The second value tells whether the block changes
     /// the table: then it must be sent exactly once, and every other block rendered anew.
-    pub(crate) fn block(&mut self, path: &str) -> (Vec<u8>, bool) {
+    pub fn block(&mut self, path: &str) -> (Vec<u8>, bool) {
         // `:method POST` and `:scheme http` stand in the static table.
         let mut block = vec![0x83, 0x86];
         let before = self.inserted.len();

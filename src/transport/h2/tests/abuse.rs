@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use flate2::{Compression, write::GzEncoder};
+use tripod_proto::etcdserverpb as pb;
 
 use super::{
     super::frame::{self, FrameHead, kind},
@@ -10,7 +11,6 @@ use super::{
     raw::{KEEP_ALIVE, PUT, RawClient, call_head, message, put},
     *,
 };
-use crate::api::proto::etcdserverpb as pb;
 
 const CALM: u32 = frame::ErrorCode::EnhanceYourCalm as u32;
 
@@ -183,10 +183,8 @@ fn ask_without_listening(answer_bytes: i64, answers_max: usize) {
         frame::put_window_update(&mut window, 0, (1 << 31) - 1 - 65_535);
         frame::put_settings(&mut window, &[(frame::setting::INITIAL_WINDOW_SIZE, (1 << 31) - 1)]);
         client.send(&window).await;
-        let range = crate::api::proto::etcdserverpb::RangeRequest {
-            limit: answer_bytes,
-            ..Default::default()
-        };
+        let range =
+            tripod_proto::etcdserverpb::RangeRequest { limit: answer_bytes, ..Default::default() };
         let mut stream = 1;
         let many = async {
             loop {

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::Code;
-
-use super::*;
-use crate::api::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     self as pb, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
+
+use super::*;
 
 fn put(key: &'static str, value: impl Into<Bytes>) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }

@@ -8,6 +8,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
+use tripod_proto::etcdserverpb as pb;
 
 use super::{
     super::{
@@ -17,7 +18,6 @@ use super::{
     },
     *,
 };
-use crate::api::proto::etcdserverpb as pb;
 
 /// A frame as received.
 #[derive(Debug)]

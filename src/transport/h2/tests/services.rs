@@ -8,11 +8,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response};
 use prost::Message;
 use tokio::sync::mpsc;
+use tripod_proto::{etcdserverpb as pb, mvccpb};
 
-use crate::{
-    api::proto::{etcdserverpb as pb, mvccpb},
-    transport::service::{CallContext, Code, HttpBody, HttpHandler, MethodKind, Services, Status},
-};
+use crate::service::{CallContext, Code, HttpBody, HttpHandler, MethodKind, Services, Status};
 
 /// Size of one message of the snapshot stream.
 pub(in super::super) const CHUNK_BYTES: usize = 64 << 10;

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tripod_proto::etcdserverpb as pb;
 
 use super::{
     super::frame::{self, flag, kind, setting},
@@ -11,7 +12,6 @@ use super::{
     services::CHUNK_BYTES,
     *,
 };
-use crate::api::proto::etcdserverpb as pb;
 
 /// Bytes between the two ends of a connection in memory.
 const PIPE_BYTES: usize = 1_024;

@@ -2,7 +2,7 @@
 //!
 //! Names and defaults are etcd 3.6's; the serde form is the shape of etcd's YAML file, so a file
 //! is read straight into it. The program lays defaults, file, environment and flags over each
-//! other (`cli::flags`); this module reads no environment and no arguments.
+//! other (`flags` of `tripod-cli`); this crate reads no environment and no arguments.
 //!
 //! Invariants:
 //! - [`Config::complete`] fills what follows from other values; [`Config::validate`] judges a
@@ -14,6 +14,7 @@
 mod auth_token;
 mod cluster;
 mod compaction;
+pub mod discovery;
 pub mod duration;
 mod log;
 mod orchestrator;
@@ -438,7 +439,7 @@ impl Config {
     }
 
     /// The same, or what Kubernetes' API needs where nobody has said anything.
-    pub(crate) fn compaction_beside_api(&self) -> Option<AutoCompaction> {
+    pub fn compaction_beside_api(&self) -> Option<AutoCompaction> {
         if self.auto_compaction_retention.is_none() {
             return self.orchestrator.compaction();
         }

@@ -19,7 +19,7 @@ pub mod orchestrator;
 pub mod output;
 pub mod plan;
 mod process;
-pub(crate) mod progress;
+mod progress;
 mod render;
 mod rpc;
 mod stats;

@@ -1,35 +1,35 @@
-//! Messages and clients generated from `src/api/proto/*.proto` at build time.
-#![expect(missing_docs, reason = "generated; the .proto files carry the comments")]
-#![allow(clippy::all, unreachable_pub, reason = "generated")]
+//! etcd's messages and gRPC clients, generated at build time from the `.proto` files beside this one: what
+//! server, command line and load generator have in common.
 
-/// Keys, values, events.
-pub mod mvccpb {
-    tonic::include_proto!("mvccpb");
-}
-/// Users, roles, permissions.
-pub mod authpb {
-    tonic::include_proto!("authpb");
-}
-/// The v3 services.
-pub mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
-}
-/// Locks.
-pub mod v3lockpb {
-    tonic::include_proto!("v3lockpb");
-}
-/// Elections.
-pub mod v3electionpb {
-    tonic::include_proto!("v3electionpb");
+pub mod unary;
+pub mod version;
+
+/// A module for each package of the wire definitions.
+macro_rules! packages {
+    ($($(#[$doc:meta])* $module:ident = $package:tt;)*) => {$(
+        $(#[$doc])*
+        #[allow(missing_docs, clippy::all, unreachable_pub, reason = "generated")]
+        pub mod $module {
+            tonic::include_proto!($package);
+        }
+    )*};
 }
 
-/// gRPC's health checking.
-pub mod health {
-    tonic::include_proto!("grpc.health.v1");
-}
-/// gRPC's server reflection.
-pub mod reflection {
-    tonic::include_proto!("grpc.reflection.v1");
+packages! {
+    /// Keys, values, events.
+    mvccpb = "mvccpb";
+    /// Users, roles, permissions.
+    authpb = "authpb";
+    /// The v3 services.
+    etcdserverpb = "etcdserverpb";
+    /// Locks.
+    v3lockpb = "v3lockpb";
+    /// Elections.
+    v3electionpb = "v3electionpb";
+    /// gRPC's health checking.
+    health = "grpc.health.v1";
+    /// gRPC's server reflection.
+    reflection = "grpc.reflection.v1";
 }
 
 /// The encoded `FileDescriptorSet` of all of the above, for the JSON gateway's tables.

@@ -17,10 +17,10 @@ mod dns;
 mod flags;
 mod kubeconfig;
 mod logging;
+mod members;
 mod node;
 mod serve;
 mod signals;
-mod start;
 mod systemd;
 mod version;
 
@@ -28,7 +28,7 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
-pub use version::ETCD_VERSION;
+pub use members::{Ending, Members, Running};
 
 /// The work failed.
 const EXIT_FAILURE: u8 = 1;
@@ -84,16 +84,15 @@ enum Command {
 }
 
 /// Runs the program with its arguments, the first being its name.
-pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
+pub fn run(args: &[OsString], members: &dyn Members) -> ExitCode {
     let called_as = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
     // Before anything else: its keys and values are any bytes.
     match (called_as, args.get(1).and_then(|arg| arg.to_str())) {
-        (Some("etcdutl"), _) => return ctl::run("etcdutl", &args[1..]),
-        (Some("etcdctl"), _) => return ctl::run("etcdctl", &args[1..]),
+        (Some("etcdutl"), _) => return ctl::run("etcdutl", &args[1..], members),
+        (Some("etcdctl"), _) => return ctl::run("etcdctl", &args[1..], members),
         (Some("etcd"), _) => {}
-        (_, Some("ctl")) => return ctl::run("tripod ctl", &args[2..]),
-        (_, Some("snapshot")) => return ctl::run("tripod", &args[1..]),
+        (_, Some("ctl")) => return ctl::run("tripod ctl", &args[2..], members),
+        (_, Some("snapshot")) => return ctl::run("tripod", &args[1..], members),
         _ => {}
     }
     let mut texts = Vec::new();
@@ -107,9 +106,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     }
     match (called_as, texts.get(1).map(String::as_str)) {
-        (Some("etcd"), _) => return serve::run("etcd", &texts[1..]),
+        (Some("etcd"), _) => return serve::run("etcd", &texts[1..], members),
         // Before clap, which would read Go's single-dash flags as bundles of letters.
-        (_, Some("serve")) => return serve::run("tripod serve", &texts[2..]),
+        (_, Some("serve")) => return serve::run("tripod serve", &texts[2..], members),
         _ => {}
     }
     let cli = match Cli::try_parse_from(&texts) {
@@ -120,10 +119,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     match cli.command {
-        None => dev::run(cli.dev),
-        Some(Command::Dev(args)) => dev::run(args),
+        None => dev::run(cli.dev, members),
+        Some(Command::Dev(args)) => dev::run(args, members),
         Some(Command::Node(args)) => node::run(args),
-        Some(Command::Kubeconfig(args)) => kubeconfig::run(&args),
+        Some(Command::Kubeconfig(args)) => kubeconfig::run(&args, members),
         Some(Command::Bench(args)) => match bench::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
@@ -135,8 +134,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Some(Command::Certs(command)) => certs::run(&command),
         // Done above.
         Some(Command::Snapshot { .. }) => ExitCode::from(EXIT_USAGE),
-        Some(Command::Ctl { args }) => ctl::run("tripod ctl", &args),
-        Some(Command::Serve { args }) => serve::run("tripod serve", &args),
+        Some(Command::Ctl { args }) => ctl::run("tripod ctl", &args, members),
+        Some(Command::Serve { args }) => serve::run("tripod serve", &args, members),
     }
 }
 

@@ -22,7 +22,6 @@
 //! - an unfinished handshake ends by its deadline, and their number is bounded: the oldest goes.
 //!
 //! Absent: TLS 1.1 and older, renegotiation, cipher suites without forward secrecy, OCSP.
-//! This part imports nothing of ours.
 
 mod alert;
 mod client;

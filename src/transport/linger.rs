@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 const LINGER_TIME: Duration = Duration::from_millis(500);
 
 /// Tells the client that the connection ends, and drops up to `bytes_max` of what it still sends.
-pub(crate) async fn linger(io: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes_max: u64) {
+pub async fn linger(io: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes_max: u64) {
     let linger = async {
         io.shutdown().await?;
         tokio::io::copy(&mut io.take(bytes_max), &mut tokio::io::sink()).await

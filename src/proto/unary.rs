@@ -1,20 +1,18 @@
 //! Calls with one answer. They travel as bytes, so that their way is compiled once and not for each message.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use hyper::http::uri::PathAndQuery;
 use prost::Message;
 use tonic::{
     Request, Response, Status,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codegen::http::uri::PathAndQuery,
     service::{Interceptor, interceptor::InterceptedService},
     transport::Channel,
 };
 
-use crate::api::proto;
-
 /// A request, with the method that takes it. `build.rs` has all of them from the wire definitions.
-pub(super) trait Unary: Message {
+pub trait Unary: Message {
     /// gRPC path of the method.
     const PATH: &str;
     /// What the method answers.
@@ -24,7 +22,10 @@ pub(super) trait Unary: Message {
 include!(concat!(env!("OUT_DIR"), "/unary.rs"));
 
 /// Sends a request once, and waits as long as its answer takes.
-pub(super) async fn send<R: Unary>(
+///
+/// # Errors
+/// Those of [`exchange`] and [`decode`].
+pub async fn send<R: Unary>(
     connection: InterceptedService<Channel, impl Interceptor>,
     request: &R,
 ) -> Result<R::Answer, Status> {
@@ -32,7 +33,10 @@ pub(super) async fn send<R: Unary>(
 }
 
 /// As [`send`], with encoded messages. An answer may be of any length, as for etcdctl.
-pub(super) async fn exchange(
+///
+/// # Errors
+/// The status of the server, or of a connection that failed.
+pub async fn exchange(
     connection: InterceptedService<Channel, impl Interceptor>,
     path: &'static str,
     request: Bytes,
@@ -45,12 +49,16 @@ pub(super) async fn exchange(
 }
 
 /// The message in an answer of [`exchange`].
-pub(super) fn decode<T: Message + Default>(answer: Bytes) -> Result<T, Status> {
+///
+/// # Errors
+/// `Internal` where it is no such message.
+pub fn decode<T: Message + Default>(answer: Bytes) -> Result<T, Status> {
     T::decode(answer).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Leaves messages as they are.
-struct Verbatim;
+#[derive(Clone, Copy, Debug)]
+pub struct Verbatim;
 
 impl Codec for Verbatim {
     type Encode = Bytes;

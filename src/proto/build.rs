@@ -1,4 +1,4 @@
-//! Compiles the wire definitions under `src/api/proto` without protoc.
+//! Compiles the wire definitions beside this file without protoc.
 //!
 //! Leaves four things in `OUT_DIR`: prost messages with `Bytes` fields, tonic clients (the
 //! command line and the tests use them; the server has its own HTTP/2 front end), `unary.rs`,
@@ -10,7 +10,6 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
-const PROTO_DIR: &str = "src/api/proto";
 const PROTO_FILES: [&str; 8] = [
     "kv.proto",
     "auth.proto",
@@ -31,24 +30,26 @@ const WITH_SECRET: [&str; 5] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed={PROTO_DIR}");
+    for file in PROTO_FILES {
+        println!("cargo::rerun-if-changed={file}");
+    }
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
-    let descriptors = protox::compile(PROTO_FILES, [PROTO_DIR])?;
+    let descriptors = protox::compile(PROTO_FILES, ["."])?;
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     fs::write(out_dir.join("unary.rs"), unary_methods(&descriptors))?;
     tonic_prost_build::configure()
         .bytes(".")
         .build_server(false)
-        // Those with a password or a token get a form of debug output without it (`api/proto.rs`).
+        // Those with a password or a token get a form of debug output without it (`lib.rs`).
         .skip_debug(WITH_SECRET)
         .compile_fds(descriptors)?;
     Ok(())
 }
 
-/// `Unary` of `src/cli/ctl/unary.rs` for each of etcd's requests that has one answer.
+/// `Unary` of `unary.rs` for each of etcd's requests that has one answer.
 fn unary_methods(descriptors: &FileDescriptorSet) -> String {
     // As prost spells it.
-    let rust = |name: &str| format!("proto{}", name.replace('.', "::").replace("KV", "Kv"));
+    let rust = |name: &str| format!("crate{}", name.replace('.', "::").replace("KV", "Kv"));
     let mut code = String::new();
     for file in descriptors.file.iter().filter(|file| !file.package().starts_with("grpc.")) {
         for service in &file.service {

@@ -1,17 +1,16 @@
 //! HTTP/1.1, HTTP/2, gRPC and websockets on one connection, for whatever API answers.
 //!
 //! An API implements [`HttpHandler`](service::HttpHandler), [`Services`](service::Services) for gRPC,
-//! or both, and says with [`Handlers`](crate::frontend::Handlers) what a front end serves. Nothing here
-//! knows etcd's services; `api` does, and any other API stands beside it.
+//! or both, and says with `tripod::frontend::Handlers` what a front end serves. Nothing here
+//! knows etcd's services; `tripod::api` does, and any other API stands beside it.
 
-pub(crate) mod body;
+pub mod body;
 pub mod connection;
 pub mod h2;
 mod http1;
+pub mod linger;
 mod odd;
 pub mod outlet;
 mod pace;
-#[cfg(test)]
-pub(crate) mod running;
 pub mod service;
-pub(crate) mod websocket;
+pub mod websocket;
