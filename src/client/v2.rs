@@ -74,11 +74,11 @@ impl Client {
         self.refuse_learner()?;
         let now_ns = now_ns(&self.node);
         let expires_ns = ttl_s.map(|ttl_s| deadline_ns(now_ns, ttl_s));
-        let change = Change::Write(Write { key, op, expires_ns, refresh, now_ns });
-        let command = Command::V2(Box::new(change));
-        if self.is_over_quota(&command) {
+        let write = Write { key, op, expires_ns, refresh, now_ns };
+        if self.node.state().read().is_v2_over_quota(&write) {
             return Err(self.raise_no_space().await.into());
         }
+        let command = Command::V2(Box::new(Change::Write(write)));
         // Without a caller: while authentication is on, apply refuses it whatever the front did.
         let answer = self.submitter.propose(command).await.map_err(Error::from)?;
         let Answer { applied, term, index } = answer;

@@ -50,3 +50,5 @@ case("v2/methods", v2("PATCH", "/k"), v2("PUT", "/k", "value=1"), call("HEAD", "
 case("v2/quorum-get", v2("PUT", "/k", "value=1"), v2("GET", "/k?quorum=true"), v2("GET", "/none?quorum=true"))
 case("v2/members-and-machines", v2raw("GET", "/v2/members"), v2raw("GET", "/v2/machines", ignore=("shape",)), v2raw("GET", "/v2/members/leader"))
 case("v2/stats-shape", *[v2raw("GET", "/v2/stats/" + s, ignore=("shape",)) for s in ("self", "store", "leader")], v2raw("GET", "/v2/nothing"))
+case("v2/open-under-the-space-alarm", post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}), v2("PUT", "/k", "value=1"),
+     v2("POST", "/q", "value=2"), v2("GET", "/k"), post("/v3/maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE"}))

@@ -96,6 +96,34 @@ fn a_full_quota_refuses_writes_everywhere_and_is_recovered_from() -> Result<()> 
     target.finish()
 }
 
+/// Source: etcd 3.5.1, whose v2 keys know no quota. The bound is ours.
+#[test]
+fn v2_keys_are_written_beside_a_full_store_until_they_fill_the_quota_themselves() -> Result<()> {
+    const VALUES: usize = QUOTA_BYTES / VALUE_BYTES;
+    let options = Options::candidate(1)?.flag(format!("--quota-backend-bytes={QUOTA_BYTES}"));
+    let target = Target::start(options)?;
+    let (client, value) = (target.client_of(0, ALARM_MAX), "x".repeat(VALUE_BYTES));
+    target.run(async {
+        for _ in 0..VALUES {
+            // The last ones are refused.
+            let _ = client.put("filling", value.clone()).await;
+        }
+        is_no_space(client.put("small", "v").await)
+    })?;
+    let mut http = target.http();
+    let mut send = |method, key: usize| {
+        http.form(method, &format!("/v2/keys/{key}"), &format!("value={value}"))
+    };
+    for key in 1..VALUES {
+        assert_eq!(send("PUT", key)?.status, 201, "key {key}");
+    }
+    assert_eq!(send("PUT", VALUES)?.json()?["cause"], NO_SPACE);
+    assert_eq!(send("DELETE", 1)?.status, 200);
+    assert_eq!(send("PUT", VALUES)?.status, 201);
+    target.run(async { is_no_space(client.put("small", "v").await) })?;
+    target.cluster.close()
+}
+
 /// Writes and compactions of the storm: in CI, and in full.
 const STORM: (usize, usize) = (1_500, 20_000);
 /// Revisions kept behind each compaction.

@@ -12,7 +12,7 @@ use crate::{
     history::ChangeRef,
     mvcc::{Counts, End, RangePage, compact::Hashing},
     types::{KeyRange, Rev},
-    v2::Tree,
+    v2::{Tree, Write},
     watch::Listener,
 };
 
@@ -314,8 +314,19 @@ impl StateMachine {
     /// view: it raises the NOSPACE alarm with it, and only the alarm decides at apply.
     #[must_use]
     pub fn is_over_quota(&self, cost_bytes: u64) -> bool {
-        u64::try_from(self.options.quota_bytes)
-            .is_ok_and(|quota| quota > 0 && self.size_in_use_bytes() + cost_bytes >= quota)
+        self.fills_quota(self.size_in_use_bytes() + cost_bytes)
+    }
+
+    /// True where `write` would make the v2 tree fill the quota all by itself. As in etcd, neither v3 keys nor
+    /// the NOSPACE alarm close the tree; unlike there, it has this bound.
+    #[must_use]
+    pub fn is_v2_over_quota(&self, write: &Write) -> bool {
+        let cost_bytes = write.cost_bytes();
+        cost_bytes > 0 && self.fills_quota(self.v2.bytes() + cost_bytes)
+    }
+
+    fn fills_quota(&self, bytes: u64) -> bool {
+        u64::try_from(self.options.quota_bytes).is_ok_and(|quota| quota > 0 && bytes >= quota)
     }
 
     /// How often this member did what.

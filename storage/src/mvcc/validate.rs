@@ -11,7 +11,6 @@ use super::{range::is_known_sort, txn};
 use crate::{
     Command,
     command::{DeleteRange, Put, Range, Txn, TxnOp},
-    v2,
 };
 
 pub use super::txn::TXN_DEPTH_MAX;
@@ -262,10 +261,6 @@ pub fn quota_cost_bytes(command: &Command) -> u64 {
         Command::Txn(txn) => txn_cost(txn),
         Command::LeaseGrant { .. } => LEASE_GRANT_BYTES,
         Command::InTerm { command, .. } => quota_cost_bytes(command),
-        Command::V2(change) => match &**change {
-            v2::Change::Write(write) => write.cost_bytes(),
-            v2::Change::Expire { .. } => 0,
-        },
         _ => 0,
     }
 }

@@ -6,12 +6,11 @@ use proptest::prelude::*;
 
 use super::{model::any_change, *};
 use crate::{
-    Rejected,
     apply::{
-        StateMachine,
+        Options, StateMachine,
         tests::{options, put},
     },
-    command::{AlarmAction, AlarmKind, Command},
+    command::{AlarmAction, AlarmKind, Command, Response},
     engine::{DiskEngine, Engine, MemoryEngine},
     snapshot::Importer,
 };
@@ -78,23 +77,25 @@ fn a_tree_on_disk_is_the_same_after_reopening() {
 }
 
 #[test]
-fn what_adds_data_is_refused_while_space_is_short() {
-    let mut machine = open(&(Arc::new(MemoryEngine::default()) as Arc<dyn Engine>));
-    let change = |write| Command::V2(Box::new(Change::Write(write)));
+fn the_tree_is_bounded_by_the_quota_and_not_closed_by_its_alarm() {
+    let options = Options { quota_bytes: 10_000, ..options() };
+    let mut machine = StateMachine::open(Arc::new(MemoryEngine::default()), options).unwrap();
     let before = machine.size_in_use_bytes();
-    machine.one(change(set("/k", "value"))).outcome.unwrap();
+    apply(&mut machine, &Change::Write(set("/k", &"v".repeat(10_000))));
     assert!(machine.size_in_use_bytes() > before, "the tree counts towards the quota");
+    let adding = [set("/a", "1"), create("/q", true), update("/a", "2"), swap("/a", "3", "2", 0)];
+    assert!(adding.iter().all(|write| machine.is_v2_over_quota(write)));
+    assert!(!machine.is_v2_over_quota(&delete("/k", false, false)));
     let (action, alarm) = (AlarmAction::Activate, AlarmKind::NoSpace);
     machine.one(Command::Alarm { action, member_id: 1, alarm }).outcome.unwrap();
-    for write in
-        [set("/a", "1"), create("/q", true), update("/k", "2"), swap("/k", "2", "value", 0)]
-    {
-        assert_eq!(machine.one(change(write)).outcome, Err(Rejected::NoSpace));
-    }
-    machine.one(change(delete("/k", false, false))).outcome.unwrap();
-    let expire = Command::V2(Box::new(Change::Expire { cutoff_ns: NOW }));
-    machine.one(expire).outcome.unwrap();
+    apply(&mut machine, &Change::Write(delete("/k", false, false)));
+    apply(&mut machine, &Change::Expire { cutoff_ns: NOW });
     assert_eq!(machine.size_in_use_bytes(), before);
+    for write in adding {
+        assert!(!machine.is_v2_over_quota(&write));
+        let outcome = machine.one(Command::V2(Box::new(Change::Write(write)))).outcome;
+        assert!(matches!(&outcome, Ok(Response::V2(event)) if event.is_ok()), "{outcome:?}");
+    }
 }
 
 #[test]
