@@ -296,6 +296,8 @@ async fn beside_readers(
     };
     let connector = Connector::new(settings, Trust::File(certificates.path("ca")))?;
     let socket = TcpStream::connect(("127.0.0.1", cluster.members[0].client_port())).await?;
+    // As gRPC clients do: a small request would wait 40 ms in our own socket.
+    socket.set_nodelay(true)?;
     let stream = connector.connect(socket, "127.0.0.1").await?;
     let (calls, connection) = http2::Builder::new(TokioExecutor::new())
         .adaptive_window(true)
