@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 
 use super::tidy::{expect_none, sources};
+use crate::support::program::repository;
 
 /// Crates whose modules form no circle.
 const CRATES: [&str; 5] = [
@@ -65,13 +66,12 @@ fn no_module_depends_on_itself() -> Result<()> {
     let mut findings = Vec::new();
     for krate in CRATES {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
-        let inner: Vec<&str> =
-            CRATES.into_iter().filter(|one| *one != krate && one.starts_with(krate)).collect();
         for source in sources(&[krate])? {
-            if inner.iter().any(|inner| source.path.starts_with(inner)) {
+            let module = first_name(&source.path[krate.len()..]);
+            if repository().join(krate).join(&module).join("Cargo.toml").exists() {
+                // Between crates Cargo refuses a circle.
                 continue;
             }
-            let module = first_name(&source.path[krate.len()..]);
             let code: String = source.code_without_tests().collect::<Vec<_>>().join("\n");
             if module != "lib" {
                 uses.entry(module).or_default().extend(named(&code));

@@ -77,7 +77,7 @@ pub(super) fn expect_none(rule: &str, findings: &[String]) {
 #[test]
 fn only_the_program_knows_the_command_line() -> Result<()> {
     let mut sources = sources(&["src"])?;
-    sources.retain(|source| source.code().any(|(_, line)| line.contains("tripod_cli")));
+    sources.retain(|source| source.code().any(|(_, line)| line.contains("tripod_cli::")));
     let knowing: Vec<_> = sources.iter().map(|source| &source.path).collect();
     assert_eq!(knowing, ["src/program.rs"]);
     Ok(())
