@@ -1,7 +1,8 @@
 //! Power cuts: the members' file systems forget what was not synced, at the worst moments.
 //!
 //! `TRIPOD_POWER_CUTS=60 cargo test --test cluster power -- --nocapture` makes 60 cuts in a row in each
-//! test instead of a few.
+//! test instead of a few. Where containers start meanwhile, run it under `unshare -m`: a new mount namespace
+//! holds on to a file system that was shut down, and it stays dead when it is mounted again.
 
 use std::{ops::Range, sync::Arc};
 
