@@ -38,6 +38,7 @@ mod placement;
 mod plain_http;
 mod power;
 mod recovery;
+mod rendered;
 mod reserved;
 mod rollout;
 mod secured;

@@ -2,7 +2,10 @@
 
 use serde_json::{Map, Value};
 
-use super::{FlagError, Layer, Notice, Treatment, all_flags, check, check_spellings, gates, hint};
+use super::{
+    FlagError, Kind, Layer, Notice, Treatment, all_flags, check, check_spellings, find, gates,
+    hint, insert,
+};
 
 /// Bytes of a configuration file; a real one has a few thousand.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -13,8 +16,8 @@ const OLD_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-ser
 const CATCH_UP: [&str; 2] =
     ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
 /// Sections of files that the configuration has in the same shape.
-const SECTIONS: [&str; 3] =
-    ["client-transport-security", "peer-transport-security", "socket-options"];
+const SECTIONS: [&str; 4] =
+    ["client-transport-security", "peer-transport-security", "socket-options", "orchestrator"];
 
 /// Reads the file at `path`.
 pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
@@ -52,9 +55,9 @@ pub(super) fn layer_of(
             Some(Treatment::Set(target)) => {
                 let value = in_shape(&key, value);
                 let mut single = Layer::new();
-                single.insert(target.to_owned(), value.clone());
+                insert(&mut single, target, value.clone());
                 check(single).map_err(|why| wrong(format!("{key}: {why}")))?;
-                layer.insert(target.to_owned(), value);
+                merge(&mut layer, target, value).map_err(wrong)?;
             }
             Some(Treatment::Noted(why)) => {
                 notices.push(Notice(format!("{key} in {path} has no effect: {why}")));
@@ -74,6 +77,27 @@ pub(super) fn layer_of(
     Ok(layer)
 }
 
+/// Sets `target` without discarding other settings of its section.
+///
+/// A nested setting may be given in its section or under its flag name. Different values in both
+/// places are an error.
+fn merge(layer: &mut Layer, target: &str, value: Value) -> Result<(), String> {
+    match value {
+        Value::Object(section) if SECTIONS.contains(&target) => section
+            .into_iter()
+            .try_for_each(|(key, value)| merge(layer, &format!("{target}.{key}"), value)),
+        value => {
+            let existing =
+                target.split_once('.').and_then(|(section, key)| layer.get(section)?.get(key));
+            if existing.is_some_and(|existing| *existing != value) {
+                return Err(format!("{target} is set twice with different values"));
+            }
+            insert(layer, target, value);
+            Ok(())
+        }
+    }
+}
+
 /// What happens to a top-level key.
 fn treatment(key: &str) -> Option<Treatment> {
     if let Some(section) = SECTIONS.iter().find(|section| **section == key) {
@@ -87,12 +111,8 @@ fn treatment(key: &str) -> Option<Treatment> {
         return Some(Treatment::Noted(why));
     }
     let key = if key == CATCH_UP[0] { CATCH_UP[1] } else { key };
-    // A file writes certificate settings only inside their sections.
     let flag = all_flags().find(|flag| flag.names.contains(&key))?;
-    match flag.treatment {
-        Treatment::Set(target) if target.contains('.') => None,
-        other => Some(other),
-    }
+    Some(flag.treatment)
 }
 
 /// Drops nulls and empty texts: in etcd's file both leave the default.
@@ -109,14 +129,13 @@ fn without_unset(value: Value) -> Option<Value> {
 
 /// A list may be written as one text with commas, a number where a text is meant.
 fn in_shape(key: &str, value: Value) -> Value {
-    const LISTS: [&str; 3] = ["cipher-suites", "allowed-cn", "allowed-hostname"];
-    const TEXTS: [&str; 4] =
-        ["auto-compaction-retention", "name", "initial-cluster-token", "auth-token"];
+    const LISTS: [&str; 2] = ["allowed-cn", "allowed-hostname"];
+    let kind = find(key).map(|(flag, _)| flag.kind);
     match value {
-        Value::String(text) if LISTS.contains(&key) => {
+        Value::String(text) if kind == Some(Kind::List) || LISTS.contains(&key) => {
             text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(Value::from).collect()
         }
-        Value::Number(number) if TEXTS.contains(&key) => Value::String(number.to_string()),
+        Value::Number(number) if kind == Some(Kind::Str) => Value::String(number.to_string()),
         Value::Object(map) => Value::Object(
             map.into_iter().map(|(key, value)| (key.clone(), in_shape(&key, value))).collect(),
         ),
@@ -129,5 +148,64 @@ fn text_of(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{
+        super::{Flag, Setting, layer_of as flag_layer, value},
+        *,
+    };
+
+    fn file_layer(file: &Value) -> Layer {
+        layer_of(&file.to_string(), "test.yaml", &mut Vec::new()).unwrap()
+    }
+
+    /// Returns a valid command-line value for `flag`.
+    fn sample(flag: &Flag) -> &'static str {
+        if let Treatment::Refused { harmless, .. } = flag.treatment {
+            return harmless.first().copied().unwrap_or_default();
+        }
+        match (flag.names[0], flag.kind) {
+            ("initial-cluster" | "initial-learners", _) => "a=http://127.0.0.1:2380",
+            ("feature-gates", _) => "LeaseCheckpoint=true",
+            ("tls-max-version", _) => "TLS1.3",
+            _ if !flag.default.is_empty() => flag.default,
+            (_, Kind::Bool) => "true",
+            (_, Kind::Dur) => "7s",
+            (_, Kind::List) => "a,b",
+            (_, Kind::Url) => "http://127.0.0.1:2379",
+            (_, Kind::Str | Kind::Int | Kind::Uint | Kind::Uint32) => "7",
+        }
+    }
+
+    #[test]
+    fn every_flag_has_the_same_effect_in_the_config_file() {
+        for flag in all_flags().filter(|flag| !sample(flag).is_empty()) {
+            let text = sample(flag);
+            let value = value::parse(flag.kind, text).unwrap();
+            for &name in flag.names {
+                let setting = Setting { flag, name, value: text.into(), origin: name.into() };
+                let expected = flag_layer(&[setting], &mut Vec::new()).unwrap();
+                assert_eq!(file_layer(&json!({ name: value })), expected, "{name}");
+                if flag.kind == Kind::List {
+                    assert_eq!(file_layer(&json!({ name: text })), expected, "{name}");
+                }
+                if let Some((section, key)) = flag.key().and_then(|key| key.split_once('.')) {
+                    assert_eq!(file_layer(&json!({ section: { key: value } })), expected, "{name}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn flag_names_and_sections_are_merged() {
+        let section = "client-transport-security";
+        let file = json!({ "cert-file": "c", section: { "crl-file": "r" }, "key-file": "k" });
+        let expected = json!({ "cert-file": "c", "crl-file": "r", "key-file": "k" });
+        assert_eq!(file_layer(&file)[section], expected);
     }
 }

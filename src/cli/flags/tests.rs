@@ -187,7 +187,7 @@ fn wrong_files_are_refused_with_the_key() {
     let cases = [
         ("nmae: x", "unknown setting \"nmae\"", "(did you mean name?)"),
         ("heartbeat-interval: soon", "heartbeat-interval:", "expected u64"),
-        ("cert-file: x", "unknown setting \"cert-file\"", ""),
+        ("sim-nodes: 1\norchestrator: {sim-nodes: 2}", "orchestrator.sim-nodes", "set twice"),
         ("peer-transport-security: {cert: x}", "peer-transport-security:", "unknown field `cert`"),
         ("election-timeout: 200", "--election-timeout[200ms]", ""),
         ("- a\n- b", "is no configuration", ""),

@@ -1,0 +1,136 @@
+//! Starts the real binary from the output of `tripod center render`, for every manifest option.
+//!
+//! Rendered members use fixed ports, so each one gets its own loopback address.
+
+use std::{
+    fs::{self, File},
+    net::{Ipv4Addr, TcpStream},
+    path::{Path, PathBuf},
+    process::{Child, Command},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tripod_centers::{deploy, manifest::Manifest};
+
+use crate::support::{cluster::START_LIMIT, port::Port, wait::eventually_blocking};
+
+/// A running member. Dropping it kills the process and adds its log to the test output.
+struct Server {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Server {
+    fn start(dir: &Path) -> Result<Self> {
+        let log = dir.join("server.log");
+        let process =
+            tripod(dir, "serve --config-file tripod.yaml").stderr(File::create(&log)?).spawn()?;
+        Ok(Self { process, log })
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+        eprintln!("{}", fs::read_to_string(&self.log).unwrap_or_default());
+    }
+}
+
+fn tripod(dir: &Path, args: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+    command.current_dir(dir).args(args.split(' '));
+    command
+}
+
+fn run(command: &mut Command) -> Result<String> {
+    let output = command.output()?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Returns manifests that together use every option, with addresses in the given loopback /24.
+fn manifests(subnet: u16) -> [Value; 5] {
+    let [high, low] = subnet.to_be_bytes();
+    let member = |host: u8, learner: bool| json!({ "name": format!("m{host}"), "address": Ipv4Addr::new(127, high, low, host), "learner": learner });
+    let centers = [
+        json!({ "name": "1", "site": "a", "role": "production", "members": [member(1, false)] }),
+        json!({ "name": "no", "site": "a", "role": "local-recovery", "members": [member(2, false)] }),
+        json!({ "name": "c", "site": "b", "role": "remote-recovery", "members": [member(3, false), member(4, true)] }),
+    ];
+    let options = [
+        json!({}),
+        json!({ "tls": true, "kubernetes": true }),
+        json!({ "tls": false, "kubernetes": true, "durability": "quorum", "when-site-lost": "fall-back" }),
+        json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
+        json!({ "tls": false, "lost-center-seconds": 300, "durability": "site", "when-site-lost": "fail" }),
+    ];
+    options.map(|mut manifest| {
+        // Peer certificates are checked against the source address, which on loopback is always
+        // 127.0.0.1. The `centers` tests cover TLS between members, in network namespaces.
+        let count = if manifest["tls"] == false { centers.len() } else { 1 };
+        manifest["cluster"] = "rendered".into();
+        manifest["centers"] = json!(centers[..count]);
+        manifest["round-trip-ms"] =
+            json!({ "within-center": 0.2, "within-site": 1, "between-sites": 120 });
+        manifest
+    })
+}
+
+fn render_and_start(text: &str) -> Result<()> {
+    let manifest = Manifest::parse(text)?;
+    let dir = tempfile::tempdir()?;
+    fs::write(dir.path().join("manifest.yaml"), text)?;
+    run(&mut tripod(dir.path(), "center render manifest.yaml --out deploy"))?;
+    let out = dir.path().join("deploy");
+    let _servers = manifest
+        .members()
+        .map(|(_, member)| Server::start(&out.join(&member.name)))
+        .collect::<Result<Vec<_>>>()?;
+    let env = fs::read_to_string(out.join("client/env"))?;
+    let ctl = |args: &str| {
+        let mut command = tripod(&out, args);
+        command.envs(env.lines().filter_map(|line| line.split_once('=')));
+        command
+    };
+    eventually_blocking("a put", START_LIMIT, || run(&mut ctl("ctl put key value")))?;
+    for (_, member) in manifest.members() {
+        let endpoint = deploy::client_url(&manifest, member);
+        eventually_blocking(&endpoint, START_LIMIT, || {
+            let output =
+                run(ctl("ctl get key --consistency=s").env("ETCDCTL_ENDPOINTS", &endpoint))?;
+            ensure!(output == "key\nvalue\n", "unexpected output {output:?}");
+            if manifest.kubernetes {
+                TcpStream::connect((member.address, deploy::KUBERNETES_PORT))?;
+                let kubeconfig = out.join(&member.name).join("data/kubernetes/admin.kubeconfig");
+                ensure!(kubeconfig.is_file(), "the node agent's kubeconfig is missing");
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn members_start_from_rendered_files() -> Result<()> {
+    // A claimed port number is unique among concurrent tests, so it also serves as a subnet ID.
+    let claim = Port::claim()?;
+    for manifest in manifests(claim.number) {
+        render_and_start(&manifest.to_string()).with_context(|| manifest.to_string())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn every_manifest_option_is_covered() -> Result<()> {
+    let schema: Value = serde_json::from_str(&Manifest::schema())?;
+    let covered = json!(manifests(0)).to_string();
+    let definitions = schema["$defs"].as_object().context("the schema has no definitions")?;
+    for definition in definitions.values().chain([&schema]) {
+        for (option, _) in definition["properties"].as_object().into_iter().flatten() {
+            ensure!(covered.contains(&format!("\"{option}\":")), "no manifest sets {option}");
+        }
+    }
+    Ok(())
+}
