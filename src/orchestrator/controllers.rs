@@ -6,6 +6,7 @@ mod accounts;
 mod autoscaler;
 mod budgets;
 mod claims;
+mod create_budget;
 mod cron_job;
 mod daemon_set;
 mod deployment;

@@ -38,6 +38,10 @@ const BY: &str = "default-scheduler";
 const STEP_MAX: usize = 512;
 /// Pods told in one step why they wait.
 const REFUSED_MAX: usize = 128;
+/// JSON size above which a pod is scheduled in small batches, because each write holds a parsed copy.
+const LARGE_POD_BYTES: usize = 32 << 10;
+/// Number of writes in a plan after which large pods wait for the next pass.
+const LARGE_POD_BATCH: usize = 8;
 
 /// See the module.
 #[derive(Debug)]
@@ -99,6 +103,9 @@ impl Controller for Scheduler {
         for pod in waiting {
             if placed == STEP_MAX {
                 break;
+            }
+            if pod.raw.len() > LARGE_POD_BYTES && plan.writes.len() >= LARGE_POD_BATCH {
+                continue;
             }
             let value = pod.value();
             if items(&value, "spec.schedulingGates").next().is_some() {

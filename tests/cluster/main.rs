@@ -25,6 +25,7 @@ mod dev;
 mod discovery;
 mod disk;
 mod dropin;
+mod extreme_values;
 mod failover;
 mod hostile;
 mod hostile_kube;

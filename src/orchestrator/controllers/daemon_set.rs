@@ -12,6 +12,7 @@ use tripod_objects::{
     status::Status,
 };
 
+use super::create_budget::CreateBudget;
 use super::workload::{
     REVISION as HASH, claimed, is_active, is_available, pod_of, remember, share_of, tell_refusal,
     template_hash,
@@ -151,6 +152,7 @@ impl Controller for DaemonSets {
             namespace: key.namespace.to_string(),
             object: pod_for(node, template, &hash, object),
         };
+        let mut budget = CreateBudget::default();
         for node in &wanted {
             let here = by_node.remove(&*node.key.name).unwrap_or_default();
             let (mut live, ended): (Vec<&Arc<Object>>, Vec<_>) =
@@ -178,7 +180,10 @@ impl Controller for DaemonSets {
                 }
             }
             let Some((pod, others)) = live.split_first() else {
-                if !object.is_terminating && !leaving.contains(&*node.key.name) {
+                if !object.is_terminating
+                    && !leaving.contains(&*node.key.name)
+                    && !budget.is_exhausted(&plan)
+                {
                     plan.writes.push(make(&node.key.name));
                 }
                 continue;
@@ -206,7 +211,12 @@ impl Controller for DaemonSets {
                 let (well, ill): (Vec<_>, Vec<_>) = old.iter().partition(|(_, is_well)| *is_well);
                 plan.writes.extend(ill.iter().map(|(pod, _)| Write::delete(pod)));
                 let room = surge.saturating_sub(counts.surging);
-                plan.writes.extend(well.iter().take(room).map(|(pod, _)| make(&node_of(pod))));
+                for (pod, _) in well.iter().take(room) {
+                    if budget.is_exhausted(&plan) {
+                        break;
+                    }
+                    plan.writes.push(make(&node_of(pod)));
+                }
             } else {
                 renew(&value, &old, &counts, &mut plan);
             }

@@ -1,9 +1,10 @@
 //! Jobs: pods that come to an end, as often as wanted.
 
+mod index_set;
 mod policies;
 mod tally;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 use tripod_objects::{
@@ -13,8 +14,10 @@ use tripod_objects::{
     time,
 };
 
+use self::index_set::IndexSet;
 use self::policies::{Failures, Verdict, enough, verdict};
 use self::tally::{DISMISSED, TRACKING, Tally, dismiss, is_tracked, release, track};
+use super::create_budget::{CREATES_MAX, CreateBudget};
 use super::workload::{claimed, dispensable, is_active, pod_of, tell_refusal};
 use crate::{
     controller::{Controller, Now, Plan, Write, own, owners},
@@ -99,7 +102,7 @@ impl Controller for Jobs {
         let is_indexed = text(&value, "spec.completionMode") == "Indexed";
         let done = if is_indexed { indexes.len() } else { tally.done };
         let mut failures = Failures::of(&value, all.iter().map(|pod| &***pod));
-        failures.given_up.retain(|index| !indexes.contains(index));
+        failures.given_up = failures.given_up.difference(&indexes);
         let so_far = Progress { done, failed: tally.failed, indexes, failures };
         let is_needed = |pod: &&Arc<Object>| !is_indexed || !so_far.has(pod);
         let (active, needless): (Vec<_>, Vec<_>) =
@@ -168,12 +171,12 @@ impl Controller for Jobs {
         status.insert("ready".to_owned(), ready.into());
         let leaving = all.iter().filter(|pod| pod.is_terminating && !pod.pod().phase.has_ended());
         status.insert("terminating".to_owned(), leaving.count().into());
-        let indexes = written(&so_far.indexes);
+        let indexes = so_far.indexes.to_string();
         if !indexes.is_empty() {
             status.insert("completedIndexes".to_owned(), indexes.into());
         }
         if !value["spec"]["backoffLimitPerIndex"].is_null() {
-            let given_up = written(&so_far.failures.given_up);
+            let given_up = so_far.failures.given_up.to_string();
             status.insert("failedIndexes".to_owned(), given_up.into());
         }
         if next["status"] != value["status"] {
@@ -194,7 +197,7 @@ struct Progress {
     /// Pods that failed.
     failed: usize,
     /// The indexes that are done, where it has any.
-    indexes: BTreeSet<usize>,
+    indexes: IndexSet,
     /// Those that failed.
     failures: Failures,
 }
@@ -206,7 +209,7 @@ impl Progress {
     }
 
     fn is_over(&self, index: usize) -> bool {
-        self.indexes.contains(&index) || self.failures.given_up.contains(&index)
+        self.indexes.contains(index) || self.failures.given_up.contains(index)
     }
 }
 
@@ -277,41 +280,26 @@ fn end_of(
 }
 
 /// The indexes that are done: those that were, and those of pods that are now.
-fn completed(value: &Value, pods: &[&Arc<Object>]) -> BTreeSet<usize> {
+fn completed(value: &Value, pods: &[&Arc<Object>]) -> IndexSet {
     let known = spans(value, text(value, "status.completedIndexes"));
     let done = pods.iter().filter(|pod| pod.pod().phase == Phase::Succeeded);
     let done = done.filter_map(|pod| policies::index_of(pod));
     // There may have been more once.
     let wanted = value["spec"]["completions"].as_u64().and_then(|all| usize::try_from(all).ok());
     let is_wanted = |index: &usize| wanted.is_none_or(|wanted| *index < wanted);
-    known.chain(done).filter(is_wanted).collect()
+    known.chain(done.filter(is_wanted).map(|index| index..index.saturating_add(1))).collect()
 }
 
 /// Reads indexes written as `0-2,5`, those that a Job has.
-fn spans<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = usize> + use<'a> {
+fn spans<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = Range<usize>> + use<'a> {
     let wanted = job["spec"]["completions"].as_u64().and_then(|all| usize::try_from(all).ok());
     let end = wanted.unwrap_or(0);
-    let span = move |span: &str| -> Option<std::ops::Range<usize>> {
+    let span = move |span: &str| -> Option<Range<usize>> {
         let (first, last) = span.split_once('-').unwrap_or((span, span));
         let last: usize = last.parse().ok()?;
         Some(first.parse().ok()?..last.saturating_add(1).min(end))
     };
-    text.split(',').filter_map(span).flatten()
-}
-
-/// Indexes as `0-2,5`.
-fn written(indexes: &BTreeSet<usize>) -> String {
-    let mut spans: Vec<(usize, usize)> = Vec::new();
-    for &index in indexes {
-        match spans.last_mut() {
-            Some((_, last)) if *last + 1 == index => *last = index,
-            _ => spans.push((index, index)),
-        }
-    }
-    let span = |(first, last): (usize, usize)| {
-        if first == last { first.to_string() } else { format!("{first}-{last}") }
-    };
-    spans.into_iter().map(span).collect::<Vec<_>>().join(",")
+    text.split(',').filter_map(span)
 }
 
 fn condition(of_type: &str, reason: &str, message: &str, moment: &str) -> Value {
@@ -343,7 +331,7 @@ fn start(
         None => parallel,
     };
     let is_indexed = text(value, "spec.completionMode") == "Indexed";
-    let missing = wanted.saturating_sub(active.len());
+    let missing = wanted.saturating_sub(active.len()).min(CREATES_MAX);
     if missing == 0 {
         let surplus = active.len().saturating_sub(wanted);
         let mut leaving = active.to_vec();
@@ -373,16 +361,16 @@ fn start(
         plan.look_again(left);
         return;
     }
-    let taken = |index: usize| {
-        let counts = |pod: &&&Arc<Object>| pod.pod().phase != Phase::Failed && !pod.is_terminating;
-        so_far.is_over(index)
-            || all.iter().filter(counts).any(|pod| pod.label(INDEX) == Some(&index.to_string()))
-    };
+    let counts = |pod: &&&Arc<Object>| pod.pod().phase != Phase::Failed && !pod.is_terminating;
+    let taken: BTreeSet<_> =
+        all.iter().filter(counts).filter_map(|pod| policies::index_of(pod)).collect();
     let failures_of = |index: usize| failures.counts.get(&index).copied().unwrap_or(0);
     let last =
         value["spec"]["completions"].as_i64().map_or(0, |all| usize::try_from(all).unwrap_or(0));
     let mut free = Vec::new();
-    for index in (0..last).filter(|index| is_indexed && !taken(*index)) {
+    let indexes = IndexSet::from_iter(is_indexed.then_some(0..last));
+    let pending = indexes.difference(&so_far.indexes).difference(&failures.given_up);
+    for index in pending.iter().filter(|index| !taken.contains(index)) {
         if free.len() == missing {
             break;
         }
@@ -394,7 +382,11 @@ fn start(
         }
     }
     let mut free = free.into_iter();
+    let mut budget = CreateBudget::default();
     for _ in 0..missing {
+        if budget.is_exhausted(plan) {
+            return;
+        }
         let mut pod = pod_of(&value["spec"]["template"], object);
         match pod["metadata"].get_mut("finalizers").and_then(Value::as_array_mut) {
             Some(finalizers) => finalizers.push(TRACKING.into()),

@@ -9,6 +9,7 @@ use tripod_objects::{
     time,
 };
 
+use super::create_budget::CreateBudget;
 use super::workload::{claimed, dispensable, is_active, is_available, not_made, pod_of};
 use crate::{
     controller::{Controller, Now, Plan, Write, own, owners},
@@ -83,7 +84,11 @@ impl Controller for Replicas {
         if !object.is_terminating && plan.writes.is_empty() {
             // Where one was refused, one is enough to find out whether that has changed.
             let step = if is_true(&value, FAILURE) { 1 } else { STEP_MAX };
+            let mut budget = CreateBudget::default();
             for _ in 0..wanted.saturating_sub(active.len()).min(step) {
+                if budget.is_exhausted(&plan) {
+                    break;
+                }
                 let pod = pod_of(&value["spec"]["template"], object);
                 let namespace = key.namespace.to_string();
                 plan.writes.push(Write::Create { resource: pods(), namespace, object: pod });

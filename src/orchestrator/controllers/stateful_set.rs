@@ -12,6 +12,7 @@ use tripod_objects::{
     status::Status,
 };
 
+use super::create_budget::CreateBudget;
 use super::workload::{
     REVISION, claimed, is_active, is_available, owner_of, pod_of, remember, tell_refusal,
     template_hash,
@@ -169,11 +170,16 @@ impl Set<'_> {
     /// The next step towards what is wanted.
     fn advance(&self, plan: &mut Plan) {
         let in_order = text(self.value, "spec.podManagementPolicy") != "Parallel";
+        let mut budget = CreateBudget::default();
         for number in self.numbers.clone() {
-            let found = self.pods.iter().find(|(known, _)| *known == number).map(|(_, pod)| *pod);
+            if budget.is_exhausted(plan) {
+                return;
+            }
+            let position = self.pods.binary_search_by_key(&number, |(ordinal, _)| *ordinal);
+            let found = position.ok().map(|position| self.pods[position].1);
             let waits = match found {
                 None => {
-                    self.make(number, plan);
+                    self.make(number, &mut budget, plan);
                     true
                 }
                 Some(pod) if pod.is_terminating => true,
@@ -257,7 +263,7 @@ impl Set<'_> {
     }
 
     /// Makes the pod of a number with its claims, or takes in one that nobody controls.
-    fn make(&self, number: i64, plan: &mut Plan) {
+    fn make(&self, number: i64, budget: &mut CreateBudget, plan: &mut Plan) {
         let namespace = &*self.object.key.namespace;
         let name = format!("{}-{number}", self.object.key.name);
         let place = Key::new(namespace, &name);
@@ -297,6 +303,9 @@ impl Set<'_> {
             spec.insert("subdomain".to_owned(), service.into());
         }
         for claim in items(self.value, "spec.volumeClaimTemplates") {
+            if budget.is_exhausted(plan) {
+                return;
+            }
             self.claim(claim, &name, &mut pod, plan);
         }
         plan.writes.push(Write::Create {

@@ -413,3 +413,20 @@ fn a_pod_of_high_priority_drives_out_as_little_as_it_must() {
     // The modest one is older, and of the same priority: the place was not kept for it.
     assert_eq!(&*memory.world.get(pods(), &high).unwrap().pod().node, "n");
 }
+
+#[test]
+fn large_pods_are_processed_in_small_batches() {
+    let mut memory = Memory::new(vec![Box::new(Scheduler)]);
+    let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(40_000)] });
+    for number in 0..20 {
+        let metadata = json!({ "name": format!("p{number}") });
+        let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
+        memory.create(pods(), "default", pod);
+    }
+    assert_eq!(memory.decide(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
+    memory.restart();
+    memory.settle();
+    for pod in memory.pods() {
+        assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
+    }
+}

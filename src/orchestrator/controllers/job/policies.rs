@@ -1,11 +1,11 @@
 //! What a Job makes of pods that fail, and when enough of it is done: its policies, and a limit for each index.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 use tripod_objects::meta::{items, text};
 
-use super::{INDEX, spans};
+use super::{INDEX, IndexSet, spans};
 use crate::object::{Object, Phase};
 
 /// How many pods of an index had failed before this one, as an annotation.
@@ -91,7 +91,7 @@ pub(super) struct Failures {
     /// How often each has failed. Every pod knows how often that was before it.
     pub(super) counts: BTreeMap<usize, u64>,
     /// Those that are given up.
-    pub(super) given_up: BTreeSet<usize>,
+    pub(super) given_up: IndexSet,
 }
 
 impl Failures {
@@ -99,10 +99,8 @@ impl Failures {
         let Some(limit) = job["spec"]["backoffLimitPerIndex"].as_u64() else {
             return Self::default();
         };
-        let mut found = Self {
-            given_up: spans(job, text(job, "status.failedIndexes")).collect(),
-            ..Self::default()
-        };
+        let mut found = Self::default();
+        let mut failed: Vec<_> = spans(job, text(job, "status.failedIndexes")).collect();
         for pod in pods {
             let Some(index) = index_of(pod) else { continue };
             let before = pod.value()["metadata"]["annotations"][FAILURES].as_str().map(str::parse);
@@ -123,22 +121,24 @@ impl Failures {
             let count = found.counts.entry(index).or_default();
             *count = (*count).max(before + own);
             if is_last || *count > limit {
-                found.given_up.insert(index);
+                failed.push(index..index.saturating_add(1));
             }
         }
         // There may have been more once.
         let wanted = job["spec"]["completions"].as_u64().unwrap_or(0);
-        found.given_up.retain(|index| u64::try_from(*index).is_ok_and(|index| index < wanted));
+        failed.retain(|interval| u64::try_from(interval.start).is_ok_and(|index| index < wanted));
+        found.given_up = failed.into_iter().collect();
         found
     }
 }
 
 /// The rule by which a Job has succeeded before all of it is done.
-pub(super) fn enough(job: &Value, done: &BTreeSet<usize>) -> Option<String> {
+pub(super) fn enough(job: &Value, done: &IndexSet) -> Option<String> {
     let is_met = |rule: &Value| {
-        let named = rule["succeededIndexes"].as_str().map(|text| spans(job, text).collect());
+        let named: Option<IndexSet> =
+            rule["succeededIndexes"].as_str().map(|text| spans(job, text).collect());
         let (count, all) = match &named {
-            Some(named) => (done.intersection(named).count(), BTreeSet::len(named)),
+            Some(named) => (named.len() - named.difference(done).len(), named.len()),
             None => (done.len(), usize::MAX),
         };
         let wanted = rule["succeededCount"].as_u64().and_then(|count| usize::try_from(count).ok());

@@ -1,0 +1,123 @@
+//! Extreme values in Kubernetes objects must not stop a member or its controllers, including after
+//! a restart with those objects in the store.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use crate::support::{
+    cluster::{Cluster, Options, START_LIMIT},
+    kube::Kube,
+    port::Port,
+    wait,
+};
+
+/// Limits the data segment to 3 GiB, so that a regression cannot exhaust the host's memory.
+const MEMORY_LIMIT: [&str; 3] = ["sh", "-c", "ulimit -d 3145728 && exec \"$0\" \"$@\""];
+
+/// One member with the Kubernetes API and a simulated node.
+struct Fixture {
+    cluster: Cluster,
+    port: Port,
+    kube: Kube,
+}
+
+impl Fixture {
+    async fn start() -> Result<Self> {
+        let port = Port::claim()?;
+        let listen = format!("--orchestrator-listen=127.0.0.1:{}", port.number);
+        let mut cluster =
+            Cluster::prepare(Options::candidate(1)?.flag("--sim-nodes=1").flag(listen))?;
+        cluster.members[0].start_under(&MEMORY_LIMIT)?;
+        cluster.healthy().await?;
+        let dir = &cluster.members[0].data_dir;
+        let kube =
+            wait::eventually("a kubeconfig", START_LIMIT, || async { Kube::of(dir) }).await?;
+        Ok(Self { cluster, port, kube })
+    }
+
+    async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value> {
+        let call = || self.kube.call(self.port.number, method, path, &body);
+        wait::eventually(path, START_LIMIT, call).await
+    }
+
+    /// Waits until the field at the JSON `pointer` has the expected value, and returns the object.
+    async fn wait_for(&self, path: &str, pointer: &str, expected: Value) -> Result<Value> {
+        wait::eventually(path, START_LIMIT * 3, || async {
+            let object = self.kube.call(self.port.number, "GET", path, &Value::Null).await?;
+            let actual = object.pointer(pointer);
+            ensure!(actual == Some(&expected), "{pointer} is {actual:?}, expected {expected}");
+            Ok(object)
+        })
+        .await
+    }
+
+    /// Creates a workload in a new namespace with a quota of two pods, and waits for both pods.
+    async fn run_workload(&self, namespace: &str, kind: &str, mut spec: Value) -> Result<()> {
+        self.call("POST", "/api/v1/namespaces", json!({ "metadata": { "name": namespace } }))
+            .await?;
+        let quotas = format!("/api/v1/namespaces/{namespace}/resourcequotas");
+        let quota = json!({ "metadata": { "name": "q" }, "spec": { "hard": { "pods": "2" } } });
+        self.call("POST", &quotas, quota).await?;
+        self.wait_for(&quotas, "/items/0/status/used/pods", json!("0")).await?;
+        spec["template"]["metadata"] = json!({ "labels": { "app": "a" } });
+        let group = if kind == "Job" {
+            spec["template"]["spec"]["restartPolicy"] = "Never".into();
+            "batch"
+        } else {
+            spec["selector"] = json!({ "matchLabels": { "app": "a" } });
+            "apps"
+        };
+        let path = format!("/apis/{group}/v1/namespaces/{namespace}/{}s", kind.to_lowercase());
+        self.call("POST", &path, json!({ "metadata": { "name": "a" }, "spec": spec })).await?;
+        self.wait_for(&quotas, "/items/0/status/used/pods", json!("2")).await.map(drop)
+    }
+
+    /// Checks that controllers reconcile new objects before and after a restart, without a panic.
+    async fn assert_survives_restart(mut self) -> Result<()> {
+        let spec = json!({ "replicas": 2, "template": sleep_template("infinity") });
+        self.run_workload("before-restart", "ReplicaSet", spec.clone()).await?;
+        self.cluster.members[0].kill()?;
+        self.cluster.members[0].start_under(&MEMORY_LIMIT)?;
+        self.cluster.healthy().await?;
+        self.run_workload("after-restart", "ReplicaSet", spec).await?;
+        let log = self.cluster.members[0].log();
+        let panic = log.lines().find(|line| line.contains("panicked"));
+        ensure!(panic.is_none(), "{panic:?}");
+        self.cluster.close()
+    }
+}
+
+fn sleep_template(seconds: &str) -> Value {
+    json!({ "spec": { "containers": [{ "name": "c", "image": "i", "command": ["sleep", seconds] }] } })
+}
+
+#[tokio::test]
+async fn maximum_replica_counts_do_not_exhaust_memory() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let indexed = json!({
+        "completionMode": "Indexed", "completions": i32::MAX, "parallelism": 2,
+        "successPolicy": { "rules": [{ "succeededIndexes": "0-2147483646" }] },
+    });
+    let stateful = json!({ "podManagementPolicy": "Parallel", "replicas": i32::MAX });
+    for (namespace, kind, mut spec) in [
+        ("indexed", "Job", indexed),
+        ("completions", "Job", json!({ "completions": i32::MAX, "parallelism": 2 })),
+        ("parallel", "Job", json!({ "parallelism": i32::MAX })),
+        ("stateful", "StatefulSet", stateful),
+    ] {
+        spec["template"] = sleep_template("infinity");
+        fixture.run_workload(namespace, kind, spec).await?;
+    }
+    let status = json!({ "status": { "completedIndexes": "2-2147483640" } });
+    fixture.call("PATCH", "/apis/batch/v1/namespaces/indexed/jobs/a/status", status).await?;
+    fixture.assert_survives_restart().await
+}
+
+#[tokio::test]
+async fn large_pod_templates_do_not_exhaust_memory() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let mut spec = json!({ "replicas": 500, "template": sleep_template("infinity") });
+    spec["template"]["spec"]["containers"][0]["args"] = vec!["a"; 200_000].into();
+    fixture.run_workload("large", "ReplicaSet", spec).await?;
+    fixture.assert_survives_restart().await
+}
