@@ -34,6 +34,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Objects looked at before new changes are taken in.
 const ROUND: usize = 512;
+/// Longest requeue delay. Delays come from objects and could otherwise overflow an `Instant`.
+const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A controller's place in the list, and an object.
 type Job = (usize, Key);
@@ -204,7 +206,7 @@ impl Manager {
 
     fn later(&mut self, job: Job, after: Duration) {
         self.timer += 1;
-        let at = (Instant::now() + after, self.timer);
+        let at = (Instant::now() + after.min(REQUEUE_DELAY_MAX), self.timer);
         if let Some(standing) = self.standings.get_mut(&job)
             && let Some(old) = standing.timer.replace(at)
         {

@@ -287,7 +287,7 @@ pub fn delete(resource: &Resource, old: &Value, how: &Deletion, now: i64) -> Del
     let meta = inner(&mut new, "metadata");
     let known = meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64);
     if !meta.contains_key("deletionTimestamp") || known.is_some_and(|known| grace < known) {
-        meta.insert("deletionTimestamp".to_owned(), time::format(now + grace).into());
+        meta.insert("deletionTimestamp".to_owned(), time::format(now.saturating_add(grace)).into());
         meta.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
     }
     if resource.kind == "Namespace" {

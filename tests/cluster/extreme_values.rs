@@ -3,6 +3,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::{
     cluster::{Cluster, Options, START_LIMIT},
@@ -119,5 +120,39 @@ async fn large_pod_templates_do_not_exhaust_memory() -> Result<()> {
     let mut spec = json!({ "replicas": 500, "template": sleep_template("infinity") });
     spec["template"]["spec"]["containers"][0]["args"] = vec!["a"; 200_000].into();
     fixture.run_workload("large", "ReplicaSet", spec).await?;
+    fixture.assert_survives_restart().await
+}
+
+#[tokio::test]
+async fn maximum_durations_do_not_stop_controllers() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let mut template = sleep_template(&i64::MAX.to_string());
+    template["spec"]["terminationGracePeriodSeconds"] = i64::MAX.into();
+    template["spec"]["tolerations"] =
+        json!([{ "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": i64::MAX }]);
+    let spec = json!({ "parallelism": 2, "activeDeadlineSeconds": i64::MAX, "template": template });
+    fixture.run_workload("durations", "Job", spec).await?;
+    let pods = "/api/v1/namespaces/durations/pods";
+    fixture.wait_for(pods, "/items/1/status/phase", json!("Running")).await?;
+    let list = fixture.wait_for(pods, "/items/0/status/phase", json!("Running")).await?;
+    let pod = &list["items"][0];
+
+    let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+    let taint = json!({ "spec": { "taints": [{ "key": "test", "effect": "NoExecute" }] } });
+    fixture.call("PATCH", &format!("/api/v1/nodes/{node}"), taint).await?;
+
+    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+    let deleted = fixture.call("DELETE", &format!("{pods}/{name}"), Value::Null).await?;
+    assert_eq!(deleted["metadata"]["deletionTimestamp"], "9999-12-31T23:59:59Z");
+
+    let mut watch = fixture.kube.connect(fixture.port.number, &[]).await?;
+    let request =
+        format!("GET {pods}?watch=1&timeoutSeconds={} HTTP/1.1\r\nhost: a\r\n\r\n", i64::MAX);
+    watch.write_all(request.as_bytes()).await?;
+    watch.flush().await?;
+    let mut status = [0; 12];
+    tokio::time::timeout(START_LIMIT, watch.read_exact(&mut status)).await??;
+    assert_eq!(&status, b"HTTP/1.1 200");
+
     fixture.assert_survives_restart().await
 }

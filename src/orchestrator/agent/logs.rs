@@ -48,7 +48,7 @@ impl Wish {
     pub(crate) fn of(request: &Value) -> Self {
         let since = request["sinceSeconds"]
             .as_i64()
-            .map(|seconds| (crate::client::now() - seconds) * 1_000_000);
+            .map(|seconds| crate::client::now().saturating_sub(seconds).saturating_mul(1_000_000));
         let number =
             |field: &str| request[field].as_u64().and_then(|number| usize::try_from(number).ok());
         Self {

@@ -30,6 +30,8 @@ use crate::{
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// A watch without a time of its own ends after this, so that clients spread over the members again.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
+/// Upper bound on `timeoutSeconds`, which could otherwise overflow an `Instant`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Bytes of events sent in one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -120,7 +122,7 @@ impl Api {
             bookmarks: query
                 .is_true("allowWatchBookmarks")
                 .then_some((now + BOOKMARK_INTERVAL, BOOKMARK_INTERVAL)),
-            deadline: now + timeout,
+            deadline: now + timeout.min(TIMEOUT_MAX),
             has_ended,
         };
         let pieces = stream::unfold(running, |mut running| async {

@@ -269,7 +269,7 @@ fn founded(object: &Arc<Object>, deployment: &Value, old: &[Set], limits: &Limit
     let mut selector = deployment["spec"]["selector"].clone();
     inner(&mut selector, "matchLabels").insert(HASH.to_owned(), hash.clone().into());
     let mut annotations = shared_annotations(deployment);
-    annotations.insert(REVISION.to_owned(), (latest(old) + 1).to_string().into());
+    annotations.insert(REVISION.to_owned(), latest(old).saturating_add(1).to_string().into());
     let size = first_size(deployment, old, limits);
     let mut set = json!({
         "metadata": {
@@ -316,7 +316,7 @@ fn shared_annotations(deployment: &Value) -> Map<String, Value> {
 /// A template that comes back becomes the latest revision, and has what its Deployment says of it.
 fn adopt(deployment: &Value, new: &Set, old: &[Set], plan: &mut Plan) {
     let mut wanted = shared_annotations(deployment);
-    let revision = (latest(old) + 1).max(new.revision());
+    let revision = latest(old).saturating_add(1).max(new.revision());
     wanted.insert(REVISION.to_owned(), revision.to_string().into());
     let known = &new.value["metadata"]["annotations"];
     if wanted.iter().any(|(key, value)| known[key] != *value) {
@@ -344,7 +344,7 @@ fn share_out(deployment: &Value, new: &Set, old: &[Set], limits: &Limits, plan: 
     let mut shares = Vec::new();
     for set in &sets {
         // Rounded to the nearest.
-        let share = (2 * set.wanted * allowed + total) / (2 * total) - set.wanted;
+        let share = (set.wanted * allowed).saturating_add(total / 2) / total - set.wanted;
         let share = share.clamp(0, left);
         left -= share;
         shares.push(share);
@@ -437,7 +437,7 @@ fn scale_as_it_is(
     }
     let mut left = allowed - total;
     for set in &sets {
-        let part = (allowed - total) * set.wanted / total;
+        let part = (allowed - total).saturating_mul(set.wanted) / total;
         let part = if set.object.uid == largest.object.uid { continue } else { part };
         left -= part;
         if part != 0 {

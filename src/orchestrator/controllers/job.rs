@@ -256,7 +256,11 @@ fn end_of(
         None => done > 0 && active.is_empty(),
     };
     let left = value["spec"]["activeDeadlineSeconds"].as_i64().and_then(|seconds| {
-        Some(time::parse(text(next, "status.startTime"))? + seconds - now.seconds)
+        Some(
+            time::parse(text(next, "status.startTime"))?
+                .saturating_sub(now.seconds)
+                .saturating_add(seconds),
+        )
     });
     if let Some(left) = left.and_then(|left| u64::try_from(left).ok()).filter(|left| *left > 0) {
         plan.look_again(Duration::from_secs(left));

@@ -221,7 +221,7 @@ fn evict(node: &Value, is_lost: bool, world: &World, now: Now, plan: &mut Plan) 
             };
             if let Some(seconds) = toleration["tolerationSeconds"].as_i64() {
                 let since = time::parse(text(taint, "timeAdded")).unwrap_or(now.seconds);
-                let left = if is_lost { 0 } else { since + seconds - now.seconds };
+                let left = if is_lost { 0 } else { seconds.saturating_add(since - now.seconds) };
                 patience = Some(patience.map_or(left, |known| known.min(left)));
             }
         }

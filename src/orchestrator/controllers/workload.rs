@@ -167,14 +167,16 @@ pub(super) fn is_available(
 
 /// A number, or a part of all.
 pub(super) fn share_of(value: &Value, all: i64, rounds_up: bool) -> i64 {
-    match value {
+    let count = match value {
         Value::String(text) => {
             let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
-            let product = percent * all;
-            if rounds_up { (product + 99) / 100 } else { product / 100 }
+            let product = percent.saturating_mul(all);
+            if rounds_up { product.saturating_add(99) / 100 } else { product / 100 }
         }
         other => other.as_i64().unwrap_or(0),
-    }
+    };
+    // Replica counts are int32; callers add and multiply the result.
+    count.clamp(0, i32::MAX.into())
 }
 
 /// What a pod says its end would cost; the others end first.
@@ -241,7 +243,7 @@ pub(super) fn remember(
     match known.iter().find(|(_, one)| *one.key.name == *name) {
         Some((revision, one)) if *revision < latest => {
             let mut newest = one.value();
-            newest["revision"] = (latest + 1).into();
+            newest["revision"] = latest.saturating_add(1).into();
             plan.writes.push(Write::update(one, newest));
         }
         Some(_) => {}
@@ -263,7 +265,7 @@ pub(super) fn remember(
                     "name": name, "labels": labels, "ownerReferences": [owner_of(object)],
                     "annotations": value["metadata"]["annotations"],
                 },
-                "data": { "spec": { "template": template } }, "revision": latest + 1,
+                "data": { "spec": { "template": template } }, "revision": latest.saturating_add(1),
             });
             let namespace = object.key.namespace.to_string();
             plan.writes.push(Write::Create {

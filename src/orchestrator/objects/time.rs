@@ -45,6 +45,8 @@ pub fn format_micro(micros: i64) -> String {
 }
 
 fn moment(seconds: i64) -> String {
+    // RFC 3339 years have four digits; clients fail to decode a list that contains a later time.
+    let seconds = seconds.min(253_402_300_799);
     let (year, month, day) = date_of(seconds.div_euclid(DAY_S));
     let of_day = seconds.rem_euclid(DAY_S);
     let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);

@@ -158,7 +158,7 @@ impl Life<'_> {
         }
         let started = time::parse(text(&status, "state.running.startedAt"));
         if let (Some(started), Some(end)) = (started, way.end) {
-            let left = started + end.after_s - self.now;
+            let left = end.after_s.saturating_add(started - self.now);
             if left > 0 {
                 self.look_again(left);
             } else {
@@ -206,7 +206,7 @@ impl Life<'_> {
     /// Starts what has failed once more: the first time at once, then after growing pauses.
     fn restart(&mut self, status: &mut Value) {
         let count = status["restartCount"].as_i64().unwrap_or(0);
-        let pause = if count == 0 { 0 } else { (PAUSE_S << (count - 1).min(5)).min(PAUSE_MAX_S) };
+        let pause = if count <= 0 { 0 } else { (PAUSE_S << (count - 1).min(5)).min(PAUSE_MAX_S) };
         let ended = time::parse(text(status, "lastState.terminated.finishedAt"));
         let left = ended.unwrap_or(self.now) + pause - self.now;
         if left <= 0 {

@@ -192,9 +192,10 @@ fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
         container["resources"][kind][name].as_str().and_then(Quantity::parse)
     };
     let cpu = |kind| amount(kind, "cpu").map(Quantity::milli);
-    let shares = cpu("requests").or(cpu("limits")).unwrap_or(0) * 1024 / 1000;
-    let quota =
-        cpu("limits").filter(|milli| *milli > 0).map(|milli| (milli * PERIOD_US / 1000).max(1000));
+    let shares = cpu("requests").or(cpu("limits")).unwrap_or(0).saturating_mul(1024) / 1000;
+    let quota = cpu("limits")
+        .filter(|milli| *milli > 0)
+        .map(|milli| (milli.saturating_mul(PERIOD_US) / 1000).max(1000));
     proto::LinuxContainerResources {
         cpu_period: if quota.is_some() { PERIOD_US } else { 0 },
         cpu_quota: quota.unwrap_or(0),

@@ -332,7 +332,7 @@ impl Worker {
             // It stops in any case.
             let _ = self.hook(pod, seen, name, id, "preStop", limit).await;
         }
-        let left = (grace_s - (now() - began)).max(1);
+        let left = grace_s.saturating_sub(now() - began).max(1);
         self.parts.engine.stop_container(id, left).await
     }
 

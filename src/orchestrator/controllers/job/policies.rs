@@ -119,7 +119,7 @@ impl Failures {
                 Verdict::Counts | Verdict::FailsJob(_) => (1, false),
             };
             let count = found.counts.entry(index).or_default();
-            *count = (*count).max(before + own);
+            *count = (*count).max(u64::saturating_add(before, own));
             if is_last || *count > limit {
                 failed.push(index..index.saturating_add(1));
             }
