@@ -309,7 +309,7 @@ mod tests {
             "leader-preference: [\"production\", \"recovery\", \"remote\"]",
             "listen-client-urls: https://10.81.2.1:2379",
             "initial-learners: r2=https://10.81.3.2:2380,r3=https://10.81.3.3:2380",
-            "lost-center-timeout: 300s",
+            "lost-center-timeout: 0s",
             "election-timeout: 1000",
             "  client-cert-auth: true",
         ] {
@@ -351,5 +351,14 @@ mod tests {
         let endpoints = endpoints(&Manifest::parse(CITY).unwrap());
         assert_eq!(endpoints[0], "https://10.81.1.1:2379");
         assert_eq!(endpoints.len(), 7);
+    }
+
+    #[test]
+    fn vote_suspension_is_opt_in() {
+        for (option, timeout) in [("", "0s"), ("lost-center-seconds: 300\n", "300s")] {
+            let manifest = Manifest::parse(&format!("{CITY}{option}")).unwrap();
+            let config = file(&machines(&manifest, &[])[0], CONFIG_FILE);
+            assert!(config.contains(&format!("lost-center-timeout: {timeout}\n")), "{config}");
+        }
     }
 }

@@ -42,7 +42,8 @@ pub struct Manifest {
     pub round_trip_ms: Spanned<RoundTrips>,
     /// Seconds after which a center that is lost as a whole has no votes until it is back, so that one more member may
     /// fail; 0 never.
-    #[serde(default = "five_minutes")]
+    /// Disabled by default, because it can leave the cluster without a quorum after a second failure.
+    #[serde(default)]
     pub lost_center_seconds: u32,
     /// What writes wait for that do not say it themselves: a quorum, or the other site, too.
     #[serde(default)]
@@ -57,10 +58,6 @@ pub struct Manifest {
     /// Certificates everywhere, for members and clients. Without them whoever reaches the ports may do everything.
     #[serde(default = "yes")]
     pub tls: bool,
-}
-
-fn five_minutes() -> u32 {
-    300
 }
 
 fn yes() -> bool {
