@@ -195,7 +195,7 @@ fn a_remote_center_that_stands_still_is_noticed_and_recovers(city: &City) -> Res
 #[test]
 fn a_write_for_the_other_city_takes_one_round_trip() -> Result<()> {
     let _alone = ONE_AT_A_TIME.lock();
-    if !lab::enter("centers::a_write_for_the_other_city_takes_one_round_trip")? {
+    if !lab::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -357,9 +357,8 @@ fn check_drill(report: &str) -> Result<(f64, bool)> {
 /// In a network of its own, as whoever starts it has addresses of the manifest elsewhere.
 #[test]
 fn any_center_may_be_lost_and_the_leader_comes_home() -> Result<()> {
-    const NAME: &str = "centers::any_center_may_be_lost_and_the_leader_comes_home";
     let _alone = ONE_AT_A_TIME.lock();
-    if !lab::enter(NAME)? {
+    if !lab::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -438,7 +437,7 @@ fn any_center_may_be_lost_and_the_leader_comes_home() -> Result<()> {
 fn a_lost_center_has_no_votes_until_it_is_back() -> Result<()> {
     const PATIENCE: Duration = Duration::from_secs(5);
     let _alone = ONE_AT_A_TIME.lock();
-    if !lab::enter("centers::a_lost_center_has_no_votes_until_it_is_back")? {
+    if !lab::enter()? {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;

@@ -24,8 +24,6 @@ use crate::{
     },
 };
 
-/// This test, as the test program calls it.
-const NAME: &str = "leader_faults::writes_go_on_as_soon_as_in_etcd_whatever_befalls_the_leader";
 /// Rounds of all faults when `TRIPOD_FAULT_ROUNDS` does not say otherwise.
 const ROUNDS: u64 = 2;
 /// Seconds that a fault lasts when `TRIPOD_FAULT_SECONDS` does not say otherwise.
@@ -186,7 +184,7 @@ fn is_late(tripod: &[Duration], etcd: &[Duration]) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_as_soon_as_in_etcd_whatever_befalls_the_leader() -> Result<()> {
-    if !lab::enter(NAME)? {
+    if !lab::enter()? {
         return Ok(());
     }
     let rounds = number("TRIPOD_FAULT_ROUNDS").unwrap_or(ROUNDS);

@@ -26,8 +26,6 @@ use crate::{
     },
 };
 
-/// This test, as the test program calls it.
-const NAME: &str = "storm::clients_were_told_the_truth_whatever_faults_overlapped";
 /// Length of the run in seconds when `TRIPOD_STORM_SECONDS` does not say otherwise.
 const SECONDS: u64 = 300;
 /// Time of trouble between two looks at what is there.
@@ -145,7 +143,7 @@ fn trouble(powered: &mut Powered, random: &mut Random, struck: &mut Struck) -> R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_were_told_the_truth_whatever_faults_overlapped() -> Result<()> {
-    if may_skip("a power cut")? || !lab::enter(NAME)? {
+    if may_skip("a power cut")? || !lab::enter()? {
         return Ok(());
     }
     let (seed, seconds) = (seed(), number("TRIPOD_STORM_SECONDS").unwrap_or(SECONDS));

@@ -24,9 +24,12 @@ const RULES: u32 = 1000;
 /// Time for a namespace to come up.
 const START_LIMIT: Duration = Duration::from_secs(10);
 
-/// True if this process runs on the router; else runs `test` there and tells how it went.
-pub(crate) fn enter(test: &str) -> Result<bool> {
-    if std::env::var_os(ENTERED).is_some() {
+/// True if this process runs on the router; else runs the calling test there and tells how it went.
+pub(crate) fn enter() -> Result<bool> {
+    let thread = std::thread::current();
+    let test = thread.name().context("lab::enter must be called on the test's own thread")?;
+    if let Some(marker) = std::env::var_os(ENTERED) {
+        fs::write(marker, test)?;
         run("ip", &["link", "set", "lo", "up"])?;
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot forward packets")?;
         return Ok(true);
@@ -36,10 +39,20 @@ pub(crate) fn enter(test: &str) -> Result<bool> {
     if !rustix::process::geteuid().is_root() {
         command.arg("--map-root-user");
     }
-    command.arg(std::env::current_exe()?).args(["--exact", test, "--nocapture"]);
-    let status = command.env(ENTERED, "1").status().context("cannot run unshare")?;
-    ensure!(status.success(), "{test} in a network of its own: {status}");
+    run_child_test(command.arg(std::env::current_exe()?), test)?;
     Ok(false)
+}
+
+/// Runs `test` in a child test binary and checks that it called [`enter`] and passed.
+///
+/// The exit status is not enough: the test harness also succeeds when no test matches the name.
+fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
+    let marker = tempfile::NamedTempFile::new()?;
+    command.args(["--exact", test, "--include-ignored", "--nocapture"]).env(ENTERED, marker.path());
+    let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(status.success(), "{test} failed in its network namespace: {status}");
+    ensure!(fs::read_to_string(marker.path())? == test, "the child process did not run {test}");
+    Ok(())
 }
 
 /// What the router loses of a member's traffic with the others.
@@ -155,5 +168,13 @@ fn finish(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {said}", output.status);
+    Ok(())
+}
+
+#[test]
+fn a_child_process_that_runs_no_test_is_an_error() -> Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    let result = run_child_test(command.stdout(Stdio::null()), "no_such_test");
+    ensure!(result.is_err_and(|error| error.to_string().contains("did not run")));
     Ok(())
 }
