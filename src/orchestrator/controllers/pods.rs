@@ -86,8 +86,11 @@ impl Controller for Events {
     }
 
     fn touched(&self, change: &Change, world: &World) -> Vec<Key> {
-        // The first one starts a clock that goes on by itself.
-        let is_first = own(change, events()).is_some() && world.all(events()).take(2).count() < 2;
+        // The sweep requeues itself while any Event exists, so one Event is enough to start it.
+        // A new leader sees every stored Event as added, including the first in key order.
+        let added = own(change, events()).filter(|_| change.before.is_none());
+        let is_first = added
+            .is_some_and(|key| world.all(events()).next().is_some_and(|first| first.key == key));
         if is_first { vec![Key::new("", "all")] } else { Vec::new() }
     }
 
@@ -108,5 +111,32 @@ impl Controller for Events {
             plan.look_again(LOOK);
         }
         plan
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::Memory;
+
+    #[test]
+    fn events_expire_after_a_cold_start() {
+        let mut memory = Memory::new(vec![Box::new(Events)]);
+        for name in ["b", "a", "c"] {
+            let pod = json!({ "kind": "Pod", "namespace": "default", "name": "p" });
+            memory.create(
+                events(),
+                "default",
+                json!({ "metadata": { "name": name }, "involvedObject": pod }),
+            );
+        }
+        memory.restart();
+        memory.settle();
+        assert_eq!(memory.world.all(events()).count(), 3);
+        memory.wait(Duration::from_secs(2 * EVENTS_S.unsigned_abs()));
+        memory.settle();
+        assert_eq!(memory.world.all(events()).count(), 0);
     }
 }
