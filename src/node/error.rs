@@ -71,6 +71,16 @@ pub enum StartError {
         /// What is wrong with it.
         detail: String,
     },
+    /// The data directory uses a storage format that was never released.
+    #[error(
+        "{} uses an unsupported pre-release storage format: save a snapshot with the build that \
+         wrote it, then run 'tripod snapshot restore' with a new data directory",
+        path.display()
+    )]
+    PreReleaseFormat {
+        /// The file or directory that identifies the format.
+        path: PathBuf,
+    },
     /// The store is damaged, and there is no other member to have its state from.
     #[error(
         "{damage}. This member is alone, so no other one can give its state back: restore a backup \

@@ -1,4 +1,4 @@
-//! What a member has stored: opened, moved over from earlier versions, or had from another member.
+//! What a member has stored: opened, or had from another member.
 
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 
@@ -6,14 +6,14 @@ use tripod_raft::{
     Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, Node, NodeId, Peer,
     PeerTransport, fetch_state,
 };
-use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine, former};
+use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine};
 
 use super::{EngineKind, StartError, identity};
 
 /// Folder of the store inside the member's directory.
 pub(super) const DIR: &str = "store";
-/// Where versions before it kept theirs.
-const FORMER_DIR: &str = "db";
+/// Entries of the member directory that identify an unsupported pre-release storage format.
+const PRE_RELEASE_ENTRIES: [&str; 2] = ["db", "db.current"];
 
 /// Everything that starts a member beside its store.
 pub(super) struct Start {
@@ -29,6 +29,10 @@ impl Start {
     /// Opens the store and starts consensus on it. A member whose store is damaged has its state from
     /// another one first. Blocks.
     pub(super) fn run(self, kind: EngineKind) -> Result<(Node, Arc<dyn Engine>), StartError> {
+        let pre_release = PRE_RELEASE_ENTRIES.map(|name| self.raft.data_dir.join(name));
+        if let Some(path) = pre_release.into_iter().find(|path| path.exists()) {
+            return Err(StartError::PreReleaseFormat { path });
+        }
         let damage = match self.begin(kind) {
             Err(RaftError::DamagedState(damage)) => damage,
             Err(error @ RaftError::ForeignLog { .. }) => {
@@ -47,11 +51,6 @@ impl Start {
         }
         // From here on the state is there to be installed, whatever happens.
         remove(&self.raft.data_dir.join(DIR))?;
-        let former = self.raft.data_dir.join(FORMER_DIR);
-        former::remove(&former).map_err(|source| {
-            let action = format!("remove {}", former.display());
-            StartError::Io { action, source }
-        })?;
         Ok(self.begin(kind)?)
     }
 
@@ -68,10 +67,7 @@ impl Start {
 }
 
 fn open(member_dir: &Path) -> Result<Arc<dyn Engine>, RaftError> {
-    let opened = DiskEngine::open(&member_dir.join(DIR)).and_then(|engine| {
-        former::move_in(&member_dir.join(FORMER_DIR), &engine)?;
-        Ok(Arc::new(engine))
-    });
+    let opened = DiskEngine::open(&member_dir.join(DIR)).map(Arc::new);
     match opened {
         Ok(engine) => Ok(engine),
         Err(error) if error.is_damage() => Err(RaftError::DamagedState(error.to_string())),

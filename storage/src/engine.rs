@@ -5,8 +5,6 @@
 //! | [`DiskEngine`] | a member's data directory: a log, with sled as its index |
 //! | [`MemoryEngine`] | tests and simulation; can lose its unsynced tail on demand |
 //!
-//! [`former`] brings the data of earlier versions into the first of them.
-//!
 //! Invariants, which one shared test set holds both engines to:
 //! - a batch is visible at once and survives a crash as a whole or not at all;
 //! - after `sync` every earlier batch survives a crash; without it, batches may be lost, but
@@ -14,7 +12,6 @@
 //! - a scan started during a write may see some pairs from before and some from after it.
 
 mod disk;
-pub mod former;
 mod memory;
 
 use std::{io, ops::Bound, sync::Arc};

@@ -48,3 +48,4 @@ mod slow_disk;
 mod snapshots;
 mod storm;
 mod tls;
+mod upgrade;

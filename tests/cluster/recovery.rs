@@ -1,9 +1,6 @@
 //! Stops, restarts and long absences: data, leases and watches go on where they were.
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -15,7 +12,6 @@ use crate::{
         client::Client,
         cluster::{Cluster, Member, Options, START_LIMIT},
         history::Change,
-        program::repository,
         wait,
     },
 };
@@ -327,35 +323,4 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64> {
         stream.message().await?.context("no answer").map(|answer| answer.ttl)
     };
     tokio::time::timeout(Duration::from_secs(2), call).await?
-}
-
-/// Data of a build from before the store had its own log: sled beside the same write-ahead log. `former.tar.gz` was
-/// written by one, with history, a compaction, a lease, a user, a role and a v2 key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_of_a_former_build_moves_over_at_the_first_start() -> Result<()> {
-    /// What that build said of itself.
-    const HASH: u32 = 1_292_282_755;
-    let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
-    let data = cluster.members[0].data_dir.clone();
-    std::fs::create_dir_all(&data)?;
-    let packed = repository().join("tests/cluster/former.tar.gz");
-    let mut tar = Command::new("tar");
-    let status = tar.arg("-xzf").arg(packed).arg("-C").arg(&data).status()?;
-    ensure!(status.success(), "tar: {status}");
-    for _ in 0..2 {
-        cluster.restart_missing().await?;
-        let client = cluster.members[0].client();
-        ensure!(client.hash_kv(0).await?.hash == HASH, "{:?}", client.hash_kv(0).await?);
-        ensure!(client.get("last").await?.kvs[0].value == "write");
-        ensure!(client.get("leased").await?.kvs[0].lease != 0);
-        let old = cluster.members[0].http().get("/v2/keys/old")?;
-        ensure!(old.text().contains("\"value\":\"v2\""), "{}", old.text());
-        let users = client.auth().user_list(pb::AuthUserListRequest {}).await?.into_inner().users;
-        ensure!(users == ["root"], "{users:?}");
-        cluster.members[0].kill()?;
-    }
-    let folder = |name: &str| data.join("member").join(name);
-    ensure!(folder("store").is_dir() && !folder("db").exists(), "it has not moved");
-    cluster.hush();
-    Ok(())
 }

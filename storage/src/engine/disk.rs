@@ -199,12 +199,6 @@ impl DiskEngine {
         Ok(Self { store: Arc::new(store), space: RwLock::new(space), is_in_use: true })
     }
 
-    /// Whether a whole state was ever put into the place of the first, empty one.
-    #[must_use]
-    pub fn was_replaced(&self) -> bool {
-        self.space().generation > 0
-    }
-
     fn space(&self) -> Arc<KeySpace> {
         self.space.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
