@@ -1,15 +1,10 @@
 //! Times as Go prints them.
 
 const NS_OF_S: i64 = 1_000_000_000;
-const S_OF_DAY: i64 = 86_400;
 
 /// RFC 3339 in UTC, with as many digits of the nanoseconds as are not zero.
 pub(super) fn rfc3339(ns: i64) -> String {
-    let (seconds, nanos) = (ns.div_euclid(NS_OF_S), ns.rem_euclid(NS_OF_S));
-    let (days, of_day) = (seconds.div_euclid(S_OF_DAY), seconds.rem_euclid(S_OF_DAY));
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{}Z", fraction(nanos))
+    jiff::Timestamp::from_nanosecond(ns.into()).expect("i64 nanoseconds are in range").to_string()
 }
 
 /// ".05" for 50 million nanoseconds; nothing for 0.
@@ -19,20 +14,6 @@ fn fraction(nanos: i64) -> String {
     }
     let digits = format!("{nanos:09}");
     format!(".{}", digits.trim_end_matches('0'))
-}
-
-/// Year, month and day of a day counted from 1970-01-01, by counting from March on.
-fn date(days: i64) -> (i64, i64, i64) {
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (era * 400 + year_of_era + i64::from(month <= 2), month, day)
 }
 
 /// A time span: "1h2m3.5s", "2m0s", "350ms".

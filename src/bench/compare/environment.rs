@@ -146,29 +146,9 @@ fn quoted(word: &str) -> String {
 
 /// `YYYY-MM-DD hh:mm UTC` of seconds since 1970 (proleptic Gregorian calendar).
 fn date_of(unix_time: u64) -> String {
-    let (mut days, seconds) = (unix_time / 86_400, unix_time % 86_400);
-    let leap =
-        |year: u64| year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
-    let mut year = 1970;
-    loop {
-        let length = if leap(year) { 366 } else { 365 };
-        if days < length {
-            break;
-        }
-        days -= length;
-        year += 1;
-    }
-    let february = if leap(year) { 29 } else { 28 };
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    let (hour, minute) = (seconds / 3600, seconds % 3600 / 60);
-    format!("{year:04}-{month:02}-{:02} {hour:02}:{minute:02} UTC", days + 1)
+    let seconds = i64::try_from(unix_time).unwrap_or(i64::MAX);
+    let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);
+    time.strftime("%Y-%m-%d %H:%M UTC").to_string()
 }
 
 #[cfg(test)]

@@ -2,31 +2,11 @@
 
 use std::fmt::Write as _;
 
+use jiff::{SignedDuration, civil::DateTime, fmt::temporal::Pieces};
+
 const DAY_S: i64 = 86_400;
-
-/// Year, month and day of a day counted from 1970.
-fn date_of(days: i64) -> (i64, i64, i64) {
-    // Years begin in March here, so that the leap day is the last one.
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let of_era = shifted.rem_euclid(146_097);
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let (month, carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (year + era * 400 + carry, month, day)
-}
-
-/// Days from 1970 to a date.
-fn days_to(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let month = if month > 2 { month - 3 } else { month + 9 };
-    let of_year = (153 * month + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
+/// The Unix epoch as a civil time. Unlike `jiff::Timestamp`, civil times cover all of year 9999.
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// `2026-12-19T00:45:04Z`, from seconds since 1970.
 #[must_use]
@@ -46,43 +26,20 @@ pub fn format_micro(micros: i64) -> String {
 
 fn moment(seconds: i64) -> String {
     // RFC 3339 years have four digits; clients fail to decode a list that contains a later time.
-    let seconds = seconds.min(253_402_300_799);
-    let (year, month, day) = date_of(seconds.div_euclid(DAY_S));
-    let of_day = seconds.rem_euclid(DAY_S);
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
+    format!("{:.0}", EPOCH.saturating_add(SignedDuration::from_secs(seconds)))
 }
 
 /// Microseconds since 1970 of a time in RFC 3339.
 #[must_use]
 pub fn parse_micro(text: &str) -> Option<i64> {
-    let (date, rest) = text.split_once(['T', 't'])?;
-    let mut date = date.splitn(3, '-').map(|part| part.parse::<i64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
-    let clock = rest.get(..8)?;
-    let mut clock = clock.splitn(3, ':').map(|part| part.parse::<i64>().ok());
-    let (hour, minute, second) = (clock.next()??, clock.next()??, clock.next()??);
-    let mut rest = rest.get(8..)?;
-    let mut micros = 0;
-    if let Some(fraction) = rest.strip_prefix('.') {
-        let digits = fraction.bytes().take_while(u8::is_ascii_digit).count();
-        let kept = fraction.get(..digits.min(6))?;
-        micros = format!("{kept:0<6}").parse().ok()?;
-        rest = fraction.get(digits..)?;
-    }
-    let offset = match rest {
-        "Z" | "z" => 0,
-        _ => {
-            let sign = if rest.starts_with('-') { -1 } else { 1 };
-            let (hours, minutes) = rest.get(1..)?.split_once(':')?;
-            sign * (hours.parse::<i64>().ok()? * 3600 + minutes.parse::<i64>().ok()? * 60)
-        }
-    };
-    let is_date = (1..=12).contains(&month) && (1..=31).contains(&day);
-    let is_time =
-        (0..24).contains(&hour) && (0..60).contains(&minute) && (0..=60).contains(&second);
-    let seconds = days_to(year, month, day) * DAY_S + hour * 3600 + minute * 60 + second - offset;
-    (is_date && is_time).then_some(seconds * 1_000_000 + micros)
+    // jiff also accepts ISO 8601 forms and zone annotations that RFC 3339 does not allow.
+    let bytes = text.as_bytes();
+    let has_seconds = matches!(bytes.get(10..17), Some([b'T' | b't', _, _, b':', _, _, b':']));
+    let has_offset = matches!(bytes, [.., b'Z' | b'z'] | [.., b'+' | b'-', _, _, b':', _, _]);
+    let pieces = Pieces::parse(text).ok().filter(|_| has_seconds && has_offset)?;
+    let local = pieces.date().to_datetime(pieces.time()?).duration_since(EPOCH);
+    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    i64::try_from((local - offset).as_nanos().div_euclid(1000)).ok()
 }
 
 /// Seconds since 1970 of a time in RFC 3339.
@@ -154,6 +111,21 @@ mod tests {
             (70_000_000, "2y80d"),
         ] {
             assert_eq!(age(seconds), want);
+        }
+    }
+
+    #[test]
+    fn times_are_limited_to_rfc_3339() {
+        assert_eq!(format(i64::MAX), "9999-12-31T23:59:59Z");
+        assert_eq!(parse("9999-12-31T23:59:59Z"), Some(253_402_300_799));
+        for invalid in [
+            "9223372036854775807-01-01T00:00:00Z",
+            "2026-02-30T00:00:00Z",
+            "2026-01-01 00:00:00Z",
+            "2026-01-01T00:00Z",
+            "2026-01-01T00:00:00Z[UTC]",
+        ] {
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 }

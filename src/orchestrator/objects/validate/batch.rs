@@ -1,5 +1,6 @@
 //! Rules for Jobs and CronJobs.
 
+use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
 
 use super::{Errors, affinity, natural, pod::template};
@@ -11,8 +12,6 @@ use crate::{
 
 /// Pods that may run at once for a Job whose pods are numbered.
 const INDEXED_MAX: i64 = 100_000;
-/// The time zones that there are, as IANA names them.
-const ZONES: &str = include_str!("../zones.txt");
 
 /// A Job's `spec`.
 pub(super) fn job(spec: &Value, at: &str, errors: &mut Errors) {
@@ -127,7 +126,7 @@ pub(super) fn cron_job(spec: &Value, errors: &mut Errors) {
             }
             _ => format!("unknown time zone {zone}"),
         };
-        if !ZONES.split_ascii_whitespace().any(|known| known == zone) {
+        if !is_time_zone(zone) {
             errors.push(FieldError::invalid("spec.timeZone", zone, &why));
         }
     }
@@ -142,6 +141,13 @@ pub(super) fn cron_job(spec: &Value, errors: &mut Errors) {
         let at = "spec.jobTemplate.spec.selector";
         errors.push(FieldError::invalid(at, own["selector"].clone(), why));
     }
+}
+
+/// Returns whether `name` is an IANA time zone. Names are case-sensitive, as in Kubernetes.
+///
+/// Uses the bundled database, so that the result does not depend on the host's tzdata.
+fn is_time_zone(name: &str) -> bool {
+    TimeZoneDatabase::bundled().get(name).is_ok_and(|zone| zone.iana_name() == Some(name))
 }
 
 #[cfg(test)]
@@ -207,5 +213,15 @@ mod tests {
                  \"Replace\"",
             ]
         );
+    }
+
+    #[test]
+    fn time_zones_are_exact_iana_names() {
+        for name in ["UTC", "Etc/UTC", "Asia/Shanghai", "US/Pacific", "Etc/GMT+8"] {
+            assert!(super::is_time_zone(name), "{name}");
+        }
+        for name in ["", "Local", "utc", "asia/shanghai", "Etc/Unknown", "Mars/Olympus"] {
+            assert!(!super::is_time_zone(name), "{name}");
+        }
     }
 }
