@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
 
+use ipnet::Ipv4Net;
 use tripod_objects::time;
 
 /// Time and chance, as arguments: tests choose them.
@@ -63,10 +64,7 @@ impl dyn Surroundings {
 
 /// A range of IPv4 addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Subnet {
-    base: u32,
-    bits: u8,
-}
+pub struct Subnet(Ipv4Net);
 
 /// Text that is no range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,58 +75,50 @@ impl FromStr for Subnet {
     type Err = NoSubnet;
 
     fn from_str(text: &str) -> Result<Self, NoSubnet> {
-        let parse = || {
-            let (base, bits) = text.split_once('/')?;
-            let bits: u8 = bits.parse().ok().filter(|bits| *bits <= 32)?;
-            let base = u32::from(base.parse::<Ipv4Addr>().ok()?);
-            Some(Self { base: base & mask(bits), bits })
-        };
-        parse().ok_or_else(|| NoSubnet(text.to_owned()))
+        let network: Ipv4Net = text.parse().map_err(|_| NoSubnet(text.to_owned()))?;
+        Ok(Self(network.trunc()))
     }
 }
 
 impl std::fmt::Display for Subnet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", Ipv4Addr::from(self.base), self.bits)
+        write!(f, "{}", self.0)
     }
-}
-
-fn mask(bits: u8) -> u32 {
-    u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0)
 }
 
 impl Subnet {
     /// How many addresses it has.
     #[must_use]
     pub fn size(self) -> u32 {
-        1_u32.checked_shl(32 - u32::from(self.bits)).unwrap_or(u32::MAX)
+        1_u32.checked_shl(32 - u32::from(self.0.prefix_len())).unwrap_or(u32::MAX)
     }
 
     /// The address at a place.
     #[must_use]
     pub fn at(self, place: u32) -> Ipv4Addr {
-        Ipv4Addr::from(self.base.wrapping_add(place))
+        Ipv4Addr::from(self.0.network().to_bits().wrapping_add(place))
     }
 
     /// It has the address.
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
-        u32::from(address) & mask(self.bits) == self.base
+        self.0.contains(&address)
     }
 
     /// They have addresses in common.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
-        let shorter = self.bits.min(other.bits);
-        self.base & mask(shorter) == other.base & mask(shorter)
+        self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
     /// A part of it with so many bits; `None` behind the last one.
     #[must_use]
     pub fn part(self, bits: u8, place: u32) -> Option<Self> {
-        let count = 1_u32.checked_shl(u32::from(bits.checked_sub(self.bits)?)).unwrap_or(u32::MAX);
+        let count = 1_u32
+            .checked_shl(u32::from(bits.checked_sub(self.0.prefix_len())?))
+            .unwrap_or(u32::MAX);
         let offset = place.checked_mul(1_u32.checked_shl(32 - u32::from(bits))?)?;
-        (place < count).then(|| Self { base: self.base + offset, bits })
+        Ipv4Net::new(self.at(offset), bits).ok().filter(|_| place < count).map(Self)
     }
 }
 

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use tokio::{
     io::AsyncWriteExt as _,
@@ -129,19 +130,17 @@ fn set(path: &str, value: &str) -> bool {
 }
 
 /// The range with so many bits around an address.
-fn around(address: Ipv4Addr, bits: u32) -> String {
-    let base = u32::from(address) & (u32::MAX << (32 - bits));
-    format!("{}/{bits}", Ipv4Addr::from(base))
+fn around(address: Ipv4Addr, bits: u8) -> String {
+    Ipv4Net::new_assert(address, bits).trunc().to_string()
 }
 
 impl Network {
     /// Prepares this machine: the list of plugins for the engine, forwarding, the DNS address.
     pub(crate) async fn start(parts: &Parts, node: &Value) -> Result<Self, Error> {
         let own = text(node, "spec.podCIDR").to_owned();
-        let base: Ipv4Addr =
-            own.split('/').next().and_then(|base| base.parse().ok()).ok_or_else(|| {
-                Error::Unfit(format!("the node's range of pod addresses, {own:?}, is none"))
-            })?;
+        let base: Ipv4Addr = own.parse().map(|cidr: Ipv4Net| cidr.addr()).map_err(|_| {
+            Error::Unfit(format!("the node's range of pod addresses, {own:?}, is none"))
+        })?;
         // Pods that reach the API server know it by this service.
         let service = parts.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
         let first: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
@@ -341,14 +340,9 @@ impl Network {
 async fn refuse_overlap(plan: &Plan) -> Result<(), Error> {
     let known = run("ip", &["-4", "-json", "address", "show"], "").await.map_err(Error::Unfit)?;
     let known: Value = serde_json::from_str(&known).unwrap_or_default();
-    let parse = |range: &str| {
-        let (base, bits) = range.split_once('/')?;
-        Some((u32::from(base.parse::<Ipv4Addr>().ok()?), bits.parse::<u32>().ok()?))
-    };
     let overlaps = |a: &str, b: &str| {
-        let (Some((a, a_bits)), Some((b, b_bits))) = (parse(a), parse(b)) else { return false };
-        let mask = u32::MAX.checked_shl(32 - a_bits.min(b_bits)).unwrap_or(0);
-        a & mask == b & mask
+        let (Ok(a), Ok(b)) = (a.parse::<Ipv4Net>(), b.parse::<Ipv4Net>()) else { return false };
+        a.contains(&b) || b.contains(&a)
     };
     for link in known.as_array().into_iter().flatten() {
         let name = text(link, "ifname");

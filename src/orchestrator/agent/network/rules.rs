@@ -6,6 +6,7 @@ use std::{
     net::Ipv4Addr,
 };
 
+use ipnet::Ipv4Net;
 use serde_json::Value;
 use tripod_objects::meta::{items, text};
 
@@ -198,10 +199,8 @@ fn chain(chains: &mut String, name: &str, protocol: &str, targets: &[Endpoint], 
 
 /// First and last address of a range.
 fn span(range: &str) -> Option<(u32, u32)> {
-    let (base, bits) = range.split_once('/')?;
-    let (base, bits): (Ipv4Addr, u32) = (base.parse().ok()?, bits.parse().ok()?);
-    let mask = u32::MAX.checked_shl(32_u32.checked_sub(bits)?).unwrap_or(0);
-    Some((u32::from(base) & mask, u32::from(base) | !mask))
+    let range: Ipv4Net = range.parse().ok()?;
+    Some((range.network().into(), range.broadcast().into()))
 }
 
 /// Whether a node may have these pod addresses. Agents write their own node: none takes more than a part of the pods' network,

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::{Errors, PORT, PORT_MAX, affinity, container::port, faults, names, one_of};
@@ -179,41 +180,14 @@ fn peer(peer: &Value, at: &str, errors: &mut Errors) {
     for (index, part) in items(block, "except").filter_map(Value::as_str).enumerate() {
         let at = format!("{at}.ipBlock.except[{index}]");
         let (Some(whole), Some(part_of)) = (whole, range(part, &at, errors)) else { continue };
-        if part_of.length <= whole.length
-            || part_of.is_v4 != whole.is_v4
-            || !whole.has(part_of.bits)
-        {
+        if part_of.prefix_len() <= whole.prefix_len() || !whole.contains(&part_of) {
             errors.push(FieldError::invalid(at, part, "must be a strict subset of `cidr`"));
         }
     }
 }
 
-/// Addresses that begin alike.
-#[derive(Clone, Copy)]
-struct Range {
-    is_v4: bool,
-    /// The address, its first bit highest.
-    bits: u128,
-    length: u32,
-}
-
-impl Range {
-    fn has(self, bits: u128) -> bool {
-        self.length == 0 || (self.bits ^ bits) >> (128 - self.length) == 0
-    }
-}
-
-fn range(text: &str, at: &str, errors: &mut Errors) -> Option<Range> {
-    let parse = || {
-        let (address, length) = text.split_once('/')?;
-        let length = length.parse().ok()?;
-        let (is_v4, bits, most) = match address.parse().ok()? {
-            IpAddr::V4(address) => (true, u128::from(address.to_bits()) << 96, 32),
-            IpAddr::V6(address) => (false, address.to_bits(), 128),
-        };
-        (length <= most).then_some(Range { is_v4, bits, length })
-    };
-    let range = parse();
+fn range(text: &str, at: &str, errors: &mut Errors) -> Option<IpNet> {
+    let range = text.parse().ok();
     if range.is_none() {
         let why = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
         errors.push(FieldError::invalid(at, text, why));
