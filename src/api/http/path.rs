@@ -65,25 +65,12 @@ pub(in crate::api) fn escaped(path: &[u8]) -> String {
 /// Resolves `%xx`. Text that is no UTF-8 afterwards, or a bad escape, stays as it was: no
 /// route has such a path.
 pub(super) fn percent_decoded(text: &str) -> Cow<'_, str> {
-    if !text.contains('%') {
-        return Cow::Borrowed(text);
-    }
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let digit = |at: usize| char::from(*tail.get(at)?).to_digit(16);
-        let value =
-            digit(0).zip(digit(1)).and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-        let Some(value) = value else { return Cow::Borrowed(text) };
-        bytes.push(value);
-        rest = &tail[2..];
-    }
-    String::from_utf8(bytes).map_or(Cow::Borrowed(text), Cow::Owned)
+    // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
+    percent_encoding::percent_decode_str(text)
+        .decode_utf8()
+        .ok()
+        .filter(|decoded| decoded.len() + 2 * text.matches('%').count() == text.len())
+        .unwrap_or(Cow::Borrowed(text))
 }
 
 /// The values of `name` in a query string, decoded.
@@ -91,11 +78,9 @@ pub(super) fn query_values<'a>(
     query: Option<&'a str>,
     name: &'a str,
 ) -> impl Iterator<Item = String> + 'a {
-    query.unwrap_or_default().split('&').filter_map(move |pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let decoded = |text: &str| percent_decoded(&text.replace('+', " ")).into_owned();
-        (decoded(key) == name).then(|| decoded(value))
-    })
+    form_urlencoded::parse(query.unwrap_or_default().as_bytes())
+        .filter(move |(key, _)| key == name)
+        .map(|(_, value)| value.into_owned())
 }
 
 #[cfg(test)]

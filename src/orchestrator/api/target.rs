@@ -94,25 +94,13 @@ impl Target {
 
 /// Undoes the escapes of a part of a URL.
 fn decode(part: &str) -> Result<String, Status> {
-    unescape(part, false).ok_or_else(|| Status::bad_request("the path is not UTF-8"))
-}
-
-fn unescape(text: &str, plus_is_space: bool) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        match first {
-            b'%' => {
-                let digits = std::str::from_utf8(after.get(..2)?).ok()?;
-                bytes.push(u8::from_str_radix(digits, 16).ok()?);
-                rest = after.get(2..)?;
-            }
-            b'+' if plus_is_space => bytes.push(b' '),
-            other => bytes.push(*other),
-        }
-    }
-    String::from_utf8(bytes).ok()
+    // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
+    percent_encoding::percent_decode_str(part)
+        .decode_utf8()
+        .ok()
+        .filter(|decoded| decoded.len() + 2 * part.matches('%').count() == part.len())
+        .map(String::from)
+        .ok_or_else(|| Status::bad_request("the path is not UTF-8"))
 }
 
 /// The parameters of a request.
@@ -121,11 +109,7 @@ pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
     pub(super) fn parse(text: &str) -> Self {
-        let pairs = text.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Some((unescape(key, true)?, unescape(value, true)?))
-        });
-        Self(pairs.collect())
+        Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
     }
 
     /// The first value of a parameter; empty where it is missing.
@@ -181,6 +165,8 @@ mod tests {
             "/api/v1",
             "/api/v1/",
             "/api/v1/pods/p",
+            "/api/v1/nodes/%zz",
+            "/api/v1/nodes/%ff",
             "/api/v1/namespaces/a/nodes",
             "/apis/apps/v1/nothing",
         ] {
