@@ -4,7 +4,10 @@
 //! most [`CONTROL_BYTES_MAX`], wait until they are whole. After a [`Violation`] a decoder is of no
 //! use.
 
+use std::io::Cursor;
+
 use bytes::{Buf as _, Bytes, BytesMut};
+use tungstenite::protocol::frame::FrameHeader;
 
 /// Payload of a control frame, in bytes. Source: RFC 6455 section 5.5.
 pub(super) const CONTROL_BYTES_MAX: usize = 125;
@@ -158,7 +161,8 @@ impl Decoder {
 impl Head {
     /// Reads a head without taking it off; `None` when it is not all there.
     fn read(input: &[u8]) -> Result<Option<Self>, Violation> {
-        let Some((&[first, second], rest)) = input.split_first_chunk::<2>() else {
+        // `FrameHeader` only parses. Reject violations here, without waiting for the full header.
+        let Some(&[first, second]) = input.first_chunk() else {
             return Ok(None);
         };
         let last = first & 0x80 != 0;
@@ -186,23 +190,14 @@ impl Head {
                 return Err(breach("control frame not final"));
             }
         }
-        let (length, rest) = match short {
-            126 => match rest.split_first_chunk::<2>() {
-                Some((length, rest)) => (u64::from(u16::from_be_bytes(*length)), rest),
-                None => return Ok(None),
-            },
-            127 => match rest.split_first_chunk::<8>() {
-                Some((length, rest)) => (u64::from_be_bytes(*length), rest),
-                None => return Ok(None),
-            },
-            short => (u64::from(short), rest),
-        };
+        let mut cursor = Cursor::new(input);
+        let header = FrameHeader::parse(&mut cursor).map_err(|_| breach("invalid frame header"))?;
+        let Some((FrameHeader { mask: Some(mask), .. }, length)) = header else { return Ok(None) };
         if length > u64::MAX / 2 {
             return Err(breach("frame length beyond 63 bits"));
         }
-        let Some((mask, rest)) = rest.split_first_chunk::<4>() else { return Ok(None) };
-        let bytes = input.len() - rest.len();
-        Ok(Some(Self { last, kind, length, mask: *mask, bytes }))
+        let bytes = input.len() - cursor.remaining();
+        Ok(Some(Self { last, kind, length, mask, bytes }))
     }
 }
 
@@ -248,18 +243,9 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 /// Appends the head of a server's frame with `length` bytes of payload; `ends`: of the last or only
 /// frame of its message.
 pub(super) fn put_head(out: &mut Vec<u8>, kind: Kind, ends: bool, length: usize) {
-    out.push(u8::from(ends) << 7 | kind as u8);
-    if let Ok(short) = u8::try_from(length)
-        && usize::from(short) <= CONTROL_BYTES_MAX
-    {
-        out.push(short);
-    } else if let Ok(length) = u16::try_from(length) {
-        out.push(126);
-        out.extend_from_slice(&length.to_be_bytes());
-    } else {
-        out.push(127);
-        out.extend_from_slice(&u64::try_from(length).unwrap_or(u64::MAX).to_be_bytes());
-    }
+    let header =
+        FrameHeader { is_final: ends, opcode: (kind as u8).into(), ..FrameHeader::default() };
+    header.format(length as u64, out).expect("writing to a Vec cannot fail");
 }
 
 /// Appends a control frame. A payload that is too long is cut.

@@ -4,15 +4,12 @@
 //! `Sec-WebSocket-Protocol: Bearer, TOKEN`. There is no token from a cookie: a foreign page would
 //! send it without knowing it.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{
     Method, Request, StatusCode,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
-use sha1::{Digest as _, Sha1};
+use tungstenite::handshake::derive_accept_key;
 
-/// What the client's key is hashed with. Source: RFC 6455 section 1.3.
-const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The only version there is.
 const VERSION: &str = "13";
 /// The protocol that carries a token.
@@ -54,8 +51,7 @@ pub fn accept(
     }
     let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty());
     let key = key.ok_or(StatusCode::BAD_REQUEST)?;
-    let hash = Sha1::new().chain_update(key).chain_update(KEY_SUFFIX).finalize();
-    let proof = HeaderValue::from_str(&STANDARD.encode(hash));
+    let proof = HeaderValue::from_str(&derive_accept_key(key.as_bytes()));
     let proof = proof.map_err(|_| StatusCode::BAD_REQUEST)?;
     let mut answer = vec![
         (header::UPGRADE, HeaderValue::from_static("websocket")),

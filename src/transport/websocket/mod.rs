@@ -17,8 +17,9 @@
 //!   runs into the connection's write deadline, a call that takes no messages ends the websocket;
 //! - whatever ends a websocket, its call is dropped with it.
 //!
-//! The codec is ours because the usual crates hand out whole messages: they reserve what a frame
-//! announces, and hold a second copy of what the gateway collects anyway.
+//! tungstenite provides the frame header codec and the accept key. Its message API is not used: it
+//! reserves the length that a frame announces and buffers whole messages, which breaks the first
+//! invariant.
 //!
 //! Absent: extensions (compression), websockets over HTTP/2 (RFC 8441), and, as in etcd, a check that
 //! a text is UTF-8 (the JSON reader does that).
