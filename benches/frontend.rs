@@ -31,7 +31,7 @@ use tokio::{
     net::TcpStream,
     sync::{Notify, mpsc, oneshot},
 };
-use tripod::{
+use tripod::net::{
     frontend::{Frontend, Handlers, HandlersFactory},
     transport::service::{CallContext, HttpBody, HttpHandler, MethodKind, Services, Status},
 };

@@ -3,29 +3,10 @@
 //! Workload and seed are printed; the defaults are 256 clients, 10 s of puts, seed 1, against
 //! `http://127.0.0.1:2379`.
 
-use std::process::ExitCode;
+use std::{os::unix::process::CommandExt as _, process::Command};
 
-use clap::Parser;
-use tripod_cli::bench::{BenchArgs, run};
-
-/// The allocator of the `tripod` program.
-#[global_allocator]
-static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
-
-#[derive(Debug, Parser)]
-struct Line {
-    #[command(flatten)]
-    bench: BenchArgs,
-}
-
-fn main() -> ExitCode {
-    // Cargo adds `--bench` to the flags.
-    let line = Line::parse_from(std::env::args().filter(|arg| arg != "--bench"));
-    match run(&line.bench) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+fn main() -> std::io::Result<()> {
+    // Cargo appends `--bench` to the arguments.
+    let args = std::env::args_os().skip(1).filter(|arg| arg != "--bench");
+    Err(Command::new(env!("CARGO_BIN_EXE_tripod")).arg("bench").args(args).exec())
 }

@@ -6,16 +6,13 @@
 use tripod::{
     Tripod,
     orchestrator::{
-        controller::{Controller, Now, Plan, Write, own, owners},
-        hub::Change,
+        cache::{Change, snapshot::World},
         object::Key,
         objects::json,
         registry::Preconditions,
+        resources::{deployments, services},
+        runtime::controller::{Controller, Now, Plan, Write, own, owners},
         strategy::Deletion,
-        world::{
-            World,
-            resources::{deployments, services},
-        },
     },
 };
 

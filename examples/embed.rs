@@ -6,8 +6,8 @@
 use tripod::{
     Tripod,
     client::watch::{WatchRequest, Watched},
-    storage::command::{Compare, CompareTarget, Put, Txn, TxnOp},
 };
+use tripod_storage::command::{Compare, CompareTarget, Put, Txn, TxnOp};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {

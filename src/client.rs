@@ -9,9 +9,8 @@ mod budget;
 mod concurrency;
 mod delete;
 mod downgrade;
-pub(crate) mod durability;
+mod durability;
 mod error;
-pub(crate) mod farewell;
 mod follow;
 mod lease;
 mod maintenance;
@@ -28,26 +27,10 @@ pub mod watch;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tripod_centers::durability::Durability;
-use tripod_raft::{Answer, Node, Submitter};
-use tripod_storage::{
-    Rejected, Revision,
-    auth::{Ask, Caller},
-    command::{
-        AlarmAction, AlarmKind, Command, Compact, Put, PutResponse, Range, RangeResponse, Response,
-    },
-    engine::Engine,
-    mvcc::validate,
-};
-
-use crate::auth::AuthService;
-use budget::AnswerBudget;
-use durability::SitePolicy;
-use watch::dispatcher::Dispatcher;
-
 pub use auth::AuthStatus;
+use budget::AnswerBudget;
 pub(crate) use budget::Budgeted;
+use bytes::Bytes;
 pub use concurrency::{LeaderKey, Observer};
 pub use error::{DowngradeRefused, Error, MemberRefused};
 pub use follow::{Followed, Follower};
@@ -57,7 +40,20 @@ pub use maintenance::{KvHash, MemberInfo, Status};
 pub use meters::{ClientReading, Upkeep};
 pub use program::{Listing, Swap};
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
+use tripod_raft::{Answer, Node, Submitter};
 pub use tripod_raft::{Leadership, Leads};
+use tripod_storage::{
+    Rejected, Revision,
+    auth::{Ask, Caller},
+    command::{
+        AlarmAction, AlarmKind, Command, Compact, Put, PutResponse, Range, RangeResponse, Response,
+    },
+    engine::Engine,
+    mvcc::validate,
+};
+use watch::dispatcher::Dispatcher;
+
+use crate::{auth::AuthService, centers::durability::SitePolicy, durability::Durability};
 
 /// Bytes that etcd's log entry adds to a request, counted towards `max_request_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 20;

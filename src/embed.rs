@@ -2,15 +2,15 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, thread::JoinHandle};
 
-use tripod_orchestrator::{
-    controller::{Controller, NewController},
+use tripod_control_plane::{
     registry::Registry,
+    runtime::controller::{Controller, NewController},
 };
 
 use crate::{
     client::Client,
     config::{Config, TlsFiles, Urls},
-    node::{EngineKind, Equipment, Member, StartError},
+    server::{EngineKind, Equipment, Member, StartError},
 };
 
 /// Starts a [`Tripod`]. Everything has a default but the place of the data.
@@ -262,15 +262,12 @@ mod tests {
         time::Duration,
     };
 
-    use tripod_orchestrator::{
-        controller::{Now, Plan, own},
-        hub::Change,
+    use tripod_control_plane::{
+        cache::{Change, snapshot::World},
         object::Key,
         objects::json,
-        world::{
-            World,
-            resources::{deployments, replica_sets},
-        },
+        resources::{deployments, replica_sets},
+        runtime::controller::{Now, Plan, own},
     };
 
     use super::*;
@@ -419,8 +416,10 @@ mod tests {
         }
         let tripod = builder(generated).start().await.unwrap();
         let address = tripod.client_addrs()[0];
-        let connector =
-            crate::tls::Connector::new(crate::tls::Settings::default(), crate::tls::Trust::Anyone);
+        let connector = crate::net::tls::Connector::new(
+            crate::net::tls::Settings::default(),
+            crate::net::tls::Trust::Anyone,
+        );
         let socket = tokio::net::TcpStream::connect(address).await.unwrap();
         connector.unwrap().connect(socket, "127.0.0.1").await.unwrap();
         tripod.shutdown().await.unwrap();

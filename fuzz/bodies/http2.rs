@@ -1,5 +1,5 @@
 //! Any bytes from a client behind the HTTP/2 preface.
 
 pub(crate) fn run(bytes: &[u8]) {
-    let _ = tripod::transport::h2::fuzz_connection(bytes);
+    let _ = tripod::net::transport::h2::fuzz_connection(bytes);
 }

@@ -1,6 +1,6 @@
 //! Any JSON body for any message; what is accepted must print again and read back the same.
 
-use tripod::api::json::{Documents, Schema};
+use tripod::etcd::json::{Documents, Schema};
 
 /// Size limit of one document in these runs, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;

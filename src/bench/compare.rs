@@ -110,7 +110,7 @@ pub enum CompareError {
     Plan(#[from] PlanError),
     /// The certificates of the run cannot be made.
     #[error(transparent)]
-    Tls(#[from] tripod_tls::Error),
+    Tls(#[from] crate::net::tls::Error),
     /// Nothing to measure.
     #[error("no row matches the selection")]
     NoRow,

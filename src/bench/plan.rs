@@ -3,7 +3,8 @@
 use std::{net::ToSocketAddrs, path::PathBuf, sync::Arc, time::Duration};
 
 use serde::Serialize;
-use tripod_tls::{Connector, Settings, Trust};
+
+use crate::net::tls::{Connector, Settings, Trust};
 
 /// Clients that share a connection unless told otherwise, as in etcd's own benchmark guide
 /// (100 connections for 1,000 clients).
@@ -81,7 +82,7 @@ impl TlsFiles {
     ///
     /// # Errors
     /// The first file that cannot be used.
-    fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, tripod_tls::Error> {
+    fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, crate::net::tls::Error> {
         let trust = if self.skip_verify {
             Trust::Anyone
         } else if self.cacert.as_os_str().is_empty() {
@@ -116,7 +117,7 @@ impl Encryption {
     ///
     /// # Errors
     /// The first file that cannot be used.
-    pub fn new(files: &TlsFiles) -> Result<Self, tripod_tls::Error> {
+    pub fn new(files: &TlsFiles) -> Result<Self, crate::net::tls::Error> {
         let (grpc, http) = (files.connector(Protocol::Grpc)?, files.connector(Protocol::Http)?);
         Ok(Self { grpc, http })
     }

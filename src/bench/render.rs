@@ -284,9 +284,11 @@ fn varint(out: &mut Vec<u8>, mut value: usize) {
 #[cfg(test)]
 mod tests {
     use prost::Message;
-    use tripod_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, request_op::Request};
 
     use super::*;
+    use crate::etcd::proto::etcdserverpb::{
+        PutRequest, RangeRequest, TxnRequest, request_op::Request,
+    };
 
     fn renderer(op: Op, protocol: Protocol, value_bytes: usize) -> Renderer {
         Renderer::new(&Plan { op, protocol, value_bytes, ..Plan::default() })

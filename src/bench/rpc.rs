@@ -4,12 +4,14 @@ use std::{future::poll_fn, io, pin::Pin, sync::Arc, task::Poll, time::Duration};
 
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tripod_proto::etcdserverpb::{RangeResponse, StatusResponse};
-use tripod_tls::Connector;
 
 use super::{
     render::field,
     wire::{Event, Failure, Grpc, MESSAGE_PREFIX_BYTES, Method, Stream, WireError},
+};
+use crate::{
+    etcd::proto::etcdserverpb::{RangeResponse, StatusResponse},
+    net::tls::Connector,
 };
 
 /// Calls in flight at a time on one session.

@@ -128,7 +128,7 @@ fn judge(renderer: &Renderer, question: &Question, value: Option<&[u8]>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::Action;
+    use crate::bench::render::Action;
 
     #[test]
     fn lost_stale_and_foreign_values_are_mismatches() {

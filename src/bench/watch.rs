@@ -13,7 +13,6 @@ use std::{
 use prost::{Message, bytes::Bytes};
 use serde::Serialize;
 use tokio::task::{JoinSet, LocalSet};
-use tripod_proto::etcdserverpb::WatchResponse;
 
 use super::{
     plan::{Encryption, Plan},
@@ -22,6 +21,7 @@ use super::{
     stats::{Latency, Tally},
     wire::{Event, MESSAGE_PREFIX_BYTES, Method},
 };
+use crate::etcd::proto::etcdserverpb::WatchResponse;
 
 /// Time all watchers may take to be created.
 const CREATE_MAX: Duration = Duration::from_secs(60);
@@ -451,9 +451,8 @@ fn summary(shared: &Shared, without: &Phase, with: &Phase, expected: u64) -> Wat
 
 #[cfg(test)]
 mod tests {
-    use tripod_proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
-
     use super::*;
+    use crate::etcd::proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
 
     #[test]
     fn create_requests_decode_as_etcd_messages() {

@@ -1,85 +1,106 @@
-//! Who should lead: a member of the most preferred center that can.
+//! Leadership goes home: to the center that should lead, as soon as a member there has kept up for a while.
 //!
-//! A plain decision about what the leader sees. Elections stay fair, with equal timeouts: after a disaster the
-//! remote member may alone have the last write, so it must be able to win. The leader then goes home by itself,
-//! by a transfer, which costs a moment and no election.
+//! `tripod-centers` decides; here is what the leader sees, and the transfer.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How long a member must have answered and kept up before it is trusted with leading.
-pub const STEADY: Duration = Duration::from_secs(5);
-/// Time between two transfers, so that two centers with a bad line between them don't pass it to and fro.
-pub const PAUSE: Duration = Duration::from_secs(30);
+use tokio::time::Instant;
+use tripod_raft::{Node, Status};
 
-/// Another voter as the leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
-    /// Its id.
-    pub id: u64,
-    /// Its center.
-    pub center: String,
-    /// Since when it has answered and kept up without a break.
-    pub steady_for: Duration,
-}
+use crate::centers::planning::preference::{Candidate, successor};
 
-/// The place of a center among those that should lead; centers that are not named come last.
-#[must_use]
-pub fn rank(order: &[String], center: &str) -> usize {
-    order.iter().position(|name| name == center).unwrap_or(order.len())
-}
+/// Time between two looks at the others.
+const LOOK: Duration = Duration::from_secs(1);
+/// A member further behind, in entries, does not keep up.
+const LAG_MAX: u64 = 1_000;
 
-/// The voter to hand over to; `None` where the leader is in its place. `order` has the centers that should lead, the
-/// first before all others; centers that it does not name come last. `since_last` is the time since leadership was
-/// last handed over by this decision, if it was.
-#[must_use]
-pub fn successor(
-    order: &[String],
-    own_center: &str,
-    candidates: &[Candidate],
-    since_last: Option<Duration>,
-) -> Option<u64> {
-    if since_last.is_some_and(|since| since < PAUSE) {
-        return None;
+/// Runs until the member stops. `order` has the centers that should lead, the first before all others.
+pub(super) async fn keep(node: Node, own_center: String, order: Arc<[String]>) {
+    let mut steady = Steady::default();
+    let mut handed_over: Option<Instant> = None;
+    while !order.is_empty() && !node.is_stopped() {
+        tokio::time::sleep(LOOK).await;
+        if !node.is_leader() {
+            steady = Steady::default();
+            continue;
+        }
+        let candidates =
+            steady.look(&node.status(), node.config().election_timeout(), Instant::now());
+        let since_last = handed_over.map(|at| at.elapsed());
+        let Some(successor) = successor(&order, &own_center, &candidates, since_last) else {
+            continue;
+        };
+        handed_over = Some(Instant::now());
+        let successor_id = format!("{successor:x}");
+        match node.transfer_leader(successor).await {
+            Ok(()) => tracing::info!(successor_id, "handed over to the center that should lead"),
+            Err(error) => {
+                tracing::info!(successor_id, %error, "not handed over, trying again soon");
+                // It has not been away: only whoever is to have it has to be steady anew.
+                handed_over = None;
+                steady = Steady::default();
+            }
+        }
     }
-    let rank = |center: &str| rank(order, center);
-    let steady = candidates.iter().filter(|candidate| candidate.steady_for >= STEADY);
-    let better = steady.filter(|candidate| rank(&candidate.center) < rank(own_center));
-    better.min_by_key(|candidate| (rank(&candidate.center), candidate.id)).map(|best| best.id)
+}
+
+/// Since when each voter has answered and kept up.
+#[derive(Debug, Default)]
+struct Steady(BTreeMap<u64, Instant>);
+
+impl Steady {
+    fn look(
+        &mut self,
+        status: &Status,
+        election_timeout: Duration,
+        now: Instant,
+    ) -> Vec<Candidate> {
+        let keeps_up = |id: &u64| {
+            let member = status.members.get(id);
+            member.is_some_and(|member| {
+                let answers = member.acknowledged_ago.is_some_and(|ago| ago < election_timeout);
+                let near =
+                    member.match_index.is_some_and(|at| at + LAG_MAX >= status.last_log_index);
+                !member.is_learner && answers && near
+            })
+        };
+        self.0.retain(|id, _| keeps_up(id));
+        let others = status.members.iter().filter(|(id, _)| **id != status.node_id && keeps_up(id));
+        let candidate = |(id, member): (&u64, &tripod_raft::MemberStatus)| {
+            let since = *self.0.entry(*id).or_insert(now);
+            let steady_for = now.duration_since(since);
+            Candidate { id: *id, center: member.peer.center.clone(), steady_for }
+        };
+        others.map(candidate).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tripod_raft::{MemberStatus, Peer};
+
     use super::*;
 
     #[test]
-    fn it_goes_home_as_soon_as_somebody_there_is_steady_and_not_to_and_fro() {
-        let order = ["production", "recovery", "remote"].map(str::to_owned);
+    fn whoever_fell_behind_begins_anew() {
+        let member = |match_index, ago_ms| MemberStatus {
+            peer: Peer { center: "home".to_owned(), ..Peer::default() },
+            match_index: Some(match_index),
+            acknowledged_ago: Some(Duration::from_millis(ago_ms)),
+            ..MemberStatus::default()
+        };
+        let (mut steady, start) = (Steady::default(), Instant::now());
         let second = Duration::from_secs(1);
-        let candidate = |id, center: &str, steady_s| Candidate {
-            id,
-            center: center.to_owned(),
-            steady_for: steady_s * second,
+        let mut look = |match_index, ago_ms, at: u32| {
+            let members = [(1, member(0, 0)), (2, member(match_index, ago_ms))].into();
+            let status = Status { node_id: 1, last_log_index: 5_000, members, ..Status::default() };
+            let found = steady.look(&status, second, start + at * second);
+            found.first().map(|candidate| candidate.steady_for.as_secs())
         };
-        let successor = |own: &str, candidates: &[Candidate], since_last| {
-            successor(&order, own, candidates, since_last)
-        };
-        let (home, near) = (candidate(3, "production", 9), candidate(1, "recovery", 9));
-        assert_eq!(successor("remote", &[near.clone(), home.clone()], None), Some(3));
-        assert_eq!(
-            successor("remote", &[near.clone(), candidate(3, "production", 1)], None),
-            Some(1)
-        );
-        assert_eq!(
-            successor("recovery", &[near.clone(), candidate(3, "production", 1)], None),
-            None
-        );
-        assert_eq!(successor("production", &[near.clone(), home.clone()], None), None);
-        assert_eq!(successor("recovery", std::slice::from_ref(&home), Some(9 * second)), None);
-        assert_eq!(successor("recovery", &[home], Some(PAUSE)), Some(3));
-        assert_eq!(
-            successor("nowhere", &[near], None),
-            Some(1),
-            "a center without a rank is the last"
-        );
+        assert_eq!(look(5_000, 10, 0), Some(0));
+        assert_eq!(look(4_500, 10, 7), Some(7));
+        assert_eq!(look(3_000, 10, 8), None, "behind");
+        assert_eq!(look(5_000, 10, 9), Some(0));
+        assert_eq!(look(5_000, 1_500, 10), None, "silent");
     }
 }

@@ -25,7 +25,7 @@ mod lock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tripod_centers::durability::Durability;
+pub use election::{LeaderKey, Observer};
 use tripod_storage::{
     KeyValue, LeaseId, Revision,
     auth::Caller,
@@ -38,8 +38,7 @@ use super::{
     Answered, Client, Error, Header, prefix_end,
     watch::{WatchEnd, WatchRequest, Watched, dispatcher::Filters},
 };
-
-pub use election::{LeaderKey, Observer};
+use crate::durability::Durability;
 
 /// TTL of the lease that a caller without one gets, in seconds, as etcd.
 const DEFAULT_TTL_S: i64 = 60;

@@ -1,66 +1,23 @@
-//! Writes that are answered only when another site has them on disk, too.
-//!
-//! The write itself goes its usual way and takes effect in the home site as soon as a quorum has it. Then its member
-//! asks the leader, who knows what each member has on disk, to tell when enough remote ones have it. Who should lead
-//! also says which site is home: that of the first center of `--leader-preference`.
+//! Client side of site durability: selects a write's durability level and waits for it.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tripod_centers::durability::{
-    Durability, Standing, WhenSiteLost, elsewhere, needed, remote_members,
-};
-use tripod_raft::{CallError, Node, Status};
+use tokio::time::Instant;
+use tripod_raft::{CallError, SiteLoss};
 use tripod_storage::{
     Revision,
     command::{AlarmKind, Command},
 };
 
-use super::{Client, Error, farewell::Heard};
-use crate::config::Config;
+use super::{Client, Error};
+use crate::{
+    centers::durability::{CALL_SITE, REACHED, SitePolicy, remote},
+    durability::{Durability, WhenSiteLost},
+};
 
-/// Number of this question among the leader's.
-const CALL_SITE: u8 = 3;
-/// How long the leader waits for the remote site before it gives up; less than questions to it may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(4);
 /// Pause before the leader is asked again, where a write may wait for ever.
 const RETRY: Duration = Duration::from_millis(100);
-/// Pause of a leader that has not applied yet what it is asked about.
-const APPLY: Duration = Duration::from_millis(1);
-/// The leader's answer where enough remote members have the write.
-const REACHED: &[u8] = b"1";
-
-/// What a cluster over several sites does for writes.
-#[derive(Debug, Default)]
-pub(crate) struct SitePolicy {
-    /// Centers that should lead; the first stands in the home site.
-    pub(crate) order: Vec<String>,
-    /// What writes wait for that do not say it themselves.
-    pub(crate) usual: Durability,
-    pub(crate) when_lost: WhenSiteLost,
-    /// Somebody has asked for a write that the other site confirms: from then on its silence is worth an alarm.
-    pub(crate) is_asked_for: AtomicBool,
-    /// What the leader last told members of another site.
-    pub(crate) heard: Heard,
-}
-
-impl SitePolicy {
-    pub(crate) fn of(config: &Config) -> Self {
-        Self {
-            order: config.leader_preference.clone(),
-            usual: config.default_durability,
-            when_lost: config.when_site_lost,
-            is_asked_for: (config.default_durability == Durability::Site).into(),
-            heard: Heard::default(),
-        }
-    }
-}
 
 impl Client {
     /// The same client, whose writes wait for this much.
@@ -149,57 +106,15 @@ impl Client {
             }
         }
     }
-}
 
-/// Answers the question on the leader.
-pub(crate) fn answer_members(node: &Node, sites: Arc<SitePolicy>) {
-    let weak = node.downgrade();
-    node.on_call(CALL_SITE, move |request| {
-        sites.is_asked_for.store(true, Ordering::Relaxed);
-        let node = weak.upgrade();
-        Box::pin(async move {
-            let index = request.as_ref().try_into().map(u64::from_le_bytes);
-            let (Some(node), Ok(index)) = (node, index) else { return Bytes::new() };
-            let confirmed = tokio::time::timeout(PATIENCE, confirmed(&node, index)).await;
-            if confirmed.is_ok() { Bytes::from_static(REACHED) } else { Bytes::new() }
-        })
-    });
-}
-
-/// Waits until more than half of the listed members have the log up to `index` on disk, and members of two sites.
-async fn confirmed(node: &Node, index: u64) {
-    let list = || node.state().read().remote_members().to_vec();
-    loop {
-        let asked = list();
-        // The list may have changed in an entry before this write, or meanwhile.
-        let is_kept = !asked.is_empty()
-            && node.status().applied_index >= index
-            && node.wait_kept(index, &asked, needed(asked.len()), PATIENCE).await;
-        if is_kept && list() == asked {
-            // With home lost this member may stand where those of the list do.
-            let status = node.status();
-            let others = elsewhere(status.node_id, &standing(&status));
-            if node.wait_kept(index, &others, 1, PATIENCE).await {
-                return;
-            }
+    /// What the loss of each site would take with it, as the leader knows it; without a leader, what the silent home site
+    /// has most likely taken.
+    pub(crate) fn site_losses(&self) -> Vec<SiteLoss> {
+        let now = self.node.site_losses();
+        if !now.is_empty() || self.node.live_leader().is_some() {
+            return now;
         }
-        tokio::time::sleep(APPLY).await;
+        let own = self.node.status().last_log_index;
+        self.sites.heard.lack(own, Instant::now()).into_iter().collect()
     }
-}
-
-/// The members outside the home site.
-pub(crate) fn remote(status: &Status, order: &[String]) -> Vec<u64> {
-    if order.is_empty() { Vec::new() } else { remote_members(order, &standing(status)) }
-}
-
-/// Where all members stand.
-pub(crate) fn standing(status: &Status) -> Vec<Standing<'_>> {
-    let members = status.members.iter();
-    members
-        .map(|(id, member)| Standing {
-            id: *id,
-            center: &member.peer.center,
-            site: &member.peer.site,
-        })
-        .collect()
 }

@@ -6,10 +6,7 @@ use tripod_raft::Peer;
 use tripod_storage::auth::Ask;
 
 use super::{Answered, Client, Error, MemberInfo, error::MemberRefused};
-use crate::{
-    config::{URLS_MAX, Url},
-    member_id,
-};
+use crate::config::{URLS_MAX, Url, member_id};
 
 impl Client {
     /// Adds a member that is then to be started: a learner, or a voter, which stays a learner

@@ -8,7 +8,7 @@
 //! Absent: members and users. Who may reach the store's port without proof can still add himself to either; networks
 //! with strangers in them need certificates there.
 
-use tripod_orchestrator::{authority, store::ROOT};
+use tripod_control_plane::{authority, store::ROOT};
 use tripod_storage::{
     LeaseId,
     auth::{Ask, Caller},

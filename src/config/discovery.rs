@@ -21,7 +21,7 @@ use std::{
 use futures::future::join_all;
 
 use self::dns::{Dns, Place};
-use crate::{ClusterError, Config, InitialCluster, Urls};
+use crate::config::{ClusterError, Config, InitialCluster, Urls};
 
 /// Records of one service that are looked at; no cluster has as many members.
 const RECORDS_MAX: usize = 64;
@@ -92,7 +92,7 @@ pub async fn initial_cluster(config: &Config) -> Result<InitialCluster, Error> {
     let records = records(&dns, "etcd-server", domain, suffix).await?;
     let advertised = &config.initial_advertise_peer_urls;
     let hosts = records.iter().map(|record| record.host.as_str());
-    let hosts = hosts.chain(advertised.iter().map(crate::Url::host));
+    let hosts = hosts.chain(advertised.iter().map(crate::config::Url::host));
     let addresses = addresses(&dns, hosts).await;
     assemble(&config.name, advertised, &records, &addresses)
 }

@@ -3,7 +3,7 @@
 use std::{net::ToSocketAddrs as _, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tripod_orchestrator::settings::{Settings, Subnet};
+use tripod_control_plane::settings::{Settings, Subnet};
 
 use super::AutoCompaction;
 

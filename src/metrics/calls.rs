@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::transport::service::{
+use crate::net::transport::service::{
     CLIENT_MINORS, ClientVersion, Code, CountMessages, MethodKind, MethodName, Status, Traffic,
 };
 
@@ -341,7 +341,7 @@ mod tests {
     const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
     fn methods() -> Vec<MethodName> {
-        crate::api::descriptors::Descriptors::compiled().methods().to_vec()
+        crate::etcd::descriptors::Descriptors::compiled().methods().to_vec()
     }
 
     fn totals(calls: &Calls, path: &str) -> Totals {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     client::{Client, ClientReading},
-    transport::service::{Flow, MethodKind},
+    net::transport::service::{Flow, MethodKind},
     version,
 };
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Request, Status};
-use tripod::api::proto::{authpb, etcdserverpb as pb};
+use tripod::etcd::proto::{authpb, etcdserverpb as pb};
 
 use crate::support::{
     client::Client,

@@ -169,7 +169,7 @@ pub(crate) async fn compact(
     if revision < 2 {
         return Ok(());
     }
-    let request = tripod::api::proto::etcdserverpb::CompactionRequest { revision, physical: true };
+    let request = tripod::etcd::proto::etcdserverpb::CompactionRequest { revision, physical: true };
     let member = random.pick(&cluster.members);
     match member.client().kv().compact(request).await {
         Ok(_) => Ok(()),

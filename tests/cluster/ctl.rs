@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::Command};
 
 use anyhow::{Result, ensure};
-use tripod::api::proto::etcdserverpb::SnapshotRequest;
+use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
 
 use crate::support::{
     cluster::{Cluster, Options},

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process};
-use tripod::api::proto::etcdserverpb::{PutRequest, RangeRequest};
+use tripod::etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
 
 use crate::support::{
     client::Client,

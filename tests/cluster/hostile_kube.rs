@@ -16,7 +16,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinSet,
 };
-use tripod::{api::proto::etcdserverpb::MemberAddRequest, orchestrator::authority};
+use tripod::{etcd::proto::etcdserverpb::MemberAddRequest, orchestrator::authority};
 
 use crate::{
     limits::target::{mib, resident_bytes},

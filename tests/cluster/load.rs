@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 use tonic::Status;
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     client::Client,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::api::proto::etcdserverpb::{Durability, MemberListRequest};
+use tripod::etcd::proto::etcdserverpb::{Durability, MemberListRequest};
 
 use crate::support::{
     client::Client,

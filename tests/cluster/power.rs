@@ -7,7 +7,7 @@
 use std::{ops::Range, sync::Arc};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::{
     chaos::{compact, pause, verify},

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod_centers::{deploy, manifest::Manifest};
+use tripod::centers::planning::{deploy, manifest::Manifest};
 
 use crate::support::{cluster::START_LIMIT, port::Port, wait::eventually_blocking};
 

@@ -5,7 +5,10 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use tonic::{Code, Status};
-use tripod::api::proto::etcdserverpb::{self as pb, request_op, watch_request::RequestUnion};
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{request_op, watch_request::RequestUnion},
+};
 
 use crate::{
     auth::{ROOT_PASSWORD, enable, login, with},

@@ -9,9 +9,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tonic::Streaming;
-use tripod::api::proto::{
-    etcdserverpb::{self as pb, watch_request::RequestUnion},
-    mvccpb::event::EventType,
+use tripod::etcd::proto::{
+    etcdserverpb as pb, etcdserverpb::watch_request::RequestUnion, mvccpb::event::EventType,
 };
 
 use crate::support::{

@@ -4,7 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tonic::Code;
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     client::{Client, open_ended},

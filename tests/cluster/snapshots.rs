@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use tempfile::TempDir;
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     client::Client,
@@ -114,7 +114,7 @@ async fn contents(client: &Client) -> Result<Contents> {
     for revision in (compacted + 1..=revision).rev().step_by(step) {
         let hash = client.hash_kv(revision).await?.hash;
         let kvs = client.everything(revision).await?.kvs;
-        let pair = |kv: tripod::api::proto::mvccpb::KeyValue| {
+        let pair = |kv: tripod::etcd::proto::mvccpb::KeyValue| {
             (kv.key, kv.value, kv.create_revision, kv.version, kv.lease)
         };
         at.push((revision, hash, kvs.into_iter().map(pair).collect()));

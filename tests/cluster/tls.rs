@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command, sync::Arc};
 
 use anyhow::{Result, ensure};
-use tripod::tls::{Connector, Settings, Trust};
+use tripod::net::tls::{Connector, Settings, Trust};
 
 use crate::{
     clients::run,

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     cluster::{Cluster, Member, Options, START_LIMIT},

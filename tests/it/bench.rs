@@ -9,11 +9,8 @@ use std::{
     time::Duration,
 };
 
-use tripod_bench::{
-    Op, Plan, Progress, Protocol, Stop,
-    compare::{self, Comparison},
-    load,
-    watch::WatchPlan,
+use tripod::bench::{
+    Op, Plan, Progress, Protocol, Stop, compare, compare::Comparison, load, watch::WatchPlan,
 };
 
 use crate::support::program::Program;

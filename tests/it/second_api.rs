@@ -19,7 +19,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tripod::{
+use tripod::net::{
     frontend::{Frontend, FrontendHandle, Handlers, Listen, ListenerTls, Serves},
     tls::{Acceptor, Connector, Settings, Trust},
     transport::{

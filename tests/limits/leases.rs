@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use tripod::api::proto::etcdserverpb::{
+use tripod::etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
 };
 
@@ -52,7 +52,7 @@ fn many_leases_expire() -> Result<bool> {
                 let request = LeaseGrantRequest { ttl: i64::try_from(ttl)?, id: 0 };
                 let id = client.lease().lease_grant(request).await?.into_inner().id;
                 if number % 2 == 0 {
-                    let request = tripod::api::proto::etcdserverpb::PutRequest {
+                    let request = tripod::etcd::proto::etcdserverpb::PutRequest {
                         key: format!("leased/{number:09}").into(),
                         value: "v".into(),
                         lease: id,

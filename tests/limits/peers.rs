@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use super::target::{Target, mib, resident_bytes, with_one_leader};
 use crate::support::{cluster::Options, wait};

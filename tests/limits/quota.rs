@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Status};
-use tripod::api::proto::etcdserverpb::{
-    self as pb, RequestOp, TxnRequest, request_op::Request as Operation,
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };
 
 use super::target::{Target, put_op, size};

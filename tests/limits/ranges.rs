@@ -16,12 +16,12 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tonic::Code;
 use tripod::{
-    api::proto::etcdserverpb::{
+    etcd::proto::etcdserverpb::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
         WatchRequest, request_op::Request as Operation, response_op::Response as Answer,
         watch_request::RequestUnion,
     },
-    tls::{Connector, Settings, Trust},
+    net::tls::{Connector, Settings, Trust},
 };
 
 use super::target::{Peak, Target, mib, put_op, size};

@@ -7,8 +7,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tonic::Code;
-use tripod::api::proto::etcdserverpb::{
-    self as pb, RequestOp, TxnRequest, request_op::Request as Operation,
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };
 
 use super::target::{Target, put_op};

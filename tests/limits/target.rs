@@ -13,7 +13,10 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::{runtime::Runtime, task::JoinHandle};
-use tripod::api::proto::etcdserverpb::{self as pb, RequestOp, request_op::Request as Operation};
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{RequestOp, request_op::Request as Operation},
+};
 
 use crate::support::{
     client::Client,

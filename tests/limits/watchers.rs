@@ -15,8 +15,9 @@ use anyhow::{Context as _, Result, ensure};
 use prost::Message as _;
 use socket2::{Domain, Socket, Type};
 use tonic::Streaming;
-use tripod::api::proto::etcdserverpb::{
-    self as pb, WatchRequest, WatchResponse, watch_request::RequestUnion,
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
 
 use super::target::{Peak, Target, mib, size};
@@ -124,7 +125,7 @@ async fn expect(stream: &mut Streaming<WatchResponse>, first: usize, count: usiz
     Ok(())
 }
 
-fn number_of(event: &tripod::api::proto::mvccpb::Event) -> Result<usize> {
+fn number_of(event: &tripod::etcd::proto::mvccpb::Event) -> Result<usize> {
     let value = &event.kv.as_ref().context("an event has a pair")?.value;
     Ok(std::str::from_utf8(value.get(..9).context("value")?)?.parse()?)
 }

@@ -9,9 +9,10 @@ use tonic::{
     Request, Status, Streaming,
     transport::{Channel, Endpoint},
 };
-use tripod::api::proto::{
+use tripod::etcd::proto::{
+    etcdserverpb as pb,
     etcdserverpb::{
-        self as pb, auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
+        auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         watch_client::WatchClient,
     },

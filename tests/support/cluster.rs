@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tripod::tls::Connector;
+use tripod::net::tls::Connector;
 
 use super::{client::Client, http::Http, lab::Room, port::Port, program::Program, wait};
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tripod::api::proto::mvccpb;
+use tripod::etcd::proto::mvccpb;
 
 /// A live pair as a server shows it, without its key.
 #[derive(Clone, Debug, PartialEq, Eq)]

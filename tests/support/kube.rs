@@ -15,7 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-use tripod::tls::{Connector, Settings, Trust};
+use tripod::net::tls::{Connector, Settings, Trust};
 
 /// Limit of one call.
 const CALL_LIMIT: Duration = Duration::from_secs(5);

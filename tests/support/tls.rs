@@ -13,7 +13,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
-use tripod::tls::{Authority, Connector, Settings, Subject, Trust, Versions, read_facts};
+use tripod::net::tls::{Authority, Connector, Settings, Subject, Trust, Versions, read_facts};
 
 /// Limit of one request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);

@@ -5,9 +5,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use tripod_tls::{Authority, Error, Subject};
-
 use super::super::plan::{Encryption, TlsFiles};
+use crate::net::tls::{Authority, Error, Subject};
 
 /// Seconds around now in which they are valid.
 const VALID_S: i64 = 7 * 24 * 3600;

@@ -12,7 +12,7 @@ use std::{
 use serde::Serialize;
 
 use super::Side;
-use crate::stats::median;
+use crate::bench::stats::median;
 
 /// Writes whose sync is timed.
 const SYNCS: usize = 200;

@@ -6,10 +6,7 @@ use super::{
     Comparison, Environment, Sample,
     rows::{Group, Row, RowOp},
 };
-use crate::{
-    output::{self, grouped},
-    stats::median,
-};
+use crate::bench::{output, output::grouped, stats::median};
 
 /// Index of etcd's samples in [`Line::sides`].
 const ETCD: usize = 0;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::plan::{Op, Protocol};
+use crate::bench::plan::{Op, Protocol};
 
 /// What a row measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, ValueEnum)]

@@ -15,7 +15,7 @@ use super::{
     LoadError,
     worker::{Group, Shared},
 };
-use crate::{
+use crate::bench::{
     plan::{Plan, Protocol},
     render::{Action, Rng, Stamp},
     verify::Witness,

@@ -18,7 +18,7 @@ use super::{
     LoadError, Message, ThreadResult,
     connection::{self, Client, Link},
 };
-use crate::{
+use crate::bench::{
     plan::{Plan, Stop},
     process,
     render::Renderer,

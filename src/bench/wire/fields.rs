@@ -5,9 +5,8 @@
 
 use std::rc::Rc;
 
-use tripod_transport::h2::hpack::{Decoder, Field};
-
 use super::WireError;
+use crate::net::transport::h2::hpack::{Decoder, Field};
 
 /// Blocks remembered with their meaning; a unary call needs two (headers, trailers).
 const KNOWN_BLOCKS_MAX: usize = 4;

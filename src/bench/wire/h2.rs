@@ -14,12 +14,11 @@
 
 use std::collections::VecDeque;
 
-use tripod_transport::h2::hpack::{RequestEncoder, TABLE_BYTES};
-
 use super::{
     Event, Failure, METHODS, Method, Outcome, WireError,
     fields::{Fields, Reader},
 };
+use crate::net::transport::h2::hpack::{RequestEncoder, TABLE_BYTES};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;

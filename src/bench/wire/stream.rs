@@ -12,7 +12,8 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-use tripod_tls::Connector;
+
+use crate::net::tls::Connector;
 
 /// A TCP connection, with TLS on top if the run is one with TLS.
 pub(crate) enum Stream {

@@ -14,7 +14,7 @@ use prost_reflect::{
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::{Status, Streaming};
-use tripod::api::proto::DESCRIPTORS;
+use tripod::etcd::proto::DESCRIPTORS;
 
 use super::step::{Method, Step, Transport, integer};
 use crate::support::{

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use tripod::api::json::Schema;
+use tripod::etcd::json::Schema;
 use tripod_storage::{
     apply::{Mark, Options, StateMachine},
     command::{Command, DeleteRange, Put},

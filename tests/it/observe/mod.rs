@@ -8,8 +8,9 @@ mod services;
 use std::{io::Read as _, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use parser::{Families, parse};
 use tokio_stream::StreamExt as _;
-use tripod::api::proto::etcdserverpb as pb;
+use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     cluster::{Cluster, Options},
@@ -17,7 +18,6 @@ use crate::support::{
     port::Port,
     wait,
 };
-use parser::{Families, parse};
 
 /// How long a probe, a watch or a health check may take to show.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -5,7 +5,7 @@ use prost::Message as _;
 use prost_reflect::{DescriptorPool, prost_types::FileDescriptorProto};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, transport::Channel};
-use tripod::api::proto::{
+use tripod::etcd::proto::{
     health::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
     },
@@ -128,7 +128,7 @@ async fn reflection_speaks_its_old_name_too() -> Result<()> {
     let path = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
     let codec = tonic_prost::ProstCodec::<
         ServerReflectionRequest,
-        tripod::api::proto::reflection::ServerReflectionResponse,
+        tripod::etcd::proto::reflection::ServerReflectionResponse,
     >::default();
     let requests = tonic::Request::new(tokio_stream::iter([request]));
     let answers = client.streaming(requests, path.parse()?, codec).await?;

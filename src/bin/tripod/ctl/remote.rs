@@ -1,0 +1,80 @@
+//! The client of `tripod ctl` for other commands of this program.
+
+use std::ffi::OsString;
+
+use tripod::etcd::proto::etcdserverpb::{
+    MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse,
+};
+
+use super::{
+    args,
+    client::{Client, Effect},
+    exit::Exit,
+};
+
+/// Endpoints and who asks them, as `ETCDCTL_*` variables say it.
+pub(crate) struct Remote {
+    client: Client,
+    global: args::Global,
+}
+
+impl Remote {
+    /// Connects when it is first used.
+    ///
+    /// # Errors
+    /// Endpoints or certificates that cannot be used.
+    pub(crate) fn new(variables: &[(String, String)]) -> anyhow::Result<Self> {
+        let variables = variables.iter().map(|(name, value)| (OsString::from(name), value.into()));
+        let line = ["endpoint", "status"].map(OsString::from);
+        let mut global = args::parse("tripod ctl", &line, variables)?.global;
+        global.ask_password().map_err(told)?;
+        Ok(Self { client: Client::new(&global).map_err(told)?, global })
+    }
+
+    /// The same for one endpoint alone.
+    ///
+    /// # Errors
+    /// As [`Remote::new`].
+    pub(crate) fn at(&self, endpoint: &str) -> anyhow::Result<Self> {
+        let client = self.client.single(&self.global, endpoint).map_err(told)?;
+        Ok(Self { client, global: self.global.clone() })
+    }
+
+    /// What a member says of itself.
+    pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
+        let asked = self.client.call(Effect::Reads, &StatusRequest {});
+        asked.await.map_err(told)
+    }
+
+    /// Writes once: whoever gets an error does not know whether it took effect.
+    pub(crate) async fn put(&self, key: &str, value: &str) -> anyhow::Result<()> {
+        let request = PutRequest {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            ..PutRequest::default()
+        };
+        let put = self.client.call(Effect::Writes, &request);
+        put.await.map(drop).map_err(told)
+    }
+
+    /// Has this member, which leads, hand over to another one.
+    pub(crate) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
+        self.client
+            .call(Effect::Writes, &MoveLeaderRequest { target_id })
+            .await
+            .map(drop)
+            .map_err(told)
+    }
+
+    /// The value of a key, if it is there.
+    pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
+        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+        let read = self.client.call(Effect::Reads, &request);
+        let found = read.await.map_err(told)?.kvs.into_iter().next();
+        Ok(found.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
+    }
+}
+
+fn told(exit: Exit) -> anyhow::Error {
+    anyhow::Error::msg(exit.message)
+}

@@ -1,0 +1,39 @@
+//! `tripod kubeconfig`: the administrator's way into Kubernetes' API.
+
+use std::{io::Write as _, path::PathBuf, process::ExitCode};
+
+use super::EXIT_FAILURE;
+
+/// Arguments of `kubeconfig`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct KubeconfigArgs {
+    /// Data directory of a member that serves Kubernetes' API
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Where its users reach it, such as https://10.0.0.1:6443; else as it listens
+    #[arg(long, value_name = "URL")]
+    server: Option<String>,
+}
+
+/// Prints it.
+pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
+    let path = tripod::server::kubeconfig_of(&args.data_dir);
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) => {
+            eprintln!(
+                "cannot read {}: {error}. It is written when a member starts with --orchestrator-listen",
+                path.display()
+            );
+            return ExitCode::from(EXIT_FAILURE);
+        }
+    };
+    let line = |line: &str| match (&args.server, line.trim_start().starts_with("server: ")) {
+        (Some(server), true) => format!("    server: {server}\n"),
+        _ => format!("{line}\n"),
+    };
+    let text: String = text.lines().map(line).collect();
+    // A closed pipe is no failure.
+    let _ = std::io::stdout().write_all(text.as_bytes());
+    ExitCode::SUCCESS
+}

@@ -1,0 +1,364 @@
+//! What each machine needs to run its member: a configuration, a systemd unit, and how to install them.
+//!
+//! All paths in the configuration are relative: everything of a member lies in one folder, `/var/lib/tripod` on its
+//! machine. So the same files run where they are written, which is what `tripod center up` does with them.
+//!
+//! Certificates are made elsewhere; here are only their names.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::Serialize;
+
+use crate::centers::planning::manifest::{Center, Manifest, Member};
+
+/// Where clients reach a member, as in etcd.
+pub const CLIENT_PORT: u16 = 2379;
+/// Where other members reach it, as in etcd.
+pub const PEER_PORT: u16 = 2380;
+/// Where it serves Kubernetes' API.
+pub const KUBERNETES_PORT: u16 = 6443;
+
+/// The member's configuration, in its folder.
+pub const CONFIG_FILE: &str = "tripod.yaml";
+/// Its systemd unit.
+pub const UNIT_FILE: &str = "tripod.service";
+/// The unit of the agent that runs pods beside it, where the manifest wants Kubernetes.
+pub const NODE_UNIT_FILE: &str = "tripod-node.service";
+/// A script that installs them.
+pub const INSTALL_FILE: &str = "install.sh";
+/// The authority's certificate.
+pub const CA_FILE: &str = "ca.pem";
+/// The member's certificate.
+pub const CERT_FILE: &str = "member.pem";
+/// Its key.
+pub const KEY_FILE: &str = "member-key.pem";
+
+/// etcd's defaults, in milliseconds; distant sites need more.
+const HEARTBEAT_MS_MIN: u64 = 100;
+const ELECTION_TIMEOUT_MS_MIN: u64 = 1_000;
+/// Heartbeats, or round trips, after which a leader counts as lost.
+const HEARTBEATS_MISSED: u64 = 10;
+
+/// One machine's folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// Name of the member, and of the folder.
+    pub member: String,
+    /// Where the machine is reached.
+    pub address: IpAddr,
+    /// File names and what is in them.
+    pub files: Vec<(&'static str, String)>,
+}
+
+/// It is there once the member has served.
+const SERVED_FILE: &str = "/var/lib/tripod/served";
+/// The line of members that join a cluster.
+pub const JOINS: &str = "initial-cluster-state: existing\n";
+
+/// Milliseconds between heartbeats: never less than a message takes there and back.
+#[must_use]
+pub fn heartbeat_ms(manifest: &Manifest) -> u64 {
+    let trips = &manifest.round_trip_ms.value;
+    let is_alone = manifest.sites().len() < 2;
+    let longest = if is_alone { trips.within_site } else { trips.between_sites };
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "checked: 0 to 2000"
+    )]
+    let longest = longest.ceil() as u64;
+    longest.max(HEARTBEAT_MS_MIN)
+}
+
+/// Milliseconds without a heartbeat after which a member asks for votes. The same everywhere: a lease that a leader
+/// trusts for longer than the others honour it would be no lease.
+#[must_use]
+pub fn election_timeout_ms(manifest: &Manifest) -> u64 {
+    (heartbeat_ms(manifest) * HEARTBEATS_MISSED).max(ELECTION_TIMEOUT_MS_MIN)
+}
+
+/// Client URLs for applications, in the order in which the centers should lead: the first is the nearest to the leader.
+#[must_use]
+pub fn endpoints(manifest: &Manifest) -> Vec<String> {
+    let order = manifest.preference();
+    let mut members: Vec<(&Center, &Member)> = manifest.members().collect();
+    members.sort_by_key(|(center, _)| order.iter().position(|name| *name == center.name));
+    members.iter().map(|(_, member)| client_url(manifest, member)).collect()
+}
+
+/// Where clients reach a member.
+#[must_use]
+pub fn client_url(manifest: &Manifest, member: &Member) -> String {
+    url(manifest, member, CLIENT_PORT)
+}
+
+/// The folder of every machine. Members of `joining` join a cluster that runs; the others found one at their first start.
+#[must_use]
+pub fn machines(manifest: &Manifest, joining: &[String]) -> Vec<Machine> {
+    let machine = |(center, member): (&Center, &Member)| {
+        let mut config = config(manifest, center, member);
+        if joining.contains(&member.name) {
+            config += JOINS;
+        }
+        let mut files = vec![
+            (CONFIG_FILE, config),
+            (UNIT_FILE, unit(manifest, center, member)),
+            (INSTALL_FILE, install(manifest, member)),
+        ];
+        if manifest.kubernetes {
+            files.push((NODE_UNIT_FILE, node_unit(center, member)));
+        }
+        Machine { member: member.name.clone(), address: member.address, files }
+    };
+    manifest.members().map(machine).collect()
+}
+
+fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
+    let scheme = if manifest.tls { "https" } else { "http" };
+    format!("{scheme}://{}", SocketAddr::new(member.address, port))
+}
+
+/// `NAME=URL,...` of voters or of learners.
+fn peers(manifest: &Manifest, are_learners: bool) -> String {
+    let members = manifest.members().filter(|(_, member)| member.learner == are_learners);
+    let peers =
+        members.map(|(_, member)| format!("{}={}", member.name, url(manifest, member, PEER_PORT)));
+    peers.collect::<Vec<_>>().join(",")
+}
+
+fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
+    let (client, peer) = (client_url(manifest, member), url(manifest, member, PEER_PORT));
+    // Quoted, since a center may be called 1 or no.
+    let preference = manifest.preference();
+    let preference: Vec<String> = preference.iter().map(|name| format!("\"{name}\"")).collect();
+    let mut text = format!(
+        "# Made from the manifest of cluster {cluster} by 'tripod center render': change it there.\n\
+         name: \"{name}\"\n\
+         data-dir: data\n\
+         center: \"{center}\"\n\
+         site: \"{site}\"\n\
+         leader-preference: [{preference}]\n\
+         listen-client-urls: {client}\n\
+         advertise-client-urls: {client}\n\
+         listen-peer-urls: {peer}\n\
+         initial-advertise-peer-urls: {peer}\n\
+         initial-cluster: {voters}\n\
+         initial-cluster-token: \"{cluster}\"\n\
+         lost-center-timeout: {lost}s\n\
+         heartbeat-interval: {heartbeat}\n\
+         election-timeout: {election}\n",
+        cluster = manifest.cluster.value,
+        name = member.name,
+        center = center.name,
+        site = center.site,
+        preference = preference.join(", "),
+        voters = peers(manifest, false),
+        lost = manifest.lost_center_seconds,
+        heartbeat = heartbeat_ms(manifest),
+        election = election_timeout_ms(manifest),
+    );
+    let learners = peers(manifest, true);
+    if !learners.is_empty() {
+        text += &format!("initial-learners: {learners}\n");
+    }
+    if manifest.sites().len() > 1 {
+        text += &format!(
+            "default-durability: {}\nwhen-site-lost: {}\n",
+            word(&manifest.durability()),
+            word(&manifest.when_site_lost)
+        );
+    }
+    if manifest.kubernetes {
+        let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
+        text += &format!("orchestrator:\n  listen: \"{listen}\"\n");
+    }
+    if manifest.tls {
+        for section in ["client-transport-security", "peer-transport-security"] {
+            text += &format!(
+                "{section}:\n  cert-file: {CERT_FILE}\n  key-file: {KEY_FILE}\n  \
+                 trusted-ca-file: {CA_FILE}\n  client-cert-auth: true\n"
+            );
+        }
+    }
+    text
+}
+
+/// A choice as the configuration spells it.
+fn word(choice: &impl Serialize) -> String {
+    let value = serde_json::to_value(choice).ok();
+    value.as_ref().and_then(|value| value.as_str()).unwrap_or_default().to_owned()
+}
+
+/// The agent that runs pods on the same machine.
+fn node_unit(center: &Center, member: &Member) -> String {
+    format!(
+        "# /etc/systemd/system/{NODE_UNIT_FILE}\n\
+         [Unit]\n\
+         Description=Pods of Tripod on {name} ({center}, {site})\n\
+         After=tripod.service network-online.target\n\
+         Wants=network-online.target\n\
+         \n\
+         [Service]\n\
+         ExecStart=/usr/local/bin/tripod node --kubeconfig /var/lib/tripod/data/kubernetes/admin.kubeconfig \\\n  \
+           --name {name} --label topology.kubernetes.io/region={site} --label topology.kubernetes.io/zone={center}\n\
+         Restart=on-failure\n\
+         RestartSec=5\n\
+         # Containers go on while the agent is replaced.\n\
+         KillMode=process\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n",
+        name = member.name,
+        center = center.name,
+        site = center.site,
+    )
+}
+
+fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
+    format!(
+        "# /etc/systemd/system/{UNIT_FILE}\n\
+         [Unit]\n\
+         Description=Tripod member {name} of cluster {cluster} ({center}, {site})\n\
+         After=network-online.target\n\
+         Wants=network-online.target\n\
+         \n\
+         [Service]\n\
+         Type=notify\n\
+         WorkingDirectory=/var/lib/tripod\n\
+         ExecStart=/usr/local/bin/tripod serve --config-file {CONFIG_FILE}\n\
+         ExecStartPost=/usr/bin/touch {SERVED_FILE}\n\
+         # It is ready once a quorum runs, which may take as long as the other machines do.\n\
+         TimeoutStartSec=infinity\n\
+         Restart=on-failure\n\
+         RestartSec=2\n\
+         LimitNOFILE=65536\n\
+         NoNewPrivileges=yes\n\
+         PrivateTmp=yes\n\
+         ProtectHome=yes\n\
+         ProtectSystem=strict\n\
+         ReadWritePaths=/var/lib/tripod\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n",
+        name = member.name,
+        cluster = manifest.cluster.value,
+        center = center.name,
+        site = center.site,
+    )
+}
+
+fn install(manifest: &Manifest, member: &Member) -> String {
+    let (node_unit, node, node_restart) = if manifest.kubernetes {
+        let restart = "systemctl restart --no-block tripod-node\n";
+        (format!(" {NODE_UNIT_FILE}"), " tripod-node", restart)
+    } else {
+        // It may have been otherwise.
+        (String::new(), "", "systemctl disable --now tripod-node 2>/dev/null || true\n")
+    };
+    let secrets =
+        if manifest.tls { format!(" {CA_FILE} {CERT_FILE} {KEY_FILE}") } else { String::new() };
+    format!(
+        "#!/bin/sh\n\
+         # Installs member {name} on this machine and starts it. As root; again after each change of the manifest.\n\
+         set -eu\n\
+         cd \"$(dirname \"$0\")\"\n\
+         # Replaced rather than written over: it may be running.\n\
+         if [ -f tripod ]; then install -m 755 tripod /usr/local/bin/tripod; fi\n\
+         if [ ! -x /usr/local/bin/tripod ]; then\n  \
+           echo 'copy the program to /usr/local/bin/tripod first' >&2\n  exit 1\n\
+         fi\n\
+         install -d -m 700 /var/lib/tripod\n\
+         install -m 600 {CONFIG_FILE}{secrets} /var/lib/tripod/\n\
+         install -m 644 {UNIT_FILE}{node_unit} /etc/systemd/system/\n\
+         systemctl daemon-reload\n\
+         systemctl enable tripod{node}\n\
+         # The next one has to wait until this one serves again; members that never did wait for each other.\n\
+         if [ -e {SERVED_FILE} ] || systemctl is-active --quiet tripod; then\n  \
+           if ! timeout 120 systemctl restart tripod; then\n    \
+             echo 'tripod does not serve yet, so leave the others alone: see journalctl -u tripod' >&2\n    \
+             echo 'If none of them serves: systemctl restart --no-block tripod on each' >&2\n    exit 1\n  \
+           fi\n\
+         else\n  \
+           systemctl restart --no-block tripod\n\
+         fi\n{node_restart}",
+        name = member.name,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::centers::planning::manifest::tests::CITY;
+
+    fn file(machine: &Machine, name: &str) -> String {
+        machine.files.iter().find(|(file, _)| *file == name).unwrap().1.clone()
+    }
+
+    #[test]
+    fn a_machine_knows_its_place_and_all_others() {
+        let machines = machines(&Manifest::parse(CITY).unwrap(), &["d2".to_owned()]);
+        assert_eq!(machines.len(), 7);
+        let state = "initial-cluster-state: existing\n";
+        assert!(file(&machines[3], CONFIG_FILE).ends_with(state));
+        assert!(!file(&machines[2], CONFIG_FILE).contains(state));
+        let config = file(&machines[2], CONFIG_FILE);
+        for line in [
+            "name: \"d1\"",
+            "center: \"recovery\"",
+            "site: \"shanghai\"",
+            "leader-preference: [\"production\", \"recovery\", \"remote\"]",
+            "listen-client-urls: https://10.81.2.1:2379",
+            "initial-learners: r2=https://10.81.3.2:2380,r3=https://10.81.3.3:2380",
+            "lost-center-timeout: 0s",
+            "election-timeout: 1000",
+            "  client-cert-auth: true",
+        ] {
+            assert!(config.lines().any(|found| found == line), "{line}: {config}");
+        }
+        assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
+        let more = "durability: site\nwhen-site-lost: fall-back\nkubernetes: true\n";
+        let machine = &super::machines(&Manifest::parse(&format!("{CITY}{more}")).unwrap(), &[])[2];
+        let config = file(machine, CONFIG_FILE);
+        assert!(
+            config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
+            "{config}"
+        );
+        assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
+        let zone = "--label topology.kubernetes.io/zone=recovery\n";
+        assert!(file(machine, NODE_UNIT_FILE).contains(zone));
+        assert!(file(machine, INSTALL_FILE).contains("enable tripod tripod-node\n"));
+        let plain = Manifest::parse(&format!("{CITY}\ntls: false\n")).unwrap();
+        let machine = &super::machines(&plain, &[])[0];
+        assert!(
+            !file(machine, CONFIG_FILE).contains("https")
+                && !file(machine, INSTALL_FILE).contains("pem")
+        );
+    }
+
+    #[test]
+    fn distant_sites_are_given_more_time() {
+        let with = |ms: &str| {
+            let text = CITY.replace("between-sites: 30", &format!("between-sites: {ms}"));
+            let manifest = Manifest::parse(&text).unwrap();
+            (heartbeat_ms(&manifest), election_timeout_ms(&manifest))
+        };
+        assert_eq!(with("30"), (100, 1_000));
+        assert_eq!(with("180.5"), (181, 1_810));
+    }
+
+    #[test]
+    fn applications_ask_the_nearest_to_the_leader_first() {
+        let endpoints = endpoints(&Manifest::parse(CITY).unwrap());
+        assert_eq!(endpoints[0], "https://10.81.1.1:2379");
+        assert_eq!(endpoints.len(), 7);
+    }
+
+    #[test]
+    fn vote_suspension_is_opt_in() {
+        for (option, timeout) in [("", "0s"), ("lost-center-seconds: 300\n", "300s")] {
+            let manifest = Manifest::parse(&format!("{CITY}{option}")).unwrap();
+            let config = file(&machines(&manifest, &[])[0], CONFIG_FILE);
+            assert!(config.contains(&format!("lost-center-timeout: {timeout}\n")), "{config}");
+        }
+    }
+}

@@ -1,0 +1,437 @@
+//! The manifest: which members stand in which center, and how far apart these are.
+//!
+//! Whatever a manifest says is either taken as it stands or refused with its line; nothing is guessed. What is
+//! allowed but unwise, such as an even number of voters, is for [`plan`](crate::centers::planning::plan) to show.
+
+use std::{collections::BTreeSet, fmt, net::IpAddr};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_saphyr::{Location, Spanned};
+
+use crate::{
+    centers::planning::durability::needed,
+    durability::{Durability, WhenSiteLost},
+};
+
+/// The cluster's authority, in its folder: whoever has it can join the cluster.
+pub const AUTHORITY_DIR: &str = "authority";
+/// A certificate for clients, and the variables that `etcdctl` and `tripod ctl` read.
+pub const CLIENT_DIR: &str = "client";
+/// One for browsers and curl, without a name: with authentication on a name is refused there, as in etcd.
+pub const BROWSER_DIR: &str = "browser";
+
+/// Longest name of a cluster, center, site or member, in bytes: names become labels and host names.
+const NAME_BYTES_MAX: usize = 63;
+/// Most members: beyond it every write costs more than it gains.
+const MEMBERS_MAX: usize = 15;
+/// Most centers.
+const CENTERS_MAX: usize = 9;
+/// Longest round trip, in milliseconds.
+const ROUND_TRIP_MS_MAX: f64 = 2_000.0;
+
+/// A cluster over several data centers.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Manifest {
+    /// Name of the cluster. Keeps it apart from others at the same addresses.
+    #[schemars(with = "String")]
+    pub cluster: Spanned<String>,
+    /// The data centers.
+    #[schemars(with = "Vec<Center>")]
+    pub centers: Vec<Spanned<Center>>,
+    /// How long a message and its answer take.
+    #[schemars(with = "RoundTrips")]
+    pub round_trip_ms: Spanned<RoundTrips>,
+    /// Seconds after which a center that is lost as a whole has no votes until it is back, so that one more member may
+    /// fail; 0 never.
+    /// Disabled by default, because it can leave the cluster without a quorum after a second failure.
+    #[serde(default)]
+    pub lost_center_seconds: u32,
+    /// What writes wait for that do not say it themselves: a quorum, or the other site, too.
+    #[serde(default)]
+    #[schemars(with = "Option<Durability>")]
+    pub durability: Option<Spanned<Durability>>,
+    /// What becomes of writes for the other site while it does not confirm any.
+    #[serde(default)]
+    pub when_site_lost: WhenSiteLost,
+    /// Kubernetes' API on every member, and each machine a node that can run pods.
+    #[serde(default)]
+    pub kubernetes: bool,
+    /// Certificates everywhere, for members and clients. Without them whoever reaches the ports may do everything.
+    #[serde(default = "yes")]
+    pub tls: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+/// One data center.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Center {
+    /// Its name, unique in the cluster.
+    pub name: String,
+    /// The city it stands in. Centers of one site can be lost together.
+    pub site: String,
+    /// What it is for; decides who leads.
+    pub role: Role,
+    /// What runs there.
+    #[schemars(with = "Vec<Member>")]
+    pub members: Vec<Spanned<Member>>,
+}
+
+/// What a center is for. The order is that in which they should lead.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize, JsonSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// The users are here.
+    Production,
+    /// Takes over when production is lost; in the same city.
+    LocalRecovery,
+    /// Takes over last; in another city.
+    RemoteRecovery,
+}
+
+/// One member, on a machine of its own.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Member {
+    /// Its name, unique in the cluster.
+    pub name: String,
+    /// Where the other members and clients reach its machine.
+    pub address: IpAddr,
+    /// It has all data but no vote: nobody waits for it.
+    #[serde(default)]
+    pub learner: bool,
+}
+
+/// How long a message and its answer take, in milliseconds, as `ping` measures it.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct RoundTrips {
+    /// Between two machines of a center.
+    pub within_center: f64,
+    /// Between two centers of a site.
+    pub within_site: f64,
+    /// Between two sites.
+    pub between_sites: f64,
+}
+
+/// Why a manifest is refused, and where.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}")]
+pub struct Refused {
+    /// Counted from 1; 0 where it is not known.
+    pub line: u64,
+    /// What is wrong, and what to do.
+    pub what: String,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Production => "production",
+            Self::LocalRecovery => "local-recovery",
+            Self::RemoteRecovery => "remote-recovery",
+        })
+    }
+}
+
+fn refuse<T>(at: Location, what: impl Into<String>) -> Result<T, Refused> {
+    Err(Refused { line: at.line(), what: what.into() })
+}
+
+impl Manifest {
+    /// Reads and checks a manifest.
+    ///
+    /// # Errors
+    /// [`Refused`], with the first fault from the top.
+    pub fn parse(text: &str) -> Result<Self, Refused> {
+        let manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
+            let plain = error.without_snippet();
+            let line = plain.location().map_or(0, |at| at.line());
+            Refused { line, what: without_place(&plain.to_string()) }
+        })?;
+        manifest.check()?;
+        Ok(manifest)
+    }
+
+    /// The schema of the file, for editors that check YAML.
+    #[must_use]
+    pub fn schema() -> String {
+        let schema = schemars::schema_for!(Self);
+        serde_json::to_string_pretty(&schema).expect("a schema is JSON")
+    }
+
+    /// All centers, in the order of the file.
+    pub fn centers(&self) -> impl Iterator<Item = &Center> {
+        self.centers.iter().map(|center| &center.value)
+    }
+
+    /// All members with their centers, in the order of the file.
+    pub fn members(&self) -> impl Iterator<Item = (&Center, &Member)> {
+        self.centers()
+            .flat_map(|center| center.members.iter().map(move |member| (center, &member.value)))
+    }
+
+    /// The names of the sites, each once, in the order of the file.
+    #[must_use]
+    pub fn sites(&self) -> Vec<&str> {
+        let mut sites: Vec<&str> = Vec::new();
+        for center in self.centers() {
+            if !sites.contains(&center.site.as_str()) {
+                sites.push(&center.site);
+            }
+        }
+        sites
+    }
+
+    /// Names of the centers in the order in which they should lead.
+    #[must_use]
+    pub fn preference(&self) -> Vec<&str> {
+        let mut centers: Vec<&Center> = self.centers().collect();
+        centers.sort_by_key(|center| center.role);
+        centers.iter().map(|center| center.name.as_str()).collect()
+    }
+
+    /// What writes wait for that do not say it themselves.
+    #[must_use]
+    pub fn durability(&self) -> Durability {
+        self.durability.as_ref().map(|wanted| wanted.value).unwrap_or_default()
+    }
+
+    /// Whether writes that wait for another site go on without these members: more than half of those outside the home
+    /// site have to be left.
+    #[must_use]
+    pub fn confirms_without(&self, is_lost: impl Fn(&Center, &Member) -> bool) -> bool {
+        self.confirming_to_spare(is_lost).is_some()
+    }
+
+    /// Whether all writes that say nothing else stop while the other site confirms none.
+    #[must_use]
+    pub fn stops_unconfirmed(&self) -> bool {
+        self.durability() == Durability::Site && self.when_site_lost != WhenSiteLost::FallBack
+    }
+
+    /// How many more members may be lost while the rest still confirms writes for another site.
+    pub(crate) fn confirming_to_spare(
+        &self,
+        is_lost: impl Fn(&Center, &Member) -> bool,
+    ) -> Option<usize> {
+        let home = self.centers().min_by_key(|center| center.role).map(|center| &center.site);
+        let remote = || self.members().filter(|(center, _)| Some(&center.site) != home);
+        let left = remote().filter(|(center, member)| !is_lost(center, member)).count();
+        left.checked_sub(needed(remote().count()))
+    }
+
+    /// Milliseconds for a message between two centers and its answer.
+    #[must_use]
+    pub fn round_trip_ms(&self, a: &Center, b: &Center) -> f64 {
+        let trips = &self.round_trip_ms.value;
+        if a.name == b.name {
+            trips.within_center
+        } else if a.site == b.site {
+            trips.within_site
+        } else {
+            trips.between_sites
+        }
+    }
+
+    fn check(&self) -> Result<(), Refused> {
+        check_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
+        self.check_round_trips()?;
+        let whole = self.cluster.referenced;
+        if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {
+            return refuse(whole, format!("a cluster has 1 to {CENTERS_MAX} centers"));
+        }
+        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let mut production: Option<&str> = None;
+        for Spanned { value: center, referenced: at, .. } in &self.centers {
+            check_name("a center", &center.name, *at)?;
+            check_name("a site", &center.site, *at)?;
+            if !names.insert(("center", center.name.as_str())) {
+                return refuse(*at, format!("there are two centers {}: rename one", center.name));
+            }
+            if center.role == Role::Production
+                && let Some(first) = production.replace(&center.name)
+            {
+                let text = "are both the production center: one leads, the other recovers";
+                return refuse(*at, format!("{first} and {} {text}", center.name));
+            }
+            if center.members.is_empty() {
+                return refuse(*at, format!("center {} has no members", center.name));
+            }
+            for Spanned { value: member, referenced: at, .. } in &center.members {
+                check_name("a member", &member.name, *at)?;
+                if [AUTHORITY_DIR, CLIENT_DIR, BROWSER_DIR].contains(&member.name.as_str()) {
+                    let text = "has another use in the folder of the cluster: take another name";
+                    return refuse(*at, format!("member {}: {text}", member.name));
+                }
+                if !names.insert(("member", member.name.as_str())) {
+                    return refuse(
+                        *at,
+                        format!("there are two members {}: rename one", member.name),
+                    );
+                }
+                if member.address.is_unspecified() || member.address.is_multicast() {
+                    let text = "is no address at which a machine is reached";
+                    return refuse(
+                        *at,
+                        format!("member {}: {} {text}", member.name, member.address),
+                    );
+                }
+                if !addresses.insert(member.address) {
+                    let text = "has another member already: each needs a machine of its own";
+                    return refuse(
+                        *at,
+                        format!("member {}: {} {text}", member.name, member.address),
+                    );
+                }
+            }
+        }
+        if production.is_none() {
+            return refuse(whole, "no center has the role production: say where the users are");
+        }
+        if self.members().count() > MEMBERS_MAX {
+            return refuse(whole, format!("a cluster has at most {MEMBERS_MAX} members"));
+        }
+        if let Some(Spanned { value: Durability::Site, referenced: at, .. }) = &self.durability
+            && self.sites().len() < 2
+        {
+            let text = "durability: site needs members in two sites, and all stand in one";
+            return refuse(*at, text);
+        }
+        if self.members().all(|(_, member)| member.learner) {
+            return refuse(whole, "all members are learners: nobody could decide anything");
+        }
+        Ok(())
+    }
+
+    fn check_round_trips(&self) -> Result<(), Refused> {
+        let Spanned { value: trips, referenced: at, .. } = &self.round_trip_ms;
+        let all = [
+            ("within-center", trips.within_center),
+            ("within-site", trips.within_site),
+            ("between-sites", trips.between_sites),
+        ];
+        for (name, ms) in all {
+            if !(ms > 0.0 && ms <= ROUND_TRIP_MS_MAX) {
+                let text = format!("{name}: {ms} is no round trip in milliseconds");
+                return refuse(*at, format!("{text}: measure it with ping"));
+            }
+        }
+        if trips.within_center > trips.within_site || trips.within_site > trips.between_sites {
+            let text = "round trips grow from within-center over within-site to between-sites";
+            return refuse(*at, text);
+        }
+        Ok(())
+    }
+}
+
+/// Names are used in labels, file names and certificates.
+fn check_name(what: &str, name: &str, at: Location) -> Result<(), Refused> {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let is_good = name.len() <= NAME_BYTES_MAX
+        && name.chars().all(is_plain)
+        && is_edge(name.chars().next())
+        && is_edge(name.chars().last());
+    if is_good {
+        return Ok(());
+    }
+    let rule = "lower-case letters, digits and '-' within, at most 63";
+    refuse(at, format!("{name:?} is no name for {what}: use {rule}"))
+}
+
+/// Without the place at its end, which the refusal tells in front.
+fn without_place(text: &str) -> String {
+    let text = text.lines().next().unwrap_or_default();
+    let text = text.split(" at line ").next().unwrap_or(text);
+    // Advice for whoever calls the library.
+    let text = text.split(", set DuplicateKeyPolicy").next().unwrap_or(text);
+    text.strip_prefix("error: ").unwrap_or(text).to_owned()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The example that the documents use.
+    pub(crate) const CITY: &str = include_str!("../../../examples/three-center/city.yaml");
+
+    #[test]
+    fn the_example_is_two_two_one_with_two_learners() {
+        let manifest = Manifest::parse(CITY).unwrap();
+        let voters = |center: &Center| center.members.iter().filter(|m| !m.value.learner).count();
+        assert_eq!(manifest.centers().map(voters).collect::<Vec<_>>(), [2, 2, 1]);
+        assert_eq!(manifest.members().count(), 7);
+        assert_eq!(manifest.sites(), ["shanghai", "beijing"]);
+        assert_eq!(manifest.preference(), ["production", "recovery", "remote"]);
+    }
+
+    #[test]
+    fn the_other_site_confirms_writes_with_more_than_half_of_its_members() {
+        let manifest = Manifest::parse(CITY).unwrap();
+        let without = |lost: &[&str]| {
+            manifest.confirms_without(|center, member| {
+                lost.contains(&center.name.as_str()) || lost.contains(&member.name.as_str())
+            })
+        };
+        assert!(without(&["production", "r1"]));
+        assert!(!without(&["remote"]) && !without(&["r1", "r3"]));
+    }
+
+    #[test]
+    fn what_is_wrong_is_refused_with_its_line_and_a_way_out() {
+        let line_of = |text: &str| CITY.lines().position(|line| line.contains(text)).unwrap() + 1;
+        let cases: [(&str, &str, &str, &str); 14] = [
+            (
+                "cluster: city",
+                "cluster: City",
+                "cluster: city",
+                "\"City\" is no name for the cluster",
+            ),
+            ("name: p2", "name: p1", "name: p2", "there are two members p1"),
+            ("name: p2", "name: client", "address: 10.81.1.2", "has another use"),
+            ("10.81.1.2", "10.81.1.1", "name: p2", "has another member already"),
+            ("10.81.1.2", "10.81.1.300", "name: p2", "invalid"),
+            ("10.81.1.2", "0.0.0.0", "name: p2", "is no address"),
+            ("name: recovery", "name: production", "name: recovery", "two centers production"),
+            (
+                "role: local-recovery",
+                "role: production",
+                "name: recovery",
+                "are both the production",
+            ),
+            ("role: production", "role: main", "role: production", "main"),
+            ("role: production", "role: local-recovery", "cluster: city", "no center has the role"),
+            ("within-site: 1", "within-site: 90", "within-center", "round trips grow"),
+            ("within-site: 1", "within-site: -1", "within-center", "-1 is no round trip"),
+            ("learner: true", "lerner: true", "name: r2", "lerner"),
+            ("cluster: city", "clustre: city", "cluster: city", "clustre"),
+        ];
+        for (old, new, at, want) in cases {
+            let refused = Manifest::parse(&CITY.replacen(old, new, 1)).unwrap_err();
+            assert!(refused.what.contains(want), "{new}: {refused}");
+            let off = refused.line.abs_diff(line_of(at) as u64);
+            assert!(off <= 1, "{new}: {refused}, not at {}", line_of(at));
+        }
+        let one_site = CITY.replace("beijing", "shanghai") + "\ndurability: site\n";
+        let refused = Manifest::parse(&one_site).unwrap_err();
+        assert_eq!(refused.line, one_site.lines().count() as u64, "{refused}");
+        assert!(Manifest::parse("").is_err());
+        assert!(Manifest::parse("cluster: a\ncenters: []\nround-trip-ms: {}").is_err());
+    }
+
+    #[test]
+    fn the_schema_names_what_the_manifest_takes() {
+        let schema = Manifest::schema();
+        for part in ["round-trip-ms", "within-center", "local-recovery", "learner", "Its name"] {
+            assert!(schema.contains(part), "{part}: {schema}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The plan as a page: a map of the centers on which one clicks what is lost. One file, nothing from outside.
+
+use serde_json::{Value, json};
+
+use super::{Outcome, Plan, text};
+use crate::centers::planning::manifest::{Center, Manifest};
+
+const PAGE: &str = include_str!("page.html");
+
+impl Plan {
+    /// The page, as HTML.
+    #[must_use]
+    pub fn page(&self, manifest: &Manifest) -> String {
+        let centers: Vec<&Center> = manifest.centers().collect();
+        let site = |name: &str| {
+            let own =
+                centers.iter().filter(|center| center.site == name).map(|center| center_of(center));
+            json!({ "name": name, "centers": own.collect::<Vec<_>>() })
+        };
+        let mut links = Vec::new();
+        for (at, a) in centers.iter().enumerate() {
+            for b in &centers[at + 1..] {
+                let way = text::time(manifest.round_trip_ms(a, b));
+                let (a, b) = (&a.name, &b.name);
+                links.push(json!({ "name": format!("link {a} - {b}"), "text": format!("{a} \u{2013} {b}: {way}") }));
+            }
+        }
+        let rows: Vec<Value> =
+            self.rows.iter().map(|row| of_outcome(&row.name(), &row.outcome)).collect();
+        let plan = json!({
+            "cluster": self.cluster,
+            "sites": manifest.sites().into_iter().map(site).collect::<Vec<_>>(),
+            "links": links,
+            "usual": of_outcome("", &self.usual),
+            "rows": rows,
+            "siteWrites": self.site_writes,
+        });
+        // Names are plain, so nothing in them ends the script.
+        PAGE.replace("PLAN", &plan.to_string())
+    }
+}
+
+fn center_of(center: &Center) -> Value {
+    let members = center
+        .members
+        .iter()
+        .map(|member| json!({ "name": member.value.name, "learner": member.value.learner }));
+    json!({ "name": center.name, "members": members.collect::<Vec<_>>() })
+}
+
+/// The words of the table, so that both say the same.
+fn of_outcome(name: &str, outcome: &Outcome) -> Value {
+    let cells = text::cells(name, outcome);
+    let named: Vec<(String, String)> = text::HEADINGS
+        .iter()
+        .zip(cells)
+        .skip(1)
+        .map(|(heading, cell)| (sentence(heading), cell))
+        .collect();
+    json!({ "name": name, "member": outcome.leader.as_ref().map(|leader| &leader.member), "cells": named })
+}
+
+/// `NO WRITES FOR` as `No writes for`.
+fn sentence(heading: &str) -> String {
+    let (first, rest) = heading.split_at(1);
+    first.to_owned() + &rest.to_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::centers::planning::manifest::tests::CITY;
+
+    #[test]
+    fn the_page_holds_every_fault_and_needs_nothing_from_outside() {
+        let manifest = Manifest::parse(CITY).unwrap();
+        let page = Plan::of(&manifest).page(&manifest);
+        let data = page.split_once("id=\"plan\">").unwrap().1.split_once("</script>").unwrap().0;
+        let data: Value = serde_json::from_str(data).unwrap();
+        let rows = data["rows"].as_array().unwrap();
+        let row = rows.iter().find(|row| row["name"] == "member r1 and center production").unwrap();
+        assert_eq!(row["member"], Value::Null);
+        assert_eq!(data["usual"]["member"], "p1");
+        assert_eq!(data["sites"][0]["centers"][1]["members"][0]["name"], "d1");
+        assert_eq!(data["usual"]["cells"][1][0], "Write");
+        for outside in ["http://", "https://", "src=", "@import", "url("] {
+            assert!(!page.contains(outside), "{outside}");
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! The one table of errors: replicated answers to gRPC codes, gRPC codes to HTTP.
+
+use hyper::StatusCode;
+use tripod_storage::Rejected;
+
+use super::json::put_string;
+use crate::{
+    client,
+    net::transport::service::{ClientVersion, Code, Status},
+};
+
+/// From this version (3.N) on, etcd's client library takes `FailedPrecondition` for the refusal of a
+/// learner, and asks another member; older ones do so on `Unavailable`.
+///
+/// Source: `ErrGRPCNotSupportedForLearner` in `api/v3rpc/rpctypes/error.go` of etcd 3.5 and 3.6, and
+/// `isSafeRetry` in `client/v3/retry_interceptor.go`, which compares code and text.
+const LEARNER_PRECONDITION_MINOR: u8 = 6;
+
+/// The HTTP status the JSON gateway answers with.
+///
+/// Source: answers of etcd 3.5.1; the remaining codes as grpc-gateway maps them.
+pub fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+/// Source: etcd's `rpctypes`, which pairs each text with its code.
+fn code_of(rejected: &Rejected) -> Code {
+    match rejected {
+        Rejected::Compacted { .. } | Rejected::FutureRevision => Code::OutOfRange,
+        Rejected::LeaseNotFound => Code::NotFound,
+        Rejected::LeaseExists => Code::FailedPrecondition,
+        Rejected::KeyNotFound
+        | Rejected::InvalidSortOption
+        | Rejected::UserEmpty
+        | Rejected::RoleEmpty
+        | Rejected::AuthFailed
+        | Rejected::PermissionNotGiven
+        | Rejected::InvalidAuthManagement
+        | Rejected::AuthOldRevision => Code::InvalidArgument,
+        Rejected::PermissionDenied => Code::PermissionDenied,
+        Rejected::InvalidAuthToken => Code::Unauthenticated,
+        Rejected::RootUserMissing
+        | Rejected::RootRoleMissing
+        | Rejected::UserExists
+        | Rejected::UserNotFound
+        | Rejected::RoleExists
+        | Rejected::RoleNotFound
+        | Rejected::RoleNotGranted
+        | Rejected::PermissionNotGranted
+        | Rejected::AuthNotEnabled => Code::FailedPrecondition,
+        Rejected::NoSpace | Rejected::AnswerTooLarge => Code::ResourceExhausted,
+        Rejected::OtherTerm => Code::Unavailable,
+        Rejected::Corrupt => Code::DataLoss,
+        _ => Code::Unknown,
+    }
+}
+
+/// The failure as the caller's library knows it.
+#[must_use]
+pub fn known_to(status: Status, client: ClientVersion) -> Status {
+    let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
+    if is_newer && status.message == client::Error::Learner.to_string() {
+        return Status { code: Code::FailedPrecondition, ..status };
+    }
+    status
+}
+
+/// The JSON body of a failed call: 3.5's shape, which contains 3.6's.
+pub fn json_body(status: &Status) -> Vec<u8> {
+    let mut body = Vec::with_capacity(2 * status.message.len() + 40);
+    body.extend_from_slice(b"{\"error\":");
+    put_string(&mut body, status.message.as_bytes());
+    body.extend_from_slice(format!(",\"code\":{},\"message\":", status.code as u8).as_bytes());
+    put_string(&mut body, status.message.as_bytes());
+    body.push(b'}');
+    body
+}
+
+/// The JSON line that ends a failed streaming call.
+pub fn json_stream_body(status: &Status) -> Vec<u8> {
+    let http = http_status(status.code);
+    let mut body = Vec::with_capacity(status.message.len() + 96);
+    let numbers = format!(
+        "{{\"error\":{{\"grpc_code\":{},\"http_code\":{}",
+        status.code as u8,
+        http.as_u16()
+    );
+    body.extend_from_slice(numbers.as_bytes());
+    body.extend_from_slice(b",\"message\":");
+    put_string(&mut body, status.message.as_bytes());
+    body.extend_from_slice(b",\"http_status\":");
+    put_string(&mut body, http.canonical_reason().unwrap_or_default().as_bytes());
+    body.extend_from_slice(b"}}");
+    body
+}
+
+impl From<client::Error> for Status {
+    fn from(error: client::Error) -> Self {
+        use client::{DowngradeRefused, Error, MemberRefused};
+        let message = error.to_string();
+        let code = match error {
+            Error::Rejected(rejected) => {
+                return Self::new(code_of(&rejected), rejected.to_string());
+            }
+            Error::Reserved => Code::PermissionDenied,
+            Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
+            // Neither is tried again by any client library.
+            Error::NoRemoteSite | Error::RemoteSiteNotReady | Error::RemoteSiteLost => {
+                Code::FailedPrecondition
+            }
+            Error::SiteNotReached { .. } => Code::DeadlineExceeded,
+            Error::TooManyRequests => Code::ResourceExhausted,
+            Error::NoLeader
+            | Error::Timeout
+            | Error::LeaderLost
+            | Error::Learner
+            | Error::Stopped => Code::Unavailable,
+            Error::NotLeader | Error::BadLeaderTransferee => Code::FailedPrecondition,
+            Error::LeaderTransferTimeout
+            | Error::LockLost
+            | Error::NotElected
+            | Error::NobodyElected => Code::Unknown,
+            Error::LeaseTtlTooLarge => Code::OutOfRange,
+            Error::Downgrade(refused) => match refused {
+                DowngradeRefused::Format | DowngradeRefused::Target => Code::InvalidArgument,
+                DowngradeRefused::InProgress | DowngradeRefused::NoneInProgress => {
+                    Code::FailedPrecondition
+                }
+            },
+            Error::Token(_) => Code::Unknown,
+            Error::Snapshot | Error::Defragment => Code::Internal,
+            Error::Member(refused) => match refused {
+                MemberRefused::BadUrls => Code::InvalidArgument,
+                MemberRefused::NotFound => Code::NotFound,
+                MemberRefused::Busy | MemberRefused::Unhealthy => Code::Unavailable,
+                // etcd's table has the client's error there, which says nothing on the wire.
+                MemberRefused::NotEnoughStarted => Code::Unknown,
+                _ => Code::FailedPrecondition,
+            },
+        };
+        Self::new(code, message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_client_library_knows_the_refusal_of_a_learner() {
+        for (version, want) in [
+            ("3.4", Code::Unavailable),
+            ("3.5", Code::Unavailable),
+            ("3.6", Code::FailedPrecondition),
+            ("3.7", Code::FailedPrecondition),
+            ("", Code::Unavailable),
+        ] {
+            let version = ClientVersion::read(version.as_bytes());
+            let told = |error: client::Error| known_to(error.into(), version).code;
+            assert_eq!(told(client::Error::Learner), want, "{version:?}");
+            assert_eq!(told(client::Error::NoLeader), Code::Unavailable, "{version:?}");
+        }
+    }
+
+    #[test]
+    fn every_code_has_etcds_http_status() {
+        let cases = [
+            (Code::Cancelled, 408),
+            (Code::Unknown, 500),
+            (Code::InvalidArgument, 400),
+            (Code::DeadlineExceeded, 504),
+            (Code::NotFound, 404),
+            (Code::PermissionDenied, 403),
+            (Code::ResourceExhausted, 429),
+            (Code::FailedPrecondition, 400),
+            (Code::OutOfRange, 400),
+            (Code::Unimplemented, 501),
+            (Code::Unavailable, 503),
+            (Code::DataLoss, 500),
+            (Code::Unauthenticated, 401),
+        ];
+        for (code, status) in cases {
+            assert_eq!(http_status(code).as_u16(), status, "{code:?}");
+        }
+    }
+
+    #[test]
+    fn error_bodies_are_those_of_etcd_3_5() {
+        let status = Status::new(Code::Unknown, "auth: user name is <empty>");
+        assert_eq!(
+            String::from_utf8(json_body(&status)).unwrap(),
+            r#"{"error":"auth: user name is \u003cempty\u003e","code":2,"message":"auth: user name is \u003cempty\u003e"}"#
+        );
+        assert_eq!(
+            String::from_utf8(json_stream_body(&status)).unwrap(),
+            r#"{"error":{"grpc_code":2,"http_code":500,"message":"auth: user name is \u003cempty\u003e","http_status":"Internal Server Error"}}"#
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Which path is which RPC.
+
+use std::{collections::HashMap, sync::OnceLock};
+
+use crate::etcd::{
+    grpc::methods::METHODS,
+    json::{Method, Schema},
+};
+
+/// One RPC behind a path.
+pub(super) struct Route {
+    /// gRPC path.
+    pub(super) method_path: &'static str,
+    pub(super) method: Method,
+}
+
+/// All routes by HTTP path.
+pub(super) struct Routes(HashMap<&'static str, Route>);
+
+impl Routes {
+    pub(super) fn etcd() -> &'static Self {
+        static ROUTES: OnceLock<Routes> = OnceLock::new();
+        ROUTES.get_or_init(|| {
+            let mut routes = HashMap::new();
+            for row in METHODS {
+                let method = Schema::etcd().method(row.path);
+                let method = method.expect("every method is one of the wire definitions");
+                for path in row.gateway {
+                    routes.insert(*path, Route { method_path: row.path, method: method.clone() });
+                }
+            }
+            Self(routes)
+        })
+    }
+
+    pub(super) fn find(&self, path: &str) -> Option<&Route> {
+        self.0.get(path)
+    }
+}

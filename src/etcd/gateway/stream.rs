@@ -1,0 +1,320 @@
+//! Streaming calls: watch, lease keep-alive, snapshot.
+//!
+//! The call runs as a task of the thread's `LocalSet`: it owns the service's future and the
+//! request body. The HTTP answer owns the receiving end; when it goes, the task ends. Nothing is
+//! sent, not even headers, before the service's first message or the end of the call.
+
+use std::{
+    io,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures::future::{LocalBoxFuture, poll_fn};
+use http_body_util::BodyExt as _;
+use hyper::{
+    Response, StatusCode,
+    body::{Body, Frame},
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Gateway, answer, body, requests::Requests, routes::Route};
+use crate::{
+    etcd::{
+        error::{http_status, json_stream_body},
+        gateway::rpc::{malformed, unknown_method, within},
+        json::{JsonError, MessageId, Schema},
+    },
+    net::transport::service::{
+        CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
+        Services, Status, Traffic, Websocket,
+    },
+};
+
+impl Gateway {
+    /// Runs a streaming call and answers with its first message, or with its failure.
+    pub(super) async fn stream(
+        &self,
+        route: &'static Route,
+        body: HttpBody,
+        context: CallContext,
+    ) -> Response<HttpBody> {
+        let opened = if route.method.client_streaming {
+            self.open_requests(route, body, &context).await
+        } else {
+            self.open_request(route, body, &context).await
+        };
+        let (first, rest) = match opened {
+            Ok(opened) => opened,
+            Err(status) => return answer::failure(&status),
+        };
+        let mut messages = self.start(route, first, rest, context);
+        match poll_fn(|cx| messages.poll_next(cx)).await {
+            Next::Message(wire) => {
+                let lines = Lines { messages, first: Some(wire) };
+                let begun = answer::stream(StatusCode::OK, lines.boxed_unsync());
+                let is_endless =
+                    self.services.method(route.method_path) == Some(MethodKind::Streaming);
+                answer::with_metadata(if is_endless { answer::endless(begun) } else { begun })
+            }
+            Next::End(Ok(())) => {
+                answer::stream(StatusCode::OK, Lines { messages, first: None }.boxed_unsync())
+            }
+            Next::End(Err(status)) => {
+                let http = http_status(status.code);
+                messages.end = End::Known(Err(status));
+                answer::stream(http, Lines { messages, first: None }.boxed_unsync())
+            }
+        }
+    }
+
+    /// The request of a call that takes one.
+    async fn open_request(
+        &self,
+        route: &Route,
+        mut body: HttpBody,
+        context: &CallContext,
+    ) -> Result<(Option<Bytes>, Option<Requests<HttpBody>>), Status> {
+        let request = self.single_request(route, &mut body, context).await?;
+        Ok((Some(request), None))
+    }
+
+    /// The first request of a call that takes many, read before the call starts: a malformed
+    /// one fails the call with 3.5's odd code 2. A body without any request starts the call too.
+    async fn open_requests(
+        &self,
+        route: &Route,
+        body: HttpBody,
+        context: &CallContext,
+    ) -> Result<(Option<Bytes>, Option<Requests<HttpBody>>), Status> {
+        let mut requests = self.requests(body);
+        let is_websocket = context.websocket == Websocket::Open;
+        let time = self.config.body_timeout;
+        requests.time = is_websocket.then_some(time);
+        let input = route.method.input;
+        let first = async {
+            match requests.next_request(input).await {
+                Err(error) => {
+                    if !is_websocket {
+                        body::discard(&mut requests.body).await;
+                    }
+                    Err(match error {
+                        JsonError::TooLarge { limit } => self.too_large(limit),
+                        error => Status::new(Code::Unknown, error.to_string()),
+                    })
+                }
+                Ok(first) => Ok(first),
+            }
+        };
+        match within(self.body_timeout(context), first).await? {
+            Some(first) => {
+                requests.time = Some(time);
+                Ok((Some(first), Some(requests)))
+            }
+            None => Ok((None, None)),
+        }
+    }
+
+    /// Starts the call as a task.
+    fn start(
+        &self,
+        route: &'static Route,
+        first: Option<Bytes>,
+        rest: Option<Requests<HttpBody>>,
+        context: CallContext,
+    ) -> Messages {
+        let (responses, received) = mpsc::channel(STREAM_RESPONSES_MAX);
+        let (report, end) = oneshot::channel();
+        let call = Call { gateway: self.clone(), route, context };
+        tokio::task::spawn_local(call.run(first, rest, responses, report));
+        let traffic = self.services.traffic(route.method_path);
+        Messages { received, end: End::Awaited(end), output: route.method.output, traffic }
+    }
+}
+
+/// One streaming call on its way.
+struct Call {
+    gateway: Gateway,
+    route: &'static Route,
+    context: CallContext,
+}
+
+impl Call {
+    /// Runs the call to its end and reports it, or drops it when the client is gone.
+    async fn run(
+        self,
+        first: Option<Bytes>,
+        rest: Option<Requests<HttpBody>>,
+        responses: mpsc::Sender<Bytes>,
+        mut report: oneshot::Sender<Result<(), Status>>,
+    ) {
+        let timeout = self.context.timeout;
+        let (requests, receiver) = mpsc::channel(STREAM_REQUESTS_MAX);
+        let services = Rc::clone(&self.gateway.services);
+        let service = self.service(&*services, receiver, responses);
+        let feed = self.feed(first, rest, requests);
+        let call = async {
+            tokio::select! {
+                biased;
+                end = service => end,
+                status = feed => Err(status),
+            }
+        };
+        let end = tokio::select! {
+            biased;
+            () = report.closed() => return,
+            end = within(timeout, call) => end,
+        };
+        // The receiver may have gone in this very moment; then nobody wants to know.
+        let _ = report.send(end);
+    }
+
+    fn service(
+        &self,
+        services: &dyn Services,
+        requests: mpsc::Receiver<Bytes>,
+        responses: mpsc::Sender<Bytes>,
+    ) -> LocalBoxFuture<'static, Result<(), Status>> {
+        if services.method(self.route.method_path).is_none() {
+            let status = unknown_method(self.route);
+            return Box::pin(async { Err(status) });
+        }
+        services.streaming(self.route.method_path, requests, responses, self.context.clone())
+    }
+
+    /// Hands the requests to the service. A malformed request closes the request side, as
+    /// the end of the body does; only one that gRPC would not receive ends the call, and that is
+    /// the only way this future ends.
+    async fn feed(
+        &self,
+        first: Option<Bytes>,
+        mut rest: Option<Requests<HttpBody>>,
+        requests: mpsc::Sender<Bytes>,
+    ) -> Status {
+        let traffic = self.gateway.services.traffic(self.route.method_path);
+        let mut next = first;
+        while let Some(request) = next {
+            if let Err(status) = self.gateway.check_size(&request) {
+                return status;
+            }
+            if let Some(traffic) = &traffic {
+                traffic.received(request.len());
+            }
+            if requests.send(request).await.is_err() {
+                break;
+            }
+            next = match &mut rest {
+                None => None,
+                Some(rest) => match rest.next_request(self.route.method.input).await {
+                    Ok(request) => request,
+                    Err(JsonError::TooLarge { limit }) => return self.gateway.too_large(limit),
+                    Err(_) => {
+                        rest.forget();
+                        None
+                    }
+                },
+            };
+        }
+        drop(requests);
+        std::future::pending().await
+    }
+}
+
+/// The responses of a call and how it ended.
+struct Messages {
+    received: mpsc::Receiver<Bytes>,
+    end: End,
+    output: MessageId,
+    traffic: Option<Traffic>,
+}
+
+enum End {
+    Awaited(oneshot::Receiver<Result<(), Status>>),
+    Known(Result<(), Status>),
+    Told,
+}
+
+enum Next {
+    Message(Bytes),
+    End(Result<(), Status>),
+}
+
+impl Messages {
+    fn count(&self, wire: &Bytes) {
+        if let Some(traffic) = &self.traffic {
+            traffic.sent(wire.len());
+        }
+    }
+
+    /// The next response; after the last one the end of the call, and then nothing but `Ok`.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
+        if let Poll::Ready(Some(wire)) = self.received.poll_recv(cx) {
+            self.count(&wire);
+            return Poll::Ready(Next::Message(wire));
+        }
+        if let End::Awaited(end) = &mut self.end {
+            let gone = || Err(Status::new(Code::Unavailable, "the call was dropped"));
+            let end = ready!(Pin::new(end).poll(cx)).unwrap_or_else(|_| gone());
+            self.end = End::Known(end);
+        }
+        // The call is over; what it sent last may have come after the look above.
+        if let Ok(wire) = self.received.try_recv() {
+            self.count(&wire);
+            return Poll::Ready(Next::Message(wire));
+        }
+        Poll::Ready(Next::End(match std::mem::replace(&mut self.end, End::Told) {
+            End::Known(end) => end,
+            End::Told | End::Awaited(_) => Ok(()),
+        }))
+    }
+}
+
+/// The body of the answer: a line of JSON for each message, and a piece of the body for each line.
+/// Clients that read chunk by chunk take each chunk for a document (etcd3gw, lua-resty-etcd), as etcd
+/// sends every message by itself.
+struct Lines {
+    messages: Messages,
+    /// The message that started the answer.
+    first: Option<Bytes>,
+}
+
+impl Lines {
+    /// The line of a message. One that is malformed ends the stream.
+    fn line(&mut self, wire: &[u8]) -> Vec<u8> {
+        let mut line = b"{\"result\":".to_vec();
+        match Schema::etcd().encode(self.messages.output, wire, &mut line) {
+            Ok(()) => {
+                line.extend_from_slice(b"}\n");
+                line
+            }
+            Err(error) => {
+                self.messages.received.close();
+                self.messages.end = End::Told;
+                json_stream_body(&malformed(error))
+            }
+        }
+    }
+}
+
+impl Body for Lines {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let next = match self.first.take() {
+            Some(wire) => Next::Message(wire),
+            None => ready!(self.messages.poll_next(cx)),
+        };
+        let line = match next {
+            Next::Message(wire) => self.line(&wire),
+            Next::End(Err(status)) => json_stream_body(&status),
+            Next::End(Ok(())) => return Poll::Ready(None),
+        };
+        Poll::Ready(Some(Ok(Frame::data(line.into()))))
+    }
+}

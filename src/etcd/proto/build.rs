@@ -1,0 +1,67 @@
+//! Compiles the wire definitions beside this file without protoc.
+//!
+//! Leaves four things in `OUT_DIR`: prost messages with `Bytes` fields, tonic clients (the
+//! command line and the tests use them; the server has its own HTTP/2 front end), `unary.rs`,
+//! which says what method takes a request, and
+//! `descriptors.bin`, from which the JSON gateway builds its field tables.
+
+use std::{env, error::Error, fs, path::PathBuf};
+
+use prost::Message;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+
+const PROTO_DIR: &str = "src/etcd/proto";
+const PROTO_FILES: [&str; 8] = [
+    "kv.proto",
+    "auth.proto",
+    "rpc.proto",
+    "lock.proto",
+    "election.proto",
+    "health.proto",
+    "reflection.proto",
+    "reflection_v1alpha.proto",
+];
+
+const WITH_SECRET: [&str; 5] = [
+    "authpb.User",
+    "etcdserverpb.AuthenticateRequest",
+    "etcdserverpb.AuthenticateResponse",
+    "etcdserverpb.AuthUserAddRequest",
+    "etcdserverpb.AuthUserChangePasswordRequest",
+];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    for file in PROTO_FILES {
+        println!("cargo::rerun-if-changed={PROTO_DIR}/{file}");
+    }
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    let descriptors = protox::compile(PROTO_FILES, [PROTO_DIR])?;
+    fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    fs::write(out_dir.join("unary.rs"), unary_methods(&descriptors))?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .build_server(false)
+        // Those with a password or a token get a form of debug output without it (`lib.rs`).
+        .skip_debug(WITH_SECRET)
+        .compile_fds(descriptors)?;
+    Ok(())
+}
+
+/// `Unary` of `unary.rs` for each of etcd's requests that has one answer.
+fn unary_methods(descriptors: &FileDescriptorSet) -> String {
+    // As prost spells it.
+    let rust = |name: &str| format!("super{}", name.replace('.', "::").replace("KV", "Kv"));
+    let mut code = String::new();
+    for file in descriptors.file.iter().filter(|file| !file.package().starts_with("grpc.")) {
+        for service in &file.service {
+            for method in service.method.iter().filter(|method| !method.server_streaming()) {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let (request, answer) = (rust(method.input_type()), rust(method.output_type()));
+                code += &format!(
+                    "impl Unary for {request} {{ const PATH: &str = {path:?}; type Answer = {answer}; }}\n"
+                );
+            }
+        }
+    }
+    code
+}

@@ -1,0 +1,8 @@
+//! Networking: listeners, TLS, HTTP and gRPC framing, and peer connections.
+//!
+//! These modules are independent of the etcd and Kubernetes APIs that are served over them.
+
+pub mod frontend;
+pub mod peer;
+pub mod tls;
+pub mod transport;

@@ -1,0 +1,136 @@
+//! What clients do with a connection, and what they must find.
+
+use std::time::Duration;
+
+use http_body_util::Full;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    task::LocalSet,
+    time::timeout,
+};
+
+use super::*;
+use crate::net::transport::{
+    connection::Http1Limits,
+    service::{HttpHandler, NoServices},
+};
+
+/// More than the pipe between the two ends holds, many times.
+const LONG_BYTES: usize = 4 << 20;
+const HEADER_TIMEOUT: Duration = Duration::from_millis(100);
+/// No test takes longer unless it hangs.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Answers with the path: `/late` after a moment, `/never` not at all. Reads no body.
+struct Handler;
+
+impl HttpHandler for Handler {
+    fn handle(
+        &self,
+        request: Request<HttpBody>,
+        _context: CallContext,
+    ) -> LocalBoxFuture<'static, Response<HttpBody>> {
+        Box::pin(async move {
+            let path = request.uri().path().to_owned();
+            match path.as_str() {
+                "/late" => tokio::time::sleep(HEADER_TIMEOUT).await,
+                "/never" => std::future::pending().await,
+                "/long" => {
+                    let body = vec![b'l'; LONG_BYTES];
+                    let body = Full::new(Bytes::from(body)).map_err(|never| match never {});
+                    return Response::new(body.boxed_unsync());
+                }
+                _ => {}
+            }
+            let body = Full::new(Bytes::from(path)).map_err(|never| match never {}).boxed_unsync();
+            Response::builder().header("content-type", "text/plain").body(body).unwrap()
+        })
+    }
+}
+
+/// Runs `client` against one connection; returns once the server has let go of it, too.
+fn with_connection<F: Future<Output = ()>>(client: impl FnOnce(DuplexStream) -> F) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    LocalSet::new().block_on(&runtime, async {
+        let environment = Environment {
+            services: Rc::new(NoServices("none here")),
+            http: Rc::new(Handler),
+            limits: Rc::default(),
+            http1: Http1Limits { header_timeout: HEADER_TIMEOUT, ..Http1Limits::default() },
+            drain: Rc::default(),
+            held: Rc::default(),
+        };
+        let (io, server) = tokio::io::duplex(1 << 16);
+        let (info, environment) = (ConnectionInfo::default(), Rc::new(environment));
+        let served = crate::net::transport::connection::serve(Box::new(server), info, environment);
+        let both = futures::future::join(client(io), served);
+        timeout(PATIENCE, both).await.expect("it hangs");
+    });
+}
+
+/// Reads one answer, which ends with the path.
+async fn answer(client: &mut DuplexStream, path: &str) -> String {
+    let mut read = Vec::new();
+    while !read.ends_with(path.as_bytes()) {
+        assert!(client.read_buf(&mut read).await.unwrap() > 0, "{}", read.escape_ascii());
+    }
+    String::from_utf8(read).unwrap()
+}
+
+#[test]
+fn a_connection_waits_for_the_next_request_and_not_for_the_rest_of_one() {
+    with_connection(async |mut client| {
+        for _ in 0..2 {
+            client.write_all(b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+            answer(&mut client, "/a").await;
+            tokio::time::sleep(3 * HEADER_TIMEOUT).await;
+        }
+        client.write_all(b"GET /a HTTP/1.1\r\nHost:").await.unwrap();
+        assert_eq!(client.read(&mut [0; 64]).await.unwrap(), 0, "it ends");
+    });
+}
+
+#[test]
+fn a_client_that_ends_its_side_has_its_answer() {
+    with_connection(async |mut client| {
+        client.write_all(b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        client.shutdown().await.unwrap();
+        let began = std::time::Instant::now();
+        let mut read = String::new();
+        client.read_to_string(&mut read).await.unwrap();
+        assert!(read.starts_with("HTTP/1.1 200") && read.ends_with("/late"), "{read}");
+        assert!(began.elapsed() < Duration::from_millis(900), "the end is not waited for");
+    });
+    with_connection(async |mut client| {
+        client.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        client.shutdown().await.unwrap();
+        let began = std::time::Instant::now();
+        let mut read = Vec::new();
+        client.read_to_end(&mut read).await.unwrap();
+        assert!(read.len() > LONG_BYTES, "{} bytes", read.len());
+        assert!(began.elapsed() < Duration::from_millis(900), "the end is not waited for");
+    });
+}
+
+#[test]
+fn a_client_that_is_gone_is_missed() {
+    with_connection(async |mut client| {
+        client.write_all(b"GET /never HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        tokio::time::sleep(HEADER_TIMEOUT).await;
+    });
+}
+
+#[test]
+fn an_answer_that_leaves_much_unread_says_that_the_connection_ends() {
+    for more in ["X: 1", "Expect: 100-continue"] {
+        with_connection(async |mut client| {
+            let head =
+                format!("POST /a HTTP/1.1\r\nHost: x\r\n{more}\r\nContent-Length: 1000000\r\n\r\n");
+            client.write_all(head.as_bytes()).await.unwrap();
+            let answer = answer(&mut client, "/a").await;
+            for line in ["Connection: close\r\n", "Content-Type: text/plain\r\n"] {
+                assert!(answer.contains(line), "{more}: {answer}");
+            }
+        });
+    }
+}

@@ -1,0 +1,197 @@
+//! Images: brought here when a pod needs them, removed when nobody has for a while.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use tripod_kube_api::meta::{items, text};
+
+use crate::{
+    Parts,
+    cri::{Failed, proto},
+};
+
+/// Longest time between two looks for unused images.
+const LOOK: Duration = Duration::from_secs(300);
+/// The same, as long as none may have gone long enough unused.
+const LOOK_MIN: Duration = Duration::from_secs(1);
+
+fn spec(image: &str) -> Option<proto::ImageSpec> {
+    Some(proto::ImageSpec { image: image.to_owned() })
+}
+
+/// The image is here.
+pub(crate) async fn is_here(parts: &Parts, image: &str) -> Result<bool, Failed> {
+    Ok(parts
+        .engine
+        .image_status(proto::ImageStatusRequest { image: spec(image) })
+        .await?
+        .image
+        .is_some())
+}
+
+/// Why a container that must not run as root may not start.
+pub(crate) async fn refuse_root(
+    parts: &Parts,
+    pod: &Value,
+    container: &Value,
+) -> Result<(), String> {
+    let (own, shared) = (&container["securityContext"], &pod["spec"]["securityContext"]);
+    let either = |field: &str| if own[field].is_null() { &shared[field] } else { &own[field] };
+    if *either("runAsNonRoot") != true {
+        return Ok(());
+    }
+    match either("runAsUser").as_i64() {
+        Some(0) => return Err("container's runAsUser breaks non-root policy".to_owned()),
+        Some(_) => return Ok(()),
+        None => {}
+    }
+    let request = proto::ImageStatusRequest { image: spec(text(container, "image")) };
+    let image = parts.engine.image_status(request).await.map_err(|error| error.message)?.image;
+    let image = image.unwrap_or_default();
+    match (image.uid, image.username.as_str()) {
+        (Some(uid), _) if uid.value != 0 => Ok(()),
+        (None, name) if !name.is_empty() => Err(format!(
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root"
+        )),
+        _ => Err("container has runAsNonRoot and image will run as root".to_owned()),
+    }
+}
+
+/// The registry in an image's name.
+fn registry_of(image: &str) -> &str {
+    match image.split_once('/') {
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
+        _ => "docker.io",
+    }
+}
+
+/// Credentials for the registry of an image in a pull secret.
+fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
+    let bytes = STANDARD.decode(secret["data"][".dockerconfigjson"].as_str()?).ok()?;
+    let config: Value = serde_json::from_slice(&bytes).ok()?;
+    let registry = registry_of(image);
+    let (_, entry) = config["auths"].as_object()?.iter().find(|(host, _)| {
+        let host = host.trim_start_matches("https://").split('/').next().unwrap_or_default();
+        host == registry || registry == "docker.io" && host.ends_with("docker.io")
+    })?;
+    let mut found = proto::AuthConfig {
+        username: text(entry, "username").to_owned(),
+        password: text(entry, "password").to_owned(),
+        // containerd compares it with the registry's address, and this entry was chosen by that already.
+        server_address: String::new(),
+        identity_token: text(entry, "identitytoken").to_owned(),
+        auth: String::new(),
+    };
+    if found.username.is_empty() {
+        let both = STANDARD
+            .decode(text(entry, "auth"))
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok())?;
+        let (name, password) = both.split_once(':')?;
+        (found.username, found.password) = (name.to_owned(), password.to_owned());
+    }
+    Some(found)
+}
+
+/// Brings an image here, with each pull secret of the pod that fits, then without any.
+pub(crate) async fn pull(parts: &Parts, pod: &Value, image: &str) -> Result<(), Failed> {
+    let namespace = text(pod, "metadata.namespace");
+    let mut attempts = Vec::new();
+    for secret in items(pod, "spec.imagePullSecrets") {
+        let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", text(secret, "name"));
+        match parts.client.get(&path).await {
+            Ok(secret) => attempts.extend(credentials(&secret, image).map(Some)),
+            Err(error) => tracing::debug!(%error, path, "a pull secret cannot be read"),
+        }
+    }
+    attempts.push(None);
+    let mut last = Ok(());
+    for auth in attempts {
+        let request = proto::PullImageRequest { image: spec(image), auth, sandbox_config: None };
+        match parts.engine.pull_image(request).await {
+            Ok(_) => return Ok(()),
+            Err(error) => last = Err(error),
+        }
+    }
+    last
+}
+
+/// Removes images that no container uses while the disk is nearly full; never returns.
+pub(crate) async fn collect(parts: &Parts) {
+    let mut unused: BTreeMap<String, Instant> = BTreeMap::new();
+    let kept = parts.options.unused_images_kept;
+    loop {
+        sleep(kept.clamp(LOOK_MIN, LOOK)).await;
+        let (Ok(images), Ok(containers)) = (
+            parts.engine.list_images(proto::ListImagesRequest {}).await,
+            parts.engine.list_containers(proto::ListContainersRequest {}).await,
+        ) else {
+            continue;
+        };
+        let mut used = Vec::new();
+        for container in containers.containers {
+            let request =
+                proto::ContainerStatusRequest { container_id: container.id, verbose: false };
+            let status =
+                parts.engine.container_status(request).await.ok().and_then(|answer| answer.status);
+            used.extend(status.map(|status| status.image_ref));
+        }
+        let now = Instant::now();
+        let idle: Vec<&proto::Image> = images
+            .images
+            .iter()
+            .filter(|image| {
+                !image.pinned && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
+            })
+            .filter(|image| {
+                !used.iter().any(|one| *one == image.id || image.repo_digests.contains(one))
+            })
+            .collect();
+        unused.retain(|id, _| idle.iter().any(|image| image.id == *id));
+        for image in &idle {
+            unused.entry(image.id.clone()).or_insert(now);
+        }
+        let mut old: Vec<(&String, &Instant)> =
+            unused.iter().filter(|(_, since)| since.elapsed() >= kept).collect();
+        old.sort_by_key(|(_, since)| **since);
+        for (id, _) in old {
+            if !is_full(parts) {
+                break;
+            }
+            let removed =
+                parts.engine.remove_image(proto::RemoveImageRequest { image: spec(id) }).await;
+            tracing::info!(
+                image = id,
+                removed = removed.is_ok(),
+                "the disk is nearly full: an unused image goes"
+            );
+        }
+    }
+}
+
+fn is_full(parts: &Parts) -> bool {
+    rustix::fs::statvfs(&parts.options.dir)
+        .is_ok_and(|disk| disk.f_bavail * 100 < disk.f_blocks * (100 - parts.options.full_percent))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pull_secret_is_for_its_registry() {
+        let config =
+            json!({"auths": {"lab.test": {"auth": STANDARD.encode("me:secret")}}}).to_string();
+        let secret = json!({"data": {".dockerconfigjson": STANDARD.encode(config)}});
+        let found = credentials(&secret, "lab.test/web:1").unwrap();
+        assert_eq!((found.username.as_str(), found.password.as_str()), ("me", "secret"));
+        assert!(
+            credentials(&secret, "other.test/web:1").is_none()
+                && credentials(&secret, "nginx").is_none()
+        );
+    }
+}

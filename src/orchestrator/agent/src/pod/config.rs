@@ -1,0 +1,347 @@
+//! Pods and containers in the engine's terms: plain functions of the pod's specification.
+
+use std::{collections::HashMap, path::Path};
+
+use serde_json::Value;
+use tripod_kube_api::{
+    meta::{items, text},
+    quantity::Quantity,
+};
+
+use super::{NAME, NAMESPACE, UID};
+use crate::{cri::proto, network::Names};
+
+/// Time slice of processor limits, in microseconds.
+const PERIOD_US: i64 = 100_000;
+/// Smallest share of processor time.
+const SHARES_MIN: i64 = 2;
+/// What containers may not see or change of the kernel's files, unless they are privileged.
+const MASKED: [&str; 10] = [
+    "/proc/asound",
+    "/proc/acpi",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+];
+const MASKED_MORE: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
+const READ_ONLY: [&str; 5] =
+    ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+/// The name that a pod has for itself.
+pub(crate) fn hostname(pod: &Value) -> &str {
+    let own = text(pod, "spec.hostname");
+    let name = if own.is_empty() { text(pod, "metadata.name") } else { own };
+    name.get(..63).unwrap_or(name).trim_end_matches(['-', '.'])
+}
+
+fn labels(pod: &Value) -> HashMap<String, String> {
+    let own = pod["metadata"]["labels"].as_object().into_iter().flatten();
+    let mut labels: HashMap<String, String> = own
+        .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+        .collect();
+    for (key, path) in
+        [(UID, "metadata.uid"), (NAME, "metadata.name"), (NAMESPACE, "metadata.namespace")]
+    {
+        labels.insert(key.to_owned(), text(pod, path).to_owned());
+    }
+    labels
+}
+
+fn namespaces(pod: &Value) -> proto::NamespaceOption {
+    let spec = &pod["spec"];
+    let pick = |on_host: bool, otherwise: proto::NamespaceMode| {
+        i32::from(if on_host { proto::NamespaceMode::Node } else { otherwise })
+    };
+    let own = if spec["shareProcessNamespace"] == true {
+        proto::NamespaceMode::Pod
+    } else {
+        proto::NamespaceMode::Container
+    };
+    proto::NamespaceOption {
+        network: pick(spec["hostNetwork"] == true, proto::NamespaceMode::Pod),
+        pid: pick(spec["hostPID"] == true, own),
+        ipc: pick(spec["hostIPC"] == true, proto::NamespaceMode::Pod),
+        target_id: String::new(),
+    }
+}
+
+fn dns(pod: &Value, names: &Names) -> proto::DnsConfig {
+    let lines = |key: &str| -> Vec<String> {
+        let lines = names.outer.lines().filter_map(|line| line.trim().strip_prefix(key));
+        lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
+    };
+    let outer = || proto::DnsConfig {
+        servers: lines("nameserver "),
+        searches: lines("search "),
+        options: lines("options "),
+    };
+    let on_host = pod["spec"]["hostNetwork"] == true;
+    let mut config = match text(pod, "spec.dnsPolicy") {
+        "None" => proto::DnsConfig::default(),
+        "Default" => outer(),
+        "ClusterFirst" if on_host => outer(),
+        _ => {
+            let (domain, namespace) = (&names.domain, text(pod, "metadata.namespace"));
+            let own =
+                [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
+            proto::DnsConfig {
+                servers: vec![names.server.clone()],
+                searches: own.into_iter().chain(lines("search ")).collect(),
+                options: vec!["ndots:5".to_owned()],
+            }
+        }
+    };
+    let more = &pod["spec"]["dnsConfig"];
+    let list = |field: &str| {
+        items(more, field).filter_map(|one| one.as_str().map(str::to_owned)).collect::<Vec<_>>()
+    };
+    config.servers.extend(list("nameservers"));
+    config.searches.extend(list("searches"));
+    for option in items(more, "options") {
+        let value = text(option, "value");
+        let name = text(option, "name");
+        config.options.push(if value.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{name}:{value}")
+        });
+    }
+    config
+}
+
+/// The sandbox of a pod.
+pub(crate) fn sandbox(
+    pod: &Value,
+    attempt: u32,
+    names: &Names,
+    logs: &Path,
+) -> proto::PodSandboxConfig {
+    let of_port = |port: &Value| {
+        let number = |field: &str| port[field].as_i64().and_then(|port| i32::try_from(port).ok());
+        let host_port = number("hostPort").filter(|port| *port > 0)?;
+        let protocol = match text(port, "protocol") {
+            "UDP" => proto::Protocol::Udp,
+            "SCTP" => proto::Protocol::Sctp,
+            _ => proto::Protocol::Tcp,
+        };
+        Some(proto::PortMapping {
+            protocol: protocol.into(),
+            container_port: number("containerPort")?,
+            host_port,
+            host_ip: text(port, "hostIP").to_owned(),
+        })
+    };
+    let on_host = pod["spec"]["hostNetwork"] == true;
+    let ports = items(pod, "spec.containers")
+        .flat_map(|container| items(container, "ports"))
+        .filter(|_| !on_host);
+    let security = &pod["spec"]["securityContext"];
+    let sysctls = items(security, "sysctls")
+        .map(|one| (text(one, "name").to_owned(), text(one, "value").to_owned()));
+    let is_privileged = items(pod, "spec.containers")
+        .any(|container| container["securityContext"]["privileged"] == true);
+    proto::PodSandboxConfig {
+        metadata: Some(proto::PodSandboxMetadata {
+            name: text(pod, "metadata.name").to_owned(),
+            uid: text(pod, "metadata.uid").to_owned(),
+            namespace: text(pod, "metadata.namespace").to_owned(),
+            attempt,
+        }),
+        hostname: if on_host { String::new() } else { hostname(pod).to_owned() },
+        log_directory: logs.display().to_string(),
+        dns_config: Some(dns(pod, names)),
+        port_mappings: ports.filter_map(of_port).collect(),
+        labels: labels(pod),
+        annotations: HashMap::new(),
+        linux: Some(proto::LinuxPodSandboxConfig {
+            cgroup_parent: String::new(),
+            sysctls: sysctls.collect(),
+            security_context: Some(proto::LinuxSandboxSecurityContext {
+                namespace_options: Some(namespaces(pod)),
+                supplemental_groups: groups(security),
+                privileged: is_privileged,
+                seccomp: Some(proto::SecurityProfile::default()),
+            }),
+        }),
+    }
+}
+
+fn groups(security: &Value) -> Vec<i64> {
+    let more = items(security, "supplementalGroups").filter_map(Value::as_i64);
+    more.chain(security["fsGroup"].as_i64()).collect()
+}
+
+/// Who ends first when the machine's memory does: from -1000, never, to 1000. As in Kubernetes.
+fn oom_score(pod: &Value, request: i64) -> i64 {
+    let all = i64::try_from(crate::node::memory()).unwrap_or(i64::MAX).max(1);
+    match text(pod, "status.qosClass") {
+        "Guaranteed" => -997,
+        "Burstable" => (1000 - request.saturating_mul(1000) / all).clamp(3, 999),
+        _ => 1000,
+    }
+}
+
+/// What a container may use.
+fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
+    let amount = |kind: &str, name: &str| {
+        container["resources"][kind][name].as_str().and_then(Quantity::parse)
+    };
+    let cpu = |kind| amount(kind, "cpu").map(Quantity::milli);
+    let shares = cpu("requests").or(cpu("limits")).unwrap_or(0).saturating_mul(1024) / 1000;
+    let quota = cpu("limits")
+        .filter(|milli| *milli > 0)
+        .map(|milli| (milli.saturating_mul(PERIOD_US) / 1000).max(1000));
+    proto::LinuxContainerResources {
+        cpu_period: if quota.is_some() { PERIOD_US } else { 0 },
+        cpu_quota: quota.unwrap_or(0),
+        cpu_shares: shares.max(SHARES_MIN),
+        memory_limit_in_bytes: amount("limits", "memory").map_or(0, Quantity::value),
+        oom_score_adj: oom_score(pod, amount("requests", "memory").map_or(0, Quantity::value)),
+    }
+}
+
+/// What a container may do.
+fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityContext {
+    let (own, shared) = (&container["securityContext"], &pod["spec"]["securityContext"]);
+    let either = |field: &str| if own[field].is_null() { &shared[field] } else { &own[field] };
+    let number = |field: &str| either(field).as_i64().map(|value| proto::Int64Value { value });
+    let is_privileged = own["privileged"] == true;
+    let capabilities = |field: &str| {
+        let all = items(&own["capabilities"], field).filter_map(Value::as_str);
+        all.map(|one| one.trim_start_matches("CAP_").to_owned()).collect()
+    };
+    let profile = match text(either("seccompProfile"), "type") {
+        "Unconfined" => proto::security_profile::ProfileType::Unconfined,
+        "Localhost" => proto::security_profile::ProfileType::Localhost,
+        _ if is_privileged => proto::security_profile::ProfileType::Unconfined,
+        _ => proto::security_profile::ProfileType::RuntimeDefault,
+    };
+    let is_open = is_privileged || own["procMount"] == "Unmasked";
+    let paths = |all: &[&str]| {
+        if is_open { Vec::new() } else { all.iter().map(|one| (*one).to_owned()).collect() }
+    };
+    proto::LinuxContainerSecurityContext {
+        capabilities: Some(proto::Capability {
+            add_capabilities: capabilities("add"),
+            drop_capabilities: capabilities("drop"),
+        }),
+        privileged: is_privileged,
+        namespace_options: Some(namespaces(pod)),
+        run_as_user: number("runAsUser"),
+        run_as_group: number("runAsGroup").filter(|_| !either("runAsUser").is_null()),
+        readonly_rootfs: own["readOnlyRootFilesystem"] == true,
+        supplemental_groups: groups(shared),
+        no_new_privs: own["allowPrivilegeEscalation"] == false,
+        masked_paths: [paths(&MASKED), paths(&MASKED_MORE)].concat(),
+        readonly_paths: paths(&READ_ONLY),
+        seccomp: Some(proto::SecurityProfile {
+            profile_type: profile.into(),
+            localhost_ref: text(either("seccompProfile"), "localhostProfile").to_owned(),
+        }),
+    }
+}
+
+/// Lets a container see the processes of another one, by its id.
+pub(crate) fn look_into(config: &mut proto::ContainerConfig, target: &str) {
+    let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
+    if let Some(options) = security.and_then(|security| security.namespace_options.as_mut()) {
+        options.pid = proto::NamespaceMode::Target.into();
+        target.clone_into(&mut options.target_id);
+    }
+}
+
+/// A container of a pod, in its `attempt`th start.
+pub(crate) fn container(
+    pod: &Value,
+    container: &Value,
+    attempt: u32,
+    variables: &[(String, String)],
+    mounts: Vec<proto::Mount>,
+) -> proto::ContainerConfig {
+    let expand = |field: &str| {
+        let texts = items(container, field).filter_map(Value::as_str);
+        texts.map(|text| super::environment::expand(text, variables)).collect()
+    };
+    let name = text(container, "name");
+    proto::ContainerConfig {
+        metadata: Some(proto::ContainerMetadata { name: name.to_owned(), attempt }),
+        image: Some(proto::ImageSpec { image: text(container, "image").to_owned() }),
+        command: expand("command"),
+        args: expand("args"),
+        working_dir: text(container, "workingDir").to_owned(),
+        envs: variables
+            .iter()
+            .map(|(key, value)| proto::KeyValue {
+                key: key.clone(),
+                value: value.clone().into_bytes(),
+            })
+            .collect(),
+        mounts,
+        labels: labels(pod),
+        annotations: HashMap::new(),
+        log_path: format!("{name}/{attempt}.log"),
+        stdin: container["stdin"] == true,
+        stdin_once: container["stdinOnce"] == true,
+        tty: container["tty"] == true,
+        linux: Some(proto::LinuxContainerConfig {
+            resources: Some(resources(pod, container)),
+            security_context: Some(security(pod, container)),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_are_looked_up_in_the_pods_namespace_first() {
+        let names = Names {
+            server: "10.96.0.10".into(),
+            domain: "cluster.local".into(),
+            outer: "nameserver 9.9.9.9\nsearch home\n".into(),
+        };
+        let pod = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"dnsPolicy": "ClusterFirst"}});
+        let config = sandbox(&pod, 0, &names, Path::new("/l")).dns_config.unwrap();
+        assert_eq!(config.servers, ["10.96.0.10"]);
+        assert_eq!(
+            config.searches,
+            ["shop.svc.cluster.local", "svc.cluster.local", "cluster.local", "home"]
+        );
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"dnsPolicy": "Default"}});
+        assert_eq!(
+            sandbox(&pod, 0, &names, Path::new("/l")).dns_config.unwrap().servers,
+            ["9.9.9.9"]
+        );
+    }
+
+    #[test]
+    fn limits_and_rights_are_the_containers() {
+        let one = json!({"name": "a", "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}, "requests": {"cpu": "100m"}},
+            "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}});
+        let config = container(
+            &json!({"spec": {"securityContext": {"runAsUser": 7}}}),
+            &one,
+            2,
+            &[],
+            vec![],
+        )
+        .linux
+        .unwrap();
+        let resources = config.resources.unwrap();
+        assert_eq!(
+            (resources.cpu_quota, resources.cpu_shares, resources.memory_limit_in_bytes),
+            (50_000, 102, 64 << 20)
+        );
+        let security = config.security_context.unwrap();
+        assert!(security.no_new_privs && security.run_as_user.unwrap().value == 7);
+        assert_eq!(security.capabilities.unwrap().drop_capabilities, ["ALL"]);
+    }
+}

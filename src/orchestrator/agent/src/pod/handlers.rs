@@ -1,0 +1,174 @@
+//! What probes and hooks ask of a container: a command, a request, or a connection.
+
+use std::{io, time::Duration};
+
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+use tonic::transport::Endpoint;
+use tripod_kube_api::meta::{items, text};
+
+use crate::{Parts, Stream};
+
+/// Bytes of an answer that are read: the status line is enough.
+const ANSWER_BYTES: usize = 1024;
+/// Where gRPC servers say how they are.
+const HEALTH: &str = "/grpc.health.v1.Health/Check";
+/// The answer of one that is well.
+const SERVING: i32 = 1;
+
+/// A container that is asked.
+pub(super) struct Subject {
+    pub(super) parts: Parts,
+    /// Its id in the engine.
+    pub(super) id: String,
+    /// As the pod describes it.
+    pub(super) container: Value,
+    /// Where it answers.
+    pub(super) address: String,
+}
+
+/// Where the containers of a pod answer, as this machine reaches them.
+pub(super) fn address_of(pod: &Value, ip: &str) -> String {
+    if pod["spec"]["hostNetwork"] == true { "127.0.0.1".to_owned() } else { ip.to_owned() }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HealthRequest {
+    #[prost(string, tag = "1")]
+    service: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HealthResponse {
+    #[prost(int32, tag = "1")]
+    status: i32,
+}
+
+impl Subject {
+    /// Does what a probe or a hook says, for so long at most.
+    ///
+    /// # Errors
+    /// What is wrong, for people.
+    pub(super) async fn ask(&self, handler: &Value, limit: Duration) -> Result<(), String> {
+        let asked = tokio::time::timeout(limit, self.ask_once(handler, limit)).await;
+        asked.unwrap_or_else(|_| Err(format!("no answer in {} s", limit.as_secs())))
+    }
+
+    async fn ask_once(&self, handler: &Value, limit: Duration) -> Result<(), String> {
+        if let Some(exec) = handler.get("exec") {
+            let command = items(exec, "command").filter_map(Value::as_str).map(str::to_owned);
+            let answer = self.parts.engine.run_in(&self.id, command.collect(), limit).await;
+            let answer = answer.map_err(|error| error.message)?;
+            let output = [answer.stdout, answer.stderr].concat();
+            let output = String::from_utf8_lossy(&output).trim().to_owned();
+            return match (answer.exit_code, output.is_empty()) {
+                (0, _) => Ok(()),
+                (code, true) => Err(format!("exit code {code}")),
+                (_, false) => Err(output),
+            };
+        }
+        if let Some(pause) = handler.get("sleep") {
+            tokio::time::sleep(Duration::from_secs(pause["seconds"].as_u64().unwrap_or(0))).await;
+            return Ok(());
+        }
+        if let Some(get) = handler.get("httpGet") {
+            return self.get(get).await;
+        }
+        if let Some(grpc) = handler.get("grpc") {
+            return self.health(grpc).await;
+        }
+        let tcp = handler.get("tcpSocket").ok_or("there is nothing to ask")?;
+        let server = self.server(tcp)?;
+        let connected = TcpStream::connect(&server).await;
+        connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
+    }
+
+    /// `HOST:PORT` of a handler; a port may be named.
+    fn server(&self, source: &Value) -> Result<String, String> {
+        let port = match &source["port"] {
+            Value::String(name) => {
+                let mut ports = items(&self.container, "ports");
+                ports
+                    .find(|port| text(port, "name") == name)
+                    .and_then(|port| port["containerPort"].as_u64())
+            }
+            other => other.as_u64(),
+        };
+        let host = match text(source, "host") {
+            "" => &self.address,
+            host => host,
+        };
+        port.map(|port| format!("{host}:{port}")).ok_or_else(|| "the port is not known".to_owned())
+    }
+
+    /// One GET; anything from 200 to 399 is good.
+    async fn get(&self, get: &Value) -> Result<(), String> {
+        let server = self.server(get)?;
+        let path = if text(get, "path").is_empty() { "/" } else { text(get, "path") };
+        let is_secure = text(get, "scheme") == "HTTPS";
+        let url = format!("{}://{server}{path}", if is_secure { "https" } else { "http" });
+        let failed = |error: io::Error| format!("Get \"{url}\": {error}");
+        let socket: Box<dyn Stream> = if is_secure {
+            self.parts.client.dial_anyone(&server).await.map_err(failed)?
+        } else {
+            Box::new(TcpStream::connect(&server).await.map_err(failed)?)
+        };
+        let code = status_of(socket, &server, path, get).await.map_err(failed)?;
+        if (200..400).contains(&code) {
+            Ok(())
+        } else {
+            Err(format!("HTTP probe failed with statuscode: {code}"))
+        }
+    }
+
+    /// Asks a gRPC server by the usual protocol for it.
+    async fn health(&self, grpc: &Value) -> Result<(), String> {
+        let server = self.server(grpc)?;
+        let failed = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
+        let endpoint = Endpoint::from_shared(format!("http://{server}"));
+        let channel = endpoint.map_err(|error| failed(&error))?.connect().await;
+        let mut client = tonic::client::Grpc::new(channel.map_err(|error| failed(&error))?);
+        client.ready().await.map_err(|error| failed(&error))?;
+        let request = HealthRequest { service: text(grpc, "service").to_owned() };
+        let codec = tonic_prost::ProstCodec::<HealthRequest, HealthResponse>::default();
+        let path = hyper::http::uri::PathAndQuery::from_static(HEALTH);
+        let answer = client.unary(tonic::Request::new(request), path, codec).await;
+        match answer.map_err(|status| failed(&status.message()))?.get_ref().status {
+            SERVING => Ok(()),
+            other => Err(format!("service unhealthy (status {other})")),
+        }
+    }
+}
+
+/// Sends the request of a handler; the number in the answer's first line, 0 where there is none.
+async fn status_of(
+    mut socket: Box<dyn Stream>,
+    server: &str,
+    path: &str,
+    get: &Value,
+) -> io::Result<u16> {
+    let headers = items(get, "httpHeaders")
+        .map(|one| format!("{}: {}\r\n", text(one, "name"), text(one, "value")));
+    let headers: String = headers.collect();
+    let names_host = |one: &Value| text(one, "name").eq_ignore_ascii_case("host");
+    let own = if items(get, "httpHeaders").any(names_host) {
+        String::new()
+    } else {
+        format!("Host: {server}\r\n")
+    };
+    let request = format!(
+        "GET {path} HTTP/1.1\r\n{own}{headers}User-Agent: kube-probe/1.36\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+    );
+    socket.write_all(request.as_bytes()).await?;
+    socket.flush().await?;
+    let mut answer = Vec::new();
+    while answer.len() < ANSWER_BYTES
+        && !answer.contains(&b'\n')
+        && socket.read_buf(&mut answer).await? > 0
+    {}
+    let line = String::from_utf8_lossy(&answer).lines().next().unwrap_or_default().to_owned();
+    Ok(line.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0))
+}

@@ -1,0 +1,449 @@
+//! Volumes: folders of this machine that containers see.
+//!
+//! What comes from the cluster is written as a whole: files lie in a folder with a fresh name, and a link changes from
+//! the old one to the new one, as kubelets do it.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+    path::{Component, Path, PathBuf},
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    meta::{items, text},
+    quantity::Quantity,
+};
+
+use super::{dir_of, environment, subpaths};
+use crate::{Parts, cri::proto};
+
+/// The link to the present files, and the start of the folders' names.
+const DATA: &str = "..data";
+/// Mode of files that say nothing else: 0644.
+const FILE_MODE: i64 = 0o644;
+/// What the owner and the group of a volume may do with its files in any case.
+const GROUP_READS: u32 = 0o440;
+/// A token is asked for again when so much of its life is left, of 100.
+const TOKEN_LEFT: i64 = 50;
+
+/// Files by their path in the volume, with their modes.
+type Files = BTreeMap<String, (Vec<u8>, i64)>;
+
+fn volumes_of(parts: &Parts, uid: &str) -> PathBuf {
+    dir_of(parts, uid).join("volumes")
+}
+
+/// Makes all volumes of a pod, or brings them up to date.
+///
+/// # Errors
+/// What is missing, as kubelets word it.
+pub(crate) async fn mount(parts: &Parts, pod: &Value) -> Result<(), String> {
+    let uid = text(pod, "metadata.uid");
+    for volume in items(pod, "spec.volumes") {
+        let name = text(volume, "name");
+        let place = volumes_of(parts, uid).join(name);
+        let io =
+            |error: io::Error| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
+        let found =
+            |error: String| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
+        let group = pod["spec"]["securityContext"]["fsGroup"].as_u64();
+        let group = group.and_then(|group| u32::try_from(group).ok());
+        // A program may have closed its folder to others since.
+        let is_new = volume.get("emptyDir").is_none_or(|source| !is_there(&place, source));
+        if let Some(source) = volume.get("emptyDir") {
+            empty(&place, source).map_err(io)?;
+        } else if let Some(source) = volume.get("hostPath") {
+            host(source).map_err(found)?;
+        } else {
+            let files = files(parts, pod, volume, &place).await.map_err(found)?;
+            write(&place, &files, group).map_err(io)?;
+        }
+        if let Some(group) = group
+            && volume.get("hostPath").is_none()
+            && is_new
+        {
+            let _ = std::os::unix::fs::chown(&place, None, Some(group));
+            let _ = fs::set_permissions(&place, fs::Permissions::from_mode(0o2775));
+        }
+    }
+    Ok(())
+}
+
+/// An empty folder has been made. One in memory is gone with the machine's last run, though its place is there.
+fn is_there(place: &Path, source: &Value) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    let is_mounted = || place.parent().is_some_and(|above| device(above) != device(place));
+    place.exists() && (text(source, "medium") != "Memory" || is_mounted())
+}
+
+fn empty(place: &Path, source: &Value) -> io::Result<()> {
+    if is_there(place, source) {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).create(place)?;
+    if text(source, "medium") == "Memory" {
+        let size = source["sizeLimit"]
+            .as_str()
+            .and_then(Quantity::parse)
+            .map(|size| format!("size={}", size.value()));
+        let options = std::ffi::CString::new(size.unwrap_or_default()).unwrap_or_default();
+        rustix::mount::mount(
+            "tmpfs",
+            place,
+            "tmpfs",
+            rustix::mount::MountFlags::empty(),
+            Some(&*options),
+        )?;
+    }
+    fs::set_permissions(place, fs::Permissions::from_mode(0o777))
+}
+
+/// Checks a path of this machine, and makes it where that is asked for.
+fn host(source: &Value) -> Result<(), String> {
+    let path = Path::new(text(source, "path"));
+    let shown = path.display();
+    let failed = |error: io::Error| format!("{shown}: {error}");
+    match text(source, "type") {
+        "DirectoryOrCreate" => {
+            fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(failed)
+        }
+        "FileOrCreate" if !path.exists() => fs::write(path, "").map_err(failed),
+        "Directory" if !path.is_dir() => {
+            Err(format!("hostPath type check failed: {shown} is not a directory"))
+        }
+        "File" | "FileOrCreate" if !path.is_file() => {
+            Err(format!("hostPath type check failed: {shown} is not a file"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The files of a volume that comes from the cluster.
+async fn files(parts: &Parts, pod: &Value, volume: &Value, place: &Path) -> Result<Files, String> {
+    let mut files = Files::new();
+    for (kind, is_secret) in [("configMap", false), ("secret", true)] {
+        if let Some(source) = volume.get(kind) {
+            let name = if is_secret { text(source, "secretName") } else { text(source, "name") };
+            let mode = source["defaultMode"].as_i64().unwrap_or(FILE_MODE);
+            object(parts, pod, is_secret, name, source, mode, &mut files).await?;
+        }
+    }
+    if let Some(source) = volume.get("downwardAPI") {
+        downward(pod, source, source["defaultMode"].as_i64().unwrap_or(FILE_MODE), &mut files);
+    }
+    let projected = &volume["projected"];
+    let mode = projected["defaultMode"].as_i64().unwrap_or(FILE_MODE);
+    for source in items(projected, "sources") {
+        for (kind, is_secret) in [("configMap", false), ("secret", true)] {
+            if let Some(source) = source.get(kind) {
+                object(parts, pod, is_secret, text(source, "name"), source, mode, &mut files)
+                    .await?;
+            }
+        }
+        if let Some(source) = source.get("downwardAPI") {
+            downward(pod, source, mode, &mut files);
+        }
+        if let Some(source) = source.get("serviceAccountToken") {
+            let path = text(source, "path");
+            let token = token(parts, pod, source, &place.join(path)).await?;
+            files.insert(path.to_owned(), (token.into_bytes(), mode));
+        }
+    }
+    if files.is_empty()
+        && projected.is_null()
+        && volume.get("configMap").or(volume.get("secret")).is_none()
+        && volume.get("downwardAPI").is_none()
+    {
+        return Err("this kind of volume is not supported yet".to_owned());
+    }
+    Ok(files)
+}
+
+/// Takes the files of a ConfigMap or Secret: all, or those that are named.
+async fn object(
+    parts: &Parts,
+    pod: &Value,
+    is_secret: bool,
+    name: &str,
+    source: &Value,
+    mode: i64,
+    files: &mut Files,
+) -> Result<(), String> {
+    let namespace = text(pod, "metadata.namespace");
+    let kind = if is_secret { "secrets" } else { "configmaps" };
+    let is_optional = source["optional"] == true;
+    let object =
+        match parts.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
+            Err(error) if is_optional && error.is_not_found() => return Ok(()),
+            object => object.map_err(|error| error.message)?,
+        };
+    let mut data: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
+    for (field, is_encoded) in [("data", is_secret), ("binaryData", true)] {
+        for (key, value) in object[field].as_object().into_iter().flatten() {
+            let value = value.as_str().unwrap_or_default();
+            let bytes = if is_encoded {
+                STANDARD.decode(value).unwrap_or_default()
+            } else {
+                value.as_bytes().to_vec()
+            };
+            data.insert(key, bytes);
+        }
+    }
+    if source["items"].is_null() {
+        files.extend(data.into_iter().map(|(key, bytes)| (key.to_owned(), (bytes, mode))));
+        return Ok(());
+    }
+    for item in items(source, "items") {
+        let (key, path) = (text(item, "key"), text(item, "path"));
+        match data.get(key) {
+            Some(bytes) => {
+                files.insert(
+                    path.to_owned(),
+                    (bytes.clone(), item["mode"].as_i64().unwrap_or(mode)),
+                );
+            }
+            None if is_optional => {}
+            None => return Err(format!("references non-existent config key: {key}")),
+        }
+    }
+    Ok(())
+}
+
+fn downward(pod: &Value, source: &Value, mode: i64, files: &mut Files) {
+    for item in items(source, "items") {
+        let value = if item["fieldRef"].is_object() {
+            environment::field(pod, text(item, "fieldRef.fieldPath"))
+        } else {
+            environment::resource(pod, &Value::Null, &item["resourceFieldRef"])
+        };
+        let mode = item["mode"].as_i64().unwrap_or(mode);
+        files.insert(text(item, "path").to_owned(), (value.into_bytes(), mode));
+    }
+}
+
+/// A token for the pod's service account; the one that is there, while it has time left.
+async fn token(parts: &Parts, pod: &Value, source: &Value, known: &Path) -> Result<String, String> {
+    if let Ok(token) = fs::read_to_string(known)
+        && let Some(claims) = token.split('.').nth(1)
+        && let Ok(claims) = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims)
+        && let Ok(claims) = serde_json::from_slice::<Value>(&claims)
+        && let (Some(issued), Some(expires)) = (claims["iat"].as_i64(), claims["exp"].as_i64())
+        && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_LEFT
+    {
+        return Ok(token);
+    }
+    let (namespace, account) =
+        (text(pod, "metadata.namespace"), text(pod, "spec.serviceAccountName"));
+    let audiences: Vec<&str> =
+        [text(source, "audience")].into_iter().filter(|audience| !audience.is_empty()).collect();
+    let request = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
+        "spec": {
+            "audiences": audiences, "expirationSeconds": source["expirationSeconds"],
+            "boundObjectRef": { "kind": "Pod", "apiVersion": "v1", "name": text(pod, "metadata.name"), "uid": text(pod, "metadata.uid") },
+        },
+    });
+    let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
+    let answer = parts.client.create(&path, &request).await.map_err(|error| error.message)?;
+    Ok(text(&answer, "status.token").to_owned())
+}
+
+/// How many files lie in a folder and those below it.
+fn count(dir: &Path) -> io::Result<usize> {
+    let mut found = 0;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        found += if entry.file_type()?.is_dir() { count(&entry.path())? } else { 1 };
+    }
+    Ok(found)
+}
+
+/// Puts files in their place, all at once, if any of them differs. The group of the volume, if it has one, may read them
+/// whatever their modes say.
+fn write(place: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
+    let is_same = files
+        .iter()
+        .all(|(path, (bytes, _))| fs::read(place.join(path)).is_ok_and(|known| known == *bytes));
+    let link = place.join(DATA);
+    // One of ours: a name beside the link.
+    let is_ours = |target: &PathBuf| {
+        let mut parts = target.components();
+        matches!(parts.next(), Some(Component::Normal(_)))
+            && parts.next().is_none()
+            && target.to_string_lossy().starts_with("..")
+    };
+    let before = fs::read_link(&link).ok().filter(is_ours);
+    if let Some(before) = &before
+        && is_same
+        && count(&place.join(before))? == files.len()
+    {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(place)?;
+    let number = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let folder = format!("..{number}");
+    for (path, (bytes, mode)) in files {
+        if path.split('/').any(|part| part == ".." || part.is_empty()) {
+            return Err(io::Error::other(format!("{path} leads out of the volume")));
+        }
+        let file = place.join(&folder).join(path);
+        if let Some(parent) = file.parent() {
+            fs::create_dir_all(parent)?;
+        }
+        fs::write(&file, bytes)?;
+        let mut mode = u32::try_from(*mode).unwrap_or(0o644);
+        if group.is_some() {
+            std::os::unix::fs::chown(&file, None, group)?;
+            mode |= GROUP_READS;
+        }
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode))?;
+    }
+    fs::create_dir_all(place.join(&folder))?;
+    let next = place.join("..data_tmp");
+    let _ = fs::remove_file(&next);
+    std::os::unix::fs::symlink(&folder, &next)?;
+    fs::rename(&next, &link)?;
+    for path in files.keys() {
+        let first = path.split('/').next().unwrap_or(path);
+        let shown = place.join(first);
+        if shown.symlink_metadata().is_err() {
+            std::os::unix::fs::symlink(Path::new(DATA).join(first), shown)?;
+        }
+    }
+    // Links to what is no longer there.
+    for entry in fs::read_dir(place)?.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_known = name.starts_with("..")
+            || files.keys().any(|path| path.split('/').next() == Some(&*name));
+        if !is_known {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    if let Some(before) = before {
+        let _ = fs::remove_dir_all(place.join(before));
+    }
+    Ok(())
+}
+
+/// Removes all folders of a pod, once nothing is mounted in them any more.
+pub(crate) fn unmount(parts: &Parts, uid: &str) -> io::Result<()> {
+    let dir = dir_of(parts, uid);
+    subpaths::clear(&dir)?;
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
+}
+
+/// Containers may write in it.
+fn is_own(volume: &Value) -> bool {
+    volume.get("emptyDir").or(volume.get("hostPath")).is_some()
+}
+
+/// What a container sees of the volumes, and of its own files.
+pub(super) fn mounts(
+    parts: &Parts,
+    pod: &Value,
+    container: &Value,
+    variables: &[(String, String)],
+) -> Result<Vec<proto::Mount>, String> {
+    let uid = text(pod, "metadata.uid");
+    let mut mounts = Vec::new();
+    for (number, mount) in items(container, "volumeMounts").enumerate() {
+        let name = text(mount, "name");
+        let volume = items(pod, "spec.volumes").find(|volume| text(volume, "name") == name);
+        let volume = volume.ok_or_else(|| format!("volume {name} is not there"))?;
+        let mut path = match volume.get("hostPath") {
+            Some(source) => PathBuf::from(text(source, "path")),
+            None => volumes_of(parts, uid).join(name),
+        };
+        let below = environment::expand(text(mount, "subPathExpr"), variables);
+        let below = if below.is_empty() { text(mount, "subPath").to_owned() } else { below };
+        if !below.is_empty() {
+            if below.starts_with('/') || below.split('/').any(|part| part == "..") {
+                return Err(format!("subPath {below} leads out of volume {name}"));
+            }
+            let place = dir_of(parts, uid).join("subpaths").join(text(container, "name"));
+            let place = place.join(number.to_string());
+            subpaths::show(&path, &below, &place)
+                .map_err(|error| format!("subPath {below} of volume {name}: {error}"))?;
+            path = place;
+        }
+        let propagation = match text(mount, "mountPropagation") {
+            "HostToContainer" => proto::MountPropagation::PropagationHostToContainer,
+            "Bidirectional" => proto::MountPropagation::PropagationBidirectional,
+            _ => proto::MountPropagation::PropagationPrivate,
+        };
+        mounts.push(proto::Mount {
+            container_path: text(mount, "mountPath").to_owned(),
+            host_path: path.display().to_string(),
+            // What comes from the cluster is written by this agent alone: it must not follow a container's links.
+            readonly: mount["readOnly"] == true || !is_own(volume),
+            propagation: propagation.into(),
+        });
+    }
+    Ok(mounts)
+}
+
+/// `/etc/hosts` of a pod.
+pub(super) fn hosts(pod: &Value, address: &str) -> String {
+    use std::fmt::Write as _;
+    let mut text =
+        "# Managed by Tripod.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
+            .to_owned();
+    let (name, subdomain) =
+        (super::config::hostname(pod), tripod_kube_api::meta::text(pod, "spec.subdomain"));
+    let full = format!(
+        "{name}.{subdomain}.{}.svc.cluster.local\t",
+        tripod_kube_api::meta::text(pod, "metadata.namespace")
+    );
+    let _ = writeln!(text, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &full });
+    for alias in items(pod, "spec.hostAliases") {
+        let names: Vec<&str> = items(alias, "hostnames").filter_map(Value::as_str).collect();
+        let _ =
+            writeln!(text, "{}\t{}", tripod_kube_api::meta::text(alias, "ip"), names.join("\t"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(text: &str) -> (Vec<u8>, i64) {
+        (text.as_bytes().to_vec(), 0o600)
+    }
+
+    #[test]
+    fn files_change_all_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = dir.path().join("v");
+        let files = Files::from([("a".into(), file("1")), ("b/c".into(), file("2"))]);
+        write(&place, &files, None).unwrap();
+        assert_eq!(fs::read_to_string(place.join("b/c")).unwrap(), "2");
+        let first = fs::read_link(place.join(DATA)).unwrap();
+        write(&place, &Files::from([("a".into(), file("3"))]), None).unwrap();
+        assert_eq!(fs::read_to_string(place.join("a")).unwrap(), "3");
+        assert!(!place.join("b").exists() && !place.join(first).exists());
+        write(&place, &Files::from([("a".into(), file("3")), ("b".into(), file("4"))]), None)
+            .unwrap();
+        write(&place, &Files::from([("a".into(), file("3"))]), None).unwrap();
+        assert!(!place.join("b").exists(), "taken away though the rest is the same");
+        // A container's link to elsewhere is not ours to follow.
+        let elsewhere = dir.path().join("elsewhere");
+        fs::create_dir(&elsewhere).unwrap();
+        fs::remove_file(place.join(DATA)).unwrap();
+        std::os::unix::fs::symlink(&elsewhere, place.join(DATA)).unwrap();
+        write(&place, &Files::from([("a".into(), file("5"))]), None).unwrap();
+        assert!(elsewhere.exists());
+        let mode = || fs::metadata(place.join("a")).unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(), 0o600);
+        let own = fs::metadata(&place).unwrap().gid();
+        write(&place, &Files::from([("a".into(), file("4"))]), Some(own)).unwrap();
+        assert_eq!(mode(), 0o640, "the group of the volume reads");
+        assert!(write(&place, &Files::from([("../x".into(), file(""))]), None).is_err());
+    }
+}

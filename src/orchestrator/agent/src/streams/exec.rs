@@ -1,0 +1,211 @@
+//! Commands inside containers, and the frames in which they speak.
+
+use std::{
+    io,
+    os::{fd::AsFd as _, unix::process::ExitStatusExt as _},
+    process::Stdio,
+};
+
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    process::Command,
+    sync::mpsc,
+};
+use tripod_kube_api::meta::items;
+
+use crate::Stream;
+
+/// Kubernetes' channels, and one that says that another is closed.
+pub(super) const STDIN: u8 = 0;
+pub(super) const STDOUT: u8 = 1;
+pub(super) const STDERR: u8 = 2;
+pub(super) const STATUS: u8 = 3;
+pub(super) const RESIZE: u8 = 4;
+pub(super) const CLOSE: u8 = 255;
+/// Where containerd keeps the state of its containers for runc.
+const RUNC_ROOT: &str = "/run/containerd/runc/k8s.io";
+pub(super) const PIECE_BYTES: usize = 32 << 10;
+/// Longest frame taken, in bytes.
+const FRAME_BYTES_MAX: u32 = 8 << 20;
+/// Frames that wait to be sent.
+pub(super) const FRAMES_MAX: usize = 16;
+
+pub(super) type Frame = (u8, Vec<u8>);
+
+pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+    let channel = from.read_u8().await?;
+    let length = from.read_u32().await?;
+    if length > FRAME_BYTES_MAX {
+        return Err(io::Error::other("a frame is too long"));
+    }
+    let mut content = vec![0; length as usize];
+    from.read_exact(&mut content).await?;
+    Ok((channel, content))
+}
+
+pub(super) async fn write_frames(
+    mut frames: mpsc::Receiver<Frame>,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    while let Some((channel, content)) = frames.recv().await {
+        let mut frame = vec![channel];
+        frame.extend(u32::try_from(content.len()).map_err(io::Error::other)?.to_be_bytes());
+        frame.extend(content);
+        to.write_all(&frame).await?;
+        to.flush().await?;
+    }
+    to.shutdown().await
+}
+
+/// Sends what a process says.
+async fn pump(mut from: impl AsyncRead + Unpin, channel: u8, to: mpsc::Sender<Frame>) {
+    let mut piece = vec![0; PIECE_BYTES];
+    // A terminal whose other end is closed gives an error: it is the end.
+    while let Ok(length @ 1..) = from.read(&mut piece).await {
+        if to.send((channel, piece[..length].to_vec())).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// How a command ended, as clients read it.
+pub(super) fn status_of(code: i32) -> Vec<u8> {
+    if code == 0 {
+        return json!({ "metadata": {}, "status": "Success" }).to_string().into_bytes();
+    }
+    json!({
+        "metadata": {}, "status": "Failure", "reason": "NonZeroExitCode",
+        "message": format!("command terminated with non-zero exit code: exit status {code}"),
+        "details": { "causes": [{ "reason": "ExitCode", "message": code.to_string() }] },
+    })
+    .to_string()
+    .into_bytes()
+}
+
+/// Runs a command in a container, with or without a terminal.
+pub(super) async fn run(id: &str, request: &Value, stream: Box<dyn Stream>) -> io::Result<()> {
+    let is_tty = request["tty"] == true;
+    let mut command = Command::new("runc");
+    command.args(["--root", RUNC_ROOT, "exec"]);
+    if is_tty {
+        command.args(["--tty", "--env", "TERM=xterm"]);
+    }
+    command.arg(id).args(items(request, "command").filter_map(Value::as_str)).kill_on_drop(true);
+    let (from_client, to_client) = tokio::io::split(stream);
+    let (frames, to_send) = mpsc::channel(FRAMES_MAX);
+    let sending = tokio::spawn(write_frames(to_send, to_client));
+    let code = if is_tty {
+        with_terminal(command, from_client, &frames).await?
+    } else {
+        with_pipes(command, request["stdin"] == true, from_client, &frames).await?
+    };
+    let _ = frames.send((STATUS, status_of(code))).await;
+    drop(frames);
+    sending.await.map_err(io::Error::other)?
+}
+
+fn code_of(status: std::process::ExitStatus) -> i32 {
+    status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
+}
+
+async fn with_pipes(
+    mut command: Command,
+    has_stdin: bool,
+    mut from: impl AsyncRead + Unpin,
+    frames: &mpsc::Sender<Frame>,
+) -> io::Result<i32> {
+    let stdin = if has_stdin { Stdio::piped() } else { Stdio::null() };
+    let mut child = command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut stdin = child.stdin.take();
+    let input = async {
+        while let Ok((channel, content)) = read_frame(&mut from).await {
+            let is_closed = match (channel, &mut stdin) {
+                (STDIN, Some(pipe)) => pipe.write_all(&content).await.is_err(),
+                _ => channel == CLOSE,
+            };
+            if is_closed {
+                stdin = None;
+            }
+        }
+    };
+    let output = async {
+        let (out, err) = (child.stdout.take(), child.stderr.take());
+        let pumps = async {
+            if let (Some(out), Some(err)) = (out, err) {
+                tokio::join!(pump(out, STDOUT, frames.clone()), pump(err, STDERR, frames.clone()));
+            }
+        };
+        let (status, ()) = tokio::join!(child.wait(), pumps);
+        status
+    };
+    tokio::select! {
+        // Without the client nobody waits for the command: it is killed.
+        () = input => Err(io::ErrorKind::BrokenPipe.into()),
+        status = output => Ok(code_of(status?)),
+    }
+}
+
+async fn with_terminal(
+    mut command: Command,
+    mut from: impl AsyncRead + Unpin,
+    frames: &mpsc::Sender<Frame>,
+) -> io::Result<i32> {
+    use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
+    // Else it would become the agent's own terminal, and the agent end with it.
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let master = openpt(flags)?;
+    grantpt(&master)?;
+    unlockpt(&master)?;
+    let open = || ioctl_tiocgptpeer(&master, flags).map(Stdio::from);
+    let mut child = command.stdin(open()?).stdout(open()?).stderr(open()?).spawn()?;
+    // Only the child keeps its end, so that ours ends with it.
+    drop(command);
+    let control = std::fs::File::from(master);
+    let mut writer = tokio::fs::File::from_std(control.try_clone()?);
+    let reader = tokio::fs::File::from_std(control.try_clone()?);
+    let process = child.id().and_then(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?));
+    let input = async {
+        while let Ok((channel, content)) = read_frame(&mut from).await {
+            match channel {
+                STDIN => {
+                    let written = writer.write_all(&content).await.and(writer.flush().await);
+                    if written.is_err() {
+                        return;
+                    }
+                }
+                RESIZE => {
+                    let size: Value = serde_json::from_slice(&content).unwrap_or_default();
+                    let number = |field: &str| {
+                        size[field]
+                            .as_u64()
+                            .and_then(|number| u16::try_from(number).ok())
+                            .unwrap_or(0)
+                    };
+                    let size = rustix::termios::Winsize {
+                        ws_row: number("Height"),
+                        ws_col: number("Width"),
+                        ws_xpixel: 0,
+                        ws_ypixel: 0,
+                    };
+                    let _ = rustix::termios::tcsetwinsize(control.as_fd(), size);
+                    if let Some(process) = process {
+                        let _ =
+                            rustix::process::kill_process(process, rustix::process::Signal::WINCH);
+                    }
+                }
+                // The end of the input is a key on a terminal.
+                CLOSE => drop(writer.write_all(&[4]).await.and(writer.flush().await)),
+                _ => {}
+            }
+        }
+    };
+    let output = async {
+        let (status, ()) = tokio::join!(child.wait(), pump(reader, STDOUT, frames.clone()));
+        status
+    };
+    tokio::select! {
+        () = input => Err(io::ErrorKind::BrokenPipe.into()),
+        status = output => Ok(code_of(status?)),
+    }
+}

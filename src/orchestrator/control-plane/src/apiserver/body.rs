@@ -1,0 +1,289 @@
+//! Bodies of requests: JSON, YAML or protobuf, checked against the shape of their kind.
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::{Method, header::CONTENT_TYPE};
+use serde_json::Value;
+use tripod_kube_api::{
+    decode,
+    kinds::Resource,
+    meta::text,
+    protobuf,
+    schema::Type,
+    status::{FieldError, Status},
+};
+
+use super::{Body, Exchange, target::Target};
+
+/// Longest body of a request, in bytes, as in Kubernetes.
+const BODY_BYTES_MAX: usize = 3 << 20;
+const JSON: &str = "application/json";
+const YAML: &str = "application/yaml";
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+
+/// What becomes of fields that are not known, or there twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Validation {
+    Strict,
+    Warn,
+    Ignore,
+}
+
+impl Exchange {
+    /// The whole body.
+    pub(super) async fn bytes(&mut self) -> Result<Bytes, Status> {
+        let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
+        read(body).await
+    }
+
+    /// The type of the body, without its parameters.
+    pub(super) fn content_type(&self) -> &str {
+        let value = self.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        value.and_then(|value| value.split(';').next()).map_or("", str::trim)
+    }
+
+    /// The body as an object of a shape, and warnings about it.
+    pub(super) async fn object(&mut self, shape: &str) -> Result<(Value, Vec<String>), Status> {
+        let bytes = self.bytes().await?;
+        let (mut object, mut findings) = parse(self.content_type(), &bytes)?;
+        findings.extend(conformed(&mut object, shape)?);
+        let warnings = self.judge(&object, findings)?;
+        Ok((object, warnings))
+    }
+
+    /// A parameter that cannot be as it is.
+    pub(super) fn wrong_option(&self, error: &FieldError) -> Status {
+        let kind = match self.method {
+            Method::POST => "CreateOptions",
+            Method::PUT => "UpdateOptions",
+            Method::PATCH => "PatchOptions",
+            Method::DELETE => "DeleteOptions",
+            _ => "ListOptions",
+        };
+        Status::invalid_kind("meta.k8s.io", kind, "", std::slice::from_ref(error))
+    }
+
+    /// The request changes nothing.
+    pub(super) fn is_dry_run(&self) -> Result<bool, Status> {
+        match self.query.get("dryRun") {
+            "" => Ok(false),
+            "All" => Ok(true),
+            other => Err(self.wrong_option(&FieldError::unsupported("dryRun", other, &["All"]))),
+        }
+    }
+
+    fn validation(&self) -> Result<Validation, Status> {
+        match self.query.get("fieldValidation") {
+            "Strict" => Ok(Validation::Strict),
+            "" | "Warn" => Ok(Validation::Warn),
+            "Ignore" => Ok(Validation::Ignore),
+            other => {
+                let supported = ["", "Ignore", "Strict", "Warn"];
+                Err(self.wrong_option(&FieldError::unsupported(
+                    "fieldValidation",
+                    other,
+                    &supported,
+                )))
+            }
+        }
+    }
+
+    /// Checks an object against its shape; warnings about what is dropped.
+    pub(super) fn conform(
+        &self,
+        mut object: Value,
+        shape: &str,
+    ) -> Result<(Value, Vec<String>), Status> {
+        let unknown = conformed(&mut object, shape)?;
+        let warnings = self.judge(&object, unknown)?;
+        Ok((object, warnings))
+    }
+
+    /// The same for what a patch has made: errors show the patch, or the object that came of it.
+    pub(super) fn conform_patched(
+        &self,
+        mut object: Value,
+        shape: &str,
+        patch: &Bytes,
+    ) -> Result<(Value, Vec<String>), Status> {
+        let Some(known) = Type::named(shape) else { return Ok((object, Vec::new())) };
+        let is_strategic = self.content_type() == "application/strategic-merge-patch+json";
+        let shown = if is_strategic {
+            serde_json::from_slice(patch).map_or_else(|_| String::new(), |patch| go_text(&patch))
+        } else {
+            object.to_string()
+        };
+        let found = decode::conform(&mut object, known).map_err(|error| {
+            let why = if is_strategic { error.converted() } else { error.to_string() };
+            Status::unfit_patch(&shown, &why)
+        })?;
+        match self.validation()? {
+            Validation::Strict if !found.is_empty() => {
+                let why = format!("strict decoding error: {}", found.join(", "));
+                Err(Status::unfit_patch(&shown, &why))
+            }
+            Validation::Ignore => Ok((object, Vec::new())),
+            _ => Ok((object, found)),
+        }
+    }
+
+    /// Findings are an error, warnings or nothing, as the caller wants it.
+    pub(super) fn judge(
+        &self,
+        object: &Value,
+        findings: Vec<String>,
+    ) -> Result<Vec<String>, Status> {
+        match self.validation()? {
+            _ if findings.is_empty() => Ok(findings),
+            Validation::Warn => Ok(findings),
+            Validation::Ignore => Ok(Vec::new()),
+            Validation::Strict => {
+                let why = format!("strict decoding error: {}", findings.join(", "));
+                let kind = object["kind"].as_str().unwrap_or("object");
+                Err(Status::bad_request(cannot_be(object, kind, &why)))
+            }
+        }
+    }
+}
+
+/// Brings an object into its shape; the unknown fields that are dropped.
+fn conformed(object: &mut Value, shape: &str) -> Result<Vec<String>, Status> {
+    let Some(known) = Type::named(shape) else { return Ok(Vec::new()) };
+    let found = decode::conform(object, known);
+    found.map_err(|error| {
+        Status::bad_request(cannot_be(object, known.go_name(), &error.to_string()))
+    })
+}
+
+/// A value as Go prints it: `map[data:map[a:1]]`.
+fn go_text(value: &Value) -> String {
+    match value {
+        Value::Null => "<nil>".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => {
+            let items: Vec<String> = items.iter().map(go_text).collect();
+            format!("[{}]", items.join(" "))
+        }
+        Value::Object(fields) => {
+            let mut fields: Vec<String> =
+                fields.iter().map(|(name, value)| format!("{name}:{}", go_text(value))).collect();
+            fields.sort_unstable();
+            format!("map[{}]", fields.join(" "))
+        }
+        other => other.to_string(),
+    }
+}
+
+fn cannot_be(object: &Value, kind: &str, why: &str) -> String {
+    let version = object["apiVersion"].as_str().unwrap_or("v1");
+    let version = version.rsplit('/').next().unwrap_or(version);
+    format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}")
+}
+
+pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
+    match Limited::new(body, BODY_BYTES_MAX).collect().await {
+        Ok(whole) => Ok(whole.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(Status::too_large(BODY_BYTES_MAX)),
+        Err(error) => Err(Status::bad_request(format!("the body did not arrive: {error}"))),
+    }
+}
+
+/// Reads a body in whatever form it has; with the fields that are there twice.
+pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    let wrong = |error: String| {
+        Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
+    };
+    match content_type {
+        _ if bytes.starts_with(protobuf::MAGIC) => {
+            let object =
+                protobuf::decode(bytes).map_err(|error| Status::bad_request(error.to_string()))?;
+            Ok((object, Vec::new()))
+        }
+        "" | JSON => decode::json(bytes).map_err(|error| wrong(error.to_string())),
+        YAML => {
+            let text = std::str::from_utf8(bytes).map_err(|error| wrong(error.to_string()))?;
+            let object = serde_saphyr::from_str(text).map_err(|error| wrong(error.to_string()))?;
+            Ok((object, Vec::new()))
+        }
+        PROTOBUF => Err(Status::bad_request(protobuf::Malformed::Magic.to_string())),
+        _ => Err(Status::unsupported_media(&format!("{JSON}, {YAML}, {PROTOBUF}"))),
+    }
+}
+
+/// Reads a configuration to apply: YAML, of which JSON is a part.
+pub(super) fn parse_applied(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    let is_json = bytes.iter().find(|one| !one.is_ascii_whitespace()) == Some(&b'{');
+    let (applied, repeated) = parse(if is_json { JSON } else { YAML }, bytes)?;
+    let fits = applied.is_object().then_some((applied, repeated));
+    fits.ok_or_else(|| Status::bad_request("error decoding YAML: the body is no object"))
+}
+
+/// An object must be where its path says.
+pub(super) fn check_place(target: &Target, object: &Value) -> Result<(), Status> {
+    let (name, namespace) = (text(object, "metadata.name"), text(object, "metadata.namespace"));
+    let is_elsewhere = !namespace.is_empty() && namespace != target.namespace;
+    // What is in none may name one: it is forgotten.
+    if is_elsewhere && !target.namespace.is_empty() {
+        return Err(Status::bad_request(
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ));
+    }
+    if name.is_empty() {
+        return Err(Status::bad_request(format!(
+            "the name of the object ({} based on URL) was undeterminable: name must be provided",
+            target.name
+        )));
+    }
+    if name != target.name {
+        return Err(Status::bad_request(format!(
+            "the name of the object ({name}) does not match the name on the URL ({})",
+            target.name
+        )));
+    }
+    Ok(())
+}
+
+/// The object must be of the kind that its path names.
+pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
+    let (version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
+    let fits = version.is_none_or(|version| version == resource.api_version())
+        && kind.is_none_or(|kind| kind == resource.kind);
+    if fits {
+        return Ok(());
+    }
+    let group = |version: &str| {
+        version.rsplit_once('/').map_or(String::new(), |(group, _)| group.to_owned())
+    };
+    let (version, kind) = (version.unwrap_or_default(), kind.unwrap_or_default());
+    Err(Status::bad_request(format!(
+        "{kind} in version {:?} cannot be handled as a {}: converting ({}.{kind}) to ({}.{}): unknown conversion",
+        version.rsplit('/').next().unwrap_or(version),
+        resource.kind,
+        group(version),
+        resource.group,
+        resource.kind,
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn wrong_types_name_the_kind_and_its_version() {
+        let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"y": 5}});
+        assert_eq!(
+            conformed(&mut map, "core.v1.ConfigMap").unwrap_err().message,
+            "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: json: cannot unmarshal number into Go struct \
+             field ConfigMap.data of type string"
+        );
+    }
+
+    #[test]
+    fn a_patch_is_shown_as_go_prints_it() {
+        let patch = json!({"spec": {"replicas": "three", "a": [1, null]}});
+        assert_eq!(go_text(&patch), "map[spec:map[a:[1 <nil>] replicas:three]]");
+    }
+}

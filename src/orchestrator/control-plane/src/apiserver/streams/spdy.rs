@@ -1,0 +1,365 @@
+//! SPDY/3.1, as far as Kubernetes' clients speak it: they open streams, and both sides write on them.
+//!
+//! There is no flow control; no client here asks for it. Headers are compressed with a dictionary that both sides know,
+//! over the whole session.
+//! Source: <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>.
+
+mod channels;
+
+use std::{collections::BTreeMap, io};
+
+use bytes::{Bytes, BytesMut};
+pub(super) use channels::carry;
+use flate2::{Decompress, FlushDecompress};
+use hyper::HeaderMap;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::mpsc,
+};
+use tripod_kube_api::status::Status;
+
+use super::{Headers, PIECE_BYTES, Piece, offered};
+
+/// Longest control frame, and longest headers without compression, in bytes.
+const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// Longest content of a data frame: its length has 24 bits.
+const DATA_BYTES_MAX: usize = (1 << 24) - 1;
+/// Marks control frames, with the version behind it.
+const CONTROL: u8 = 0x80;
+const VERSION: u8 = 3;
+/// The sender writes no more on this stream.
+const FIN: u8 = 1;
+
+const SYN_STREAM: u8 = 1;
+const SYN_REPLY: u8 = 2;
+const RST_STREAM: u8 = 3;
+const PING: u8 = 6;
+const HEADERS: u8 = 8;
+
+/// Words of the dictionary; each has its length before it.
+const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
+    accept-ranges age allow authorization cache-control connection content-base content-encoding content-language \
+    content-length content-location content-md5 content-range content-type date etag expect expires from host if-match \
+    if-modified-since if-none-match if-range if-unmodified-since last-modified location max-forwards pragma \
+    proxy-authenticate proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade \
+    user-agent vary via warning www-authenticate method get status 200_OK version HTTP/1.1 url public set-cookie \
+    keep-alive origin";
+/// The rest of it.
+const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
+    203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized\
+    403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\
+    Jan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMT\
+    chunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,text/javascript,\
+    publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
+
+fn dictionary() -> Vec<u8> {
+    let mut all = Vec::new();
+    for word in WORDS.split(' ') {
+        all.extend([0, 0, 0]);
+        all.extend(u8::try_from(word.len()));
+        all.extend(word.replace('_', " ").into_bytes());
+    }
+    all.extend(TEXT.as_bytes());
+    all
+}
+
+/// The first of `known` that a client offers, and the headers that accept its session.
+pub(super) fn accept(headers: &HeaderMap, known: &[&'static str]) -> Result<Headers, Status> {
+    const PROTOCOL: &str = "x-stream-protocol-version";
+    let offered = offered(headers, PROTOCOL);
+    let chosen = known.iter().find(|known| offered.contains(known)).ok_or_else(|| {
+        Status::bad_request(format!(
+            "none of the protocols {} is known; these are: {}",
+            offered.join(", "),
+            known.join(", ")
+        ))
+    })?;
+    Ok(vec![
+        ("upgrade", "SPDY/3.1".to_owned()),
+        ("connection", "Upgrade".to_owned()),
+        (PROTOCOL, (*chosen).to_owned()),
+    ])
+}
+
+/// Reads compressed headers.
+struct Unpacker {
+    inflate: Decompress,
+    has_begun: bool,
+}
+
+impl Unpacker {
+    fn new() -> io::Result<Self> {
+        let mut inflate = Decompress::new(false);
+        // As if the dictionary had been sent before: a block that is stored as it is.
+        let dictionary = dictionary();
+        let length = u16::try_from(dictionary.len()).map_err(io::Error::other)?;
+        let mut block = vec![0];
+        block.extend(length.to_le_bytes());
+        block.extend((!length).to_le_bytes());
+        block.extend(dictionary);
+        inflate.decompress_vec(
+            &block,
+            &mut Vec::with_capacity(block.len()),
+            FlushDecompress::Sync,
+        )?;
+        Ok(Self { inflate, has_begun: false })
+    }
+
+    fn unpack(&mut self, mut block: &[u8]) -> io::Result<BTreeMap<String, String>> {
+        if !self.has_begun {
+            // The head of a zlib stream and the checksum of the dictionary.
+            block = block.get(6..).ok_or(io::ErrorKind::InvalidData)?;
+            self.has_begun = true;
+        }
+        let mut plain = Vec::with_capacity(1024);
+        loop {
+            let before = self.inflate.total_in();
+            self.inflate.decompress_vec(block, &mut plain, FlushDecompress::Sync)?;
+            let taken =
+                usize::try_from(self.inflate.total_in() - before).map_err(io::Error::other)?;
+            block = &block[taken..];
+            if plain.len() < plain.capacity() {
+                return pairs(&plain).ok_or_else(|| io::ErrorKind::InvalidData.into());
+            }
+            if plain.len() > HEADERS_BYTES_MAX {
+                return Err(io::Error::other("the headers are too long"));
+            }
+            plain.reserve(plain.len());
+        }
+    }
+}
+
+fn number(bytes: &mut &[u8]) -> Option<u32> {
+    bytes.split_off(..4)?.try_into().ok().map(u32::from_be_bytes)
+}
+
+fn pairs(mut block: &[u8]) -> Option<BTreeMap<String, String>> {
+    let word = |block: &mut &[u8]| {
+        let length = usize::try_from(number(block)?).ok()?;
+        String::from_utf8(block.split_off(..length)?.to_vec()).ok()
+    };
+    let count = number(&mut block)?;
+    (0..count).map(|_| Some((word(&mut block)?.to_lowercase(), word(&mut block)?))).collect()
+}
+
+/// What a client does on a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// It is new.
+    Opened(BTreeMap<String, String>),
+    /// Bytes came.
+    Data(Bytes),
+    /// No more will come.
+    Ended,
+    /// The client wants nothing of it any more.
+    Reset,
+}
+
+/// What is left of a data frame.
+struct Data {
+    stream: u32,
+    left: usize,
+    is_last: bool,
+}
+
+/// Reads what a client sends, and answers what needs no thought.
+pub(super) struct Reader<R> {
+    from: R,
+    data: Option<Data>,
+    headers: Unpacker,
+    has_replied: bool,
+    replies: mpsc::Sender<Vec<u8>>,
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    /// `replies` is for [`write`].
+    pub(super) fn new(from: R, replies: mpsc::Sender<Vec<u8>>) -> io::Result<Self> {
+        Ok(Self { from, data: None, headers: Unpacker::new()?, has_replied: false, replies })
+    }
+
+    /// The next event and its stream. Not to be dropped half-way.
+    pub(super) async fn next(&mut self) -> io::Result<(u32, Event)> {
+        loop {
+            if let Some(data) = &mut self.data {
+                let stream = data.stream;
+                if data.left > 0 {
+                    let mut piece = BytesMut::with_capacity(data.left.min(PIECE_BYTES));
+                    let limit =
+                        u64::try_from(piece.capacity().min(data.left)).map_err(io::Error::other)?;
+                    if (&mut self.from).take(limit).read_buf(&mut piece).await? == 0 {
+                        return Err(io::ErrorKind::UnexpectedEof.into());
+                    }
+                    data.left -= piece.len();
+                    return Ok((stream, Event::Data(piece.freeze())));
+                }
+                let is_last = data.is_last;
+                self.data = None;
+                if is_last {
+                    return Ok((stream, Event::Ended));
+                }
+            }
+            let mut head = [0; 8];
+            self.from.read_exact(&mut head).await?;
+            let [first, second, third, of_type, flags, length @ ..] = head;
+            let [high, middle, low] = length.map(usize::from);
+            let (length, is_last) = (high << 16 | middle << 8 | low, flags & FIN != 0);
+            if first & CONTROL == 0 {
+                let stream = u32::from_be_bytes([first, second, third, of_type]);
+                self.data = Some(Data { stream, left: length, is_last });
+            } else if let Some(event) = self.control(of_type, length, is_last).await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    async fn control(
+        &mut self,
+        of_type: u8,
+        length: usize,
+        is_last: bool,
+    ) -> io::Result<Option<(u32, Event)>> {
+        if length > HEADERS_BYTES_MAX {
+            return Err(io::Error::other("a frame is too long"));
+        }
+        let mut content = vec![0; length];
+        self.from.read_exact(&mut content).await?;
+        let mut rest = &content[..];
+        let stream = number(&mut rest).unwrap_or(0);
+        match of_type {
+            SYN_STREAM => {
+                // Between them: a stream that it belongs to, and a priority.
+                let headers = self.headers.unpack(rest.get(6..).unwrap_or_default())?;
+                self.reply(SYN_REPLY, stream, self.no_headers()).await?;
+                self.has_replied = true;
+                self.data = Some(Data { stream, left: 0, is_last });
+                return Ok(Some((stream, Event::Opened(headers))));
+            }
+            // They say nothing new, but what follows is compressed with them.
+            HEADERS => drop(self.headers.unpack(rest)?),
+            RST_STREAM => return Ok(Some((stream, Event::Reset))),
+            PING => self.reply(PING, stream, &[]).await?,
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// No headers at all, compressed: the number zero in a stored block, and an empty one that ends it.
+    fn no_headers(&self) -> &'static [u8] {
+        const FIRST: &[u8] = &[0x78, 0x01, 0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
+        if self.has_replied { &FIRST[2..] } else { FIRST }
+    }
+
+    async fn reply(&self, of_type: u8, about: u32, rest: &[u8]) -> io::Result<()> {
+        let length = u8::try_from(4 + rest.len()).map_err(io::Error::other)?;
+        let mut frame = vec![CONTROL, VERSION, 0, of_type, 0, 0, 0, length];
+        frame.extend(about.to_be_bytes());
+        frame.extend(rest);
+        self.replies.send(frame).await.map_err(io::Error::other)
+    }
+}
+
+/// Writes replies and pieces of streams until there are no more pieces, then closes.
+pub(super) async fn write(
+    mut to: impl AsyncWrite + Unpin,
+    mut replies: mpsc::Receiver<Vec<u8>>,
+    mut pieces: mpsc::Receiver<Piece>,
+) -> io::Result<()> {
+    loop {
+        let (stream, content) = tokio::select! {
+            // A stream is accepted before anything is said on it.
+            biased;
+            Some(reply) = replies.recv() => {
+                to.write_all(&reply).await?;
+                to.flush().await?;
+                continue;
+            }
+            piece = pieces.recv() => match piece {
+                Some(piece) => piece,
+                None => return to.shutdown().await,
+            },
+        };
+        let flags = if content.is_none() { FIN } else { 0 };
+        for part in content
+            .as_deref()
+            .map_or_else(|| vec![&[][..]], |content| content.chunks(DATA_BYTES_MAX).collect())
+        {
+            to.write_u32(stream).await?;
+            to.write_u32(
+                u32::from(flags) << 24 | u32::try_from(part.len()).map_err(io::Error::other)?,
+            )
+            .await?;
+            to.write_all(part).await?;
+        }
+        to.flush().await?;
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Two blocks of one session, each with `streamtype`, `port` and `requestid`, as zlib itself compresses them.
+    const BLOCKS: [&str; 2] = [
+        "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45a024cc64610024398b209198094adc8c0600000000ffff",
+        "c2aa15540a2512d209000000ffff",
+    ];
+
+    fn bytes(hex: &str) -> Vec<u8> {
+        (0..hex.len())
+            .step_by(2)
+            .map(|place| u8::from_str_radix(&hex[place..place + 2], 16).unwrap())
+            .collect()
+    }
+
+    /// The specification names the checksum, Adler-32.
+    #[test]
+    fn the_dictionary_is_the_one_that_all_know() {
+        let (low, high) = dictionary().iter().fold((1_u32, 0), |(low, high), byte| {
+            let low = (low + u32::from(*byte)) % 65521;
+            (low, (high + low) % 65521)
+        });
+        assert_eq!(high << 16 | low, 0xe3c6_a7c2);
+    }
+
+    /// What a client sends to open the streams 1 and 3.
+    pub(in crate::apiserver::streams) fn opened() -> Vec<u8> {
+        let mut sent = Vec::new();
+        for (stream, block) in [1, 3].into_iter().zip(BLOCKS.map(bytes)) {
+            let length = u8::try_from(block.len() + 10).unwrap();
+            sent.extend([CONTROL, VERSION, 0, SYN_STREAM, 0, 0, 0, length]);
+            sent.extend([0, 0, 0, stream, 0, 0, 0, 0, 0, 0]);
+            sent.extend(block);
+        }
+        sent
+    }
+
+    #[tokio::test]
+    async fn a_session_is_read_and_answered() {
+        let mut sent = opened();
+        sent.extend([CONTROL, VERSION, 0, PING, 0, 0, 0, 4, 0, 0, 0, 9]);
+        sent.extend([0, 0, 0, 3, FIN, 0, 0, 2, b'h', b'i']);
+        sent.extend([CONTROL, VERSION, 0, RST_STREAM, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 0, 5]);
+        let (replies, to_reply) = mpsc::channel(8);
+        let (pieces, to_write) = mpsc::channel(8);
+        let mut reader = Reader::new(&sent[..], replies).unwrap();
+        for (stream, of_type) in [(1, "error"), (3, "data")] {
+            let headers = [("streamtype", of_type), ("port", "80"), ("requestid", "0")];
+            let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            assert_eq!(reader.next().await.unwrap(), (stream, Event::Opened(headers.into())));
+        }
+        assert_eq!(reader.next().await.unwrap(), (3, Event::Data("hi".into())));
+        assert_eq!(reader.next().await.unwrap(), (3, Event::Ended));
+        assert_eq!(reader.next().await.unwrap(), (1, Event::Reset));
+        assert!(reader.next().await.is_err(), "the client has gone");
+        drop(reader);
+        pieces.send((3, Some("yes".into()))).await.unwrap();
+        pieces.send((3, None)).await.unwrap();
+        drop(pieces);
+        let mut written = Vec::new();
+        write(&mut written, to_reply, to_write).await.unwrap();
+        let first = "80030002 00000014 00000001 7801 000400fbff00000000 000000ffff";
+        let second = "80030002 00000012 00000003 000400fbff00000000 000000ffff";
+        let rest = "80030006 00000004 00000009 00000003 00000003 796573 00000003 01000000";
+        assert_eq!(written, bytes(&[first, second, rest].concat().replace(' ', "")));
+    }
+}

@@ -1,0 +1,249 @@
+//! Channels over a websocket: the first byte of a message says to which one it belongs.
+//!
+//! `v5.channel.k8s.io` lets a client close its input; the older protocols do not. Those with `base64` in their name
+//! send text for browsers, with the channel as a digit.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures::{SinkExt as _, StreamExt as _};
+use hyper::{
+    HeaderMap,
+    header::{SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Message,
+        handshake::derive_accept_key,
+        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
+    },
+};
+use tripod_kube_api::status::Status;
+
+use super::{Headers, PIECE_BYTES, Piece, frames, offered};
+use crate::apiserver::Duplex;
+
+/// Time between two signs of life: clients give up after a minute without one, however busy we are.
+const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+/// Time for a client to close its end.
+const GOODBYE: Duration = Duration::from_secs(3);
+
+/// The first of `known` that a client offers, and the headers that accept its websocket. A client that offers none speaks
+/// the oldest one, which has no name.
+pub(super) fn accept(
+    headers: &HeaderMap,
+    known: &[&'static str],
+) -> Result<(&'static str, Headers), Status> {
+    let key = headers
+        .get(SEC_WEBSOCKET_KEY)
+        .ok_or_else(|| Status::bad_request("the websocket has no key"))?;
+    let mut answer = vec![
+        ("upgrade", "websocket".to_owned()),
+        ("connection", "Upgrade".to_owned()),
+        ("sec-websocket-accept", derive_accept_key(key.as_bytes())),
+    ];
+    let offered = offered(headers, SEC_WEBSOCKET_PROTOCOL.as_str());
+    if offered.is_empty() {
+        return Ok(("", answer));
+    }
+    let chosen = known.iter().find(|known| offered.contains(known)).ok_or_else(|| {
+        Status::bad_request(format!(
+            "none of the protocols {} is known; these are: {}",
+            offered.join(", "),
+            known.join(", ")
+        ))
+    })?;
+    answer.push(("sec-websocket-protocol", (*chosen).to_owned()));
+    Ok((chosen, answer))
+}
+
+async fn open(io: Box<dyn Duplex>) -> WebSocketStream<Box<dyn Duplex>> {
+    let config = WebSocketConfig::default()
+        .max_message_size(Some(frames::FRAME_BYTES_MAX))
+        .max_frame_size(Some(frames::FRAME_BYTES_MAX));
+    WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await
+}
+
+/// What a message says. Its protocol tells how to read it; some clients mark bytes as text.
+fn unpack(message: Message, is_base64: bool) -> Option<Piece> {
+    if !message.is_binary() && !message.is_text() {
+        return None;
+    }
+    let mut content = message.into_data();
+    let mut channel = *content.first()?;
+    content = content.slice(1..);
+    if is_base64 {
+        channel = channel.checked_sub(b'0')?;
+        content = STANDARD.decode(content).ok()?.into();
+    }
+    if channel == frames::CLOSE {
+        return Some(((*content.first()?).into(), None));
+    }
+    Some((channel.into(), Some(content)))
+}
+
+fn pack(channel: u8, content: &[u8], is_base64: bool) -> Message {
+    if is_base64 {
+        return Message::text(format!(
+            "{}{}",
+            char::from(b'0'.saturating_add(channel)),
+            STANDARD.encode(content)
+        ));
+    }
+    let mut bytes = BytesMut::with_capacity(content.len() + 1);
+    bytes.put_u8(channel);
+    bytes.put_slice(content);
+    Message::Binary(bytes.freeze())
+}
+
+/// Carries channels until there is no more to tell the client, or it has gone.
+pub(super) async fn carry(
+    io: Box<dyn Duplex>,
+    protocol: &'static str,
+    sent: mpsc::Sender<Piece>,
+    mut answers: mpsc::Receiver<Piece>,
+) {
+    let is_base64 = protocol.contains("base64");
+    let (mut to_client, mut from_client) = open(io).await.split();
+    let reading = async {
+        while let Some(Ok(message)) = from_client.next().await {
+            if let Some(piece) = unpack(message, is_base64) {
+                // Nobody may want it any more, while there is still something to tell.
+                let _ = sent.send(piece).await;
+            }
+        }
+    };
+    let writing = async {
+        loop {
+            let message = match timeout(SIGN_OF_LIFE, answers.recv()).await {
+                Ok(Some((channel, Some(content)))) => {
+                    let Ok(channel) = u8::try_from(channel) else { continue };
+                    pack(channel, &content, is_base64)
+                }
+                // Only the client can close a channel.
+                Ok(Some((_, None))) => continue,
+                Ok(None) => break,
+                Err(_) => Message::Pong(Bytes::new()),
+            };
+            if to_client.send(message).await.is_err() {
+                return;
+            }
+        }
+        let _ = to_client.send(goodbye()).await;
+    };
+    tokio::select! {
+        () = reading => return,
+        () = writing => {}
+    }
+    // Closed while the client still sends, the connection could take our last words with it.
+    let _ = timeout(GOODBYE, async { while let Some(Ok(_)) = from_client.next().await {} }).await;
+}
+
+fn goodbye() -> Message {
+    Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
+}
+
+/// Carries a plain stream of bytes, in binary messages.
+pub(super) async fn carry_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
+    let (mut to_client, mut from_client) = open(io).await.split();
+    let (mut from, mut to) = tokio::io::split(stream);
+    let reading = async {
+        while let Some(Ok(message)) = from_client.next().await {
+            if let Message::Binary(bytes) = message
+                && to.write_all(&bytes).await.is_err()
+            {
+                return;
+            }
+        }
+    };
+    let writing = async {
+        loop {
+            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+            let message = match timeout(SIGN_OF_LIFE, from.read_buf(&mut piece)).await {
+                Ok(Ok(1..)) => Message::Binary(piece.freeze()),
+                Ok(_) => break,
+                Err(_) => Message::Pong(Bytes::new()),
+            };
+            if to_client.send(message).await.is_err() {
+                return;
+            }
+        }
+        let _ = to_client.send(goodbye()).await;
+    };
+    tokio::select! {
+        () = reading => {}
+        () = writing => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn the_best_protocol_is_chosen() {
+        let mut headers = HeaderMap::new();
+        const KNOWN: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+        assert!(accept(&headers, &KNOWN).is_err());
+        headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ=="));
+        let (chosen, answer) = accept(&headers, &KNOWN).unwrap();
+        assert_eq!((chosen, answer.len()), ("", 3));
+        assert_eq!(answer[2].1, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "RFC 6455 section 1.3");
+        for (offered, want) in [
+            ("v4.channel.k8s.io, v5.channel.k8s.io", Some("v5.channel.k8s.io")),
+            ("channel.k8s.io,v4.channel.k8s.io", Some("v4.channel.k8s.io")),
+            ("chat", None),
+        ] {
+            headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(offered));
+            assert_eq!(accept(&headers, &KNOWN).ok().map(|(chosen, _)| chosen), want, "{offered}");
+        }
+    }
+
+    #[test]
+    fn messages_name_their_channel() {
+        for is_base64 in [false, true] {
+            let message = pack(1, b"hello", is_base64);
+            assert_eq!(message.is_text(), is_base64);
+            assert_eq!(unpack(message, is_base64), Some((1, Some(Bytes::from_static(b"hello")))));
+        }
+        assert_eq!(
+            unpack(Message::binary(vec![255, 0]), false),
+            Some((0, None)),
+            "the input is closed"
+        );
+        assert_eq!(unpack(Message::text("\0ls"), false), Some((0, Some("ls".into()))));
+        for (wrong, is_base64) in [("", false), ("", true), ("0=", true), ("+", true)] {
+            assert_eq!(unpack(Message::text(wrong), is_base64), None, "{wrong}");
+        }
+        assert_eq!(unpack(Message::binary(vec![255]), false), None);
+    }
+    #[tokio::test]
+    async fn a_client_hears_everything_before_the_end() {
+        let (own, theirs) = tokio::io::duplex(1024);
+        let (sent, mut from_client) = mpsc::channel(4);
+        let (to_client, answers) = mpsc::channel(4);
+        let talking = async {
+            let mut client = WebSocketStream::from_raw_socket(own, Role::Client, None).await;
+            client.send(Message::binary(vec![0, b'i', b'n'])).await.unwrap();
+            assert_eq!(from_client.recv().await, Some((0, Some("in".into()))));
+            // Nobody takes its input any more.
+            drop(from_client);
+            client.send(Message::binary(vec![0, b'x'])).await.unwrap();
+            to_client.send((3, Some("status".into()))).await.unwrap();
+            drop(to_client);
+            assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(&b"\x03status"[..]));
+            assert_eq!(client.next().await.unwrap().unwrap(), goodbye());
+            assert!(client.next().await.is_none());
+        };
+        tokio::join!(talking, carry(Box::new(theirs), "v5.channel.k8s.io", sent, answers));
+    }
+}

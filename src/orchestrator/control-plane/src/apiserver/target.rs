@@ -1,0 +1,182 @@
+//! What a path and its query mean.
+
+use hyper::Method;
+use tripod_kube_api::{kinds, kinds::Resource, status::Status};
+
+use crate::authz::Action;
+
+/// The object or objects that a request is about.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) resource: &'static Resource,
+    /// Empty for all namespaces, and for what is in none.
+    pub(super) namespace: String,
+    /// Empty for all objects.
+    pub(super) name: String,
+    pub(super) subresource: String,
+}
+
+impl Target {
+    /// Reads a path below `/api/v1/` or `/apis/GROUP/VERSION/`; `None` for any other one.
+    pub(super) fn parse(path: &str) -> Option<Result<Self, Status>> {
+        let (group, version, rest) = if let Some(rest) = path.strip_prefix("/api/") {
+            let (version, rest) = rest.split_once('/')?;
+            ("", version, rest)
+        } else {
+            let (group, rest) = path.strip_prefix("/apis/")?.split_once('/')?;
+            let (version, rest) = rest.split_once('/')?;
+            (group, version, rest)
+        };
+        if rest.is_empty() {
+            return None;
+        }
+        let parts: Result<Vec<String>, Status> =
+            rest.trim_end_matches('/').split('/').map(decode).collect();
+        Some(parts.and_then(|parts| Self::of(group, version, &parts)))
+    }
+
+    fn of(group: &str, version: &str, parts: &[String]) -> Result<Self, Status> {
+        let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+        let (namespace, rest) = match parts.as_slice() {
+            // What follows a namespace is one of its resources, unless it belongs to the namespace itself.
+            ["namespaces", namespace, below, rest @ ..]
+                if !["status", "finalize"].contains(below) =>
+            {
+                (*namespace, [&[*below], rest].concat())
+            }
+            _ => ("", parts.clone()),
+        };
+        let plural = rest.first().copied().unwrap_or_default();
+        let resource = kinds::find(group, version, plural).ok_or_else(Status::no_such_path)?;
+        if !namespace.is_empty() && !resource.is_namespaced || rest.len() > 3 {
+            return Err(Status::no_such_path());
+        }
+        let name = rest.get(1).copied().unwrap_or_default();
+        let subresource = rest.get(2).copied().unwrap_or_default();
+        let is_known = subresource.is_empty() || resource.has(subresource);
+        if !is_known || resource.is_namespaced && namespace.is_empty() && !name.is_empty() {
+            return Err(Status::no_such_path());
+        }
+        let [namespace, name, subresource] = [namespace, name, subresource].map(str::to_owned);
+        Ok(Self { resource, namespace, name, subresource })
+    }
+
+    /// What is done to it.
+    pub(super) fn action<'a>(&'a self, method: &Method, query: &'a Query) -> Action<'a> {
+        let is_one = !self.name.is_empty();
+        let verb = match *method {
+            Method::GET | Method::HEAD if query.is_true("watch") && self.subresource.is_empty() => {
+                "watch"
+            }
+            Method::GET | Method::HEAD if is_one => "get",
+            Method::GET | Method::HEAD => "list",
+            Method::POST => "create",
+            Method::PUT => "update",
+            Method::PATCH => "patch",
+            Method::DELETE if is_one => "delete",
+            Method::DELETE => "deletecollection",
+            _ => "",
+        };
+        Action {
+            verb,
+            group: self.resource.group,
+            resource: self.resource.plural,
+            subresource: &self.subresource,
+            namespace: &self.namespace,
+            name: &self.name,
+            fields: query.get("fieldSelector"),
+        }
+    }
+}
+
+/// Undoes the escapes of a part of a URL.
+fn decode(part: &str) -> Result<String, Status> {
+    // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
+    percent_encoding::percent_decode_str(part)
+        .decode_utf8()
+        .ok()
+        .filter(|decoded| decoded.len() + 2 * part.matches('%').count() == part.len())
+        .map(String::from)
+        .ok_or_else(|| Status::bad_request("the path is not UTF-8"))
+}
+
+/// The parameters of a request.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Query(Vec<(String, String)>);
+
+impl Query {
+    pub(super) fn parse(text: &str) -> Self {
+        Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
+    }
+
+    /// The first value of a parameter; empty where it is missing.
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.0.iter().find(|(known, _)| known == key).map_or("", |(_, value)| value)
+    }
+
+    /// All values of a parameter.
+    pub(super) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter(move |(known, _)| known == key).map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn is_true(&self, key: &str) -> bool {
+        let mut values = self.all(key);
+        values.next().is_some_and(|value| value != "false" && value != "0")
+    }
+
+    /// A whole number; an error for anything else.
+    pub(super) fn number(&self, key: &str) -> Result<Option<i64>, Status> {
+        let value = self.get(key);
+        if value.is_empty() {
+            return Ok(None);
+        }
+        let wrong =
+            |_| Status::bad_request(format!("strconv.ParseInt: parsing {value:?}: invalid syntax"));
+        value.parse().map(Some).map_err(wrong)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(path: &str) -> Option<String> {
+        let target = Target::parse(path)?.ok()?;
+        let Target { resource, namespace, name, subresource } = target;
+        Some(format!("{} {namespace} {name} {subresource}", resource.plural))
+    }
+
+    #[test]
+    fn paths_are_understood() {
+        for (path, want) in [
+            ("/api/v1/pods", "pods   "),
+            ("/api/v1/namespaces/a/pods/p/log", "pods a p log"),
+            ("/api/v1/namespaces/a", "namespaces  a "),
+            ("/api/v1/namespaces/a/finalize", "namespaces  a finalize"),
+            ("/apis/apps/v1/namespaces/a/deployments/d", "deployments a d "),
+            ("/api/v1/nodes/n%2F1", "nodes  n/1 "),
+        ] {
+            assert_eq!(target(path).as_deref(), Some(want), "{path}");
+        }
+        for wrong in [
+            "/api/v1",
+            "/api/v1/",
+            "/api/v1/pods/p",
+            "/api/v1/nodes/%zz",
+            "/api/v1/nodes/%ff",
+            "/api/v1/namespaces/a/nodes",
+            "/apis/apps/v1/nothing",
+        ] {
+            assert_eq!(target(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn queries_are_read() {
+        let query = Query::parse("watch=1&command=a&command=b%20c&limit=x&labelSelector=a%3Db");
+        assert!(query.is_true("watch") && !query.is_true("follow"));
+        assert_eq!(query.all("command").collect::<Vec<_>>(), ["a", "b c"]);
+        assert!(query.number("limit").is_err() && query.number("gone").unwrap().is_none());
+        assert_eq!(query.get("labelSelector"), "a=b");
+    }
+}

@@ -1,0 +1,333 @@
+//! Composition root: makes a running member of a [`Config`], and owns everything it starts.
+//!
+//! Start order: identity, engine, consensus (which replays the log), peer port, leases and other
+//! housekeeping, membership attributes, client port. Stop order is the reverse; whatever a step
+//! started ends with [`Member::shutdown`].
+
+mod clients;
+mod compactor;
+mod corruption;
+mod dirs;
+mod error;
+mod founders;
+mod health;
+mod housekeeping;
+mod identity;
+mod join;
+mod leaving;
+mod observe;
+mod opened;
+mod orchestrator;
+mod peers;
+mod publish;
+pub mod restore;
+mod running;
+mod security;
+mod store;
+
+use std::{net::SocketAddr, rc::Rc, sync::Arc};
+
+use clients::bind_clients;
+pub use corruption::Mismatch;
+pub use error::StartError;
+pub use join::JoinError;
+use opened::Opened;
+pub use orchestrator::kubeconfig_of;
+use publish::publish;
+use running::Running;
+use tokio::sync::watch;
+use tripod_control_plane::{registry::Registry, runtime::controller::NewController};
+use tripod_raft::Node;
+pub use tripod_raft::{Platform, ThisMachine};
+
+use crate::{
+    client::{Client, v2::V2Service},
+    config::Config,
+    etcd::{
+        gateway::{Gateway, GatewayConfig},
+        grpc,
+        grpc::Rpc,
+        v2::V2,
+    },
+    net::{
+        frontend,
+        frontend::{FrontendHandle, Handlers, LocalTask},
+        peer::TcpTransport,
+    },
+};
+
+/// Folder of a member inside its data directory, as in etcd.
+const MEMBER_DIR: &str = "member";
+/// What gRPC adds to the largest request, as in etcd.
+const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// Where the state machine's data goes behind the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EngineKind {
+    /// The data directory.
+    #[default]
+    Disk,
+    /// Memory: gone at the end.
+    Memory,
+}
+
+/// What a member is made with besides its settings.
+pub struct Equipment {
+    /// Where the state goes behind the log.
+    pub engine: EngineKind,
+    /// Wall time, randomness and threads of consensus and clients; the files of log, received snapshots and identity. The
+    /// data directory is found and locked on the real file system, where [`EngineKind::Disk`] has its store too.
+    pub platform: Arc<dyn Platform>,
+    /// They run beside the orchestrator's own.
+    pub controllers: Vec<NewController>,
+}
+
+impl Default for Equipment {
+    fn default() -> Self {
+        Self { engine: EngineKind::Disk, platform: Arc::new(ThisMachine), controllers: Vec::new() }
+    }
+}
+
+/// A running member. Dropped, it begins to stop; [`Member::shutdown`] waits until it has.
+pub struct Member {
+    node: Running,
+    client: Client,
+    v2: Arc<V2Service>,
+    observing: observe::Observing,
+    /// All that is served, each API with its ports; the last one ends first.
+    frontends: Vec<FrontendHandle>,
+    client_addrs: Vec<SocketAddr>,
+    metrics_addrs: Vec<SocketAddr>,
+    orchestrator: Option<orchestrator::Started>,
+    /// Centers that should lead.
+    leader_preference: Vec<String>,
+    failed: watch::Receiver<Option<String>>,
+}
+
+impl std::fmt::Debug for Member {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Member").field("node", &self.node.node).finish_non_exhaustive()
+    }
+}
+
+impl Member {
+    /// Starts the member that `config` (completed and validated) describes, and returns once it
+    /// serves clients, for which a quorum must run.
+    ///
+    /// # Errors
+    /// [`StartError`]; nothing of the member is left running.
+    pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_with(config, Equipment::default()).await
+    }
+
+    /// As [`Member::start`], with other equipment. Without client URLs it serves only the program it is in.
+    ///
+    /// # Errors
+    /// As [`Member::start`].
+    pub async fn start_with(mut config: Config, equipment: Equipment) -> Result<Self, StartError> {
+        let Equipment { engine, platform, controllers } = equipment;
+        // A program that embeds a member may not have asked; half a setting must not serve.
+        config.validate_tls()?;
+        config.auto_compaction()?;
+        let frontend = bind_clients(&config)?;
+        let tls = security::of_peers(&config)?;
+        let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
+        if !config.discovery_srv.is_empty() {
+            config.initial_cluster = founders::ask_dns(&config).await?;
+        }
+        let member_dir = config.data_dir.join(MEMBER_DIR);
+        let (recovering, dir, on) = (config.clone(), member_dir.clone(), Arc::clone(&platform));
+        let recovered =
+            tokio::task::spawn_blocking(move || identity::recover(&recovering, &dir, on));
+        recovered.await.map_err(|_| StartError::Stopped)??;
+        let joined = if identity::is_known(&member_dir) {
+            None
+        } else {
+            dirs::refuse_etcds(&config, &member_dir)?;
+            join::first_start(&config, &*transport).await?
+        };
+        let monitor = observe::bind(&config)?;
+        let io =
+            |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
+        let dir = dirs::take(&member_dir).await.map_err(io)?;
+        let opening = config.clone();
+        let opened = tokio::task::spawn_blocking(move || {
+            Opened::open(&opening, engine, platform, joined, transport, tls.as_ref(), dir)
+        });
+        let opened = opened.await;
+        let opened = opened.map_err(|_| StartError::Stopped)??;
+        let mut member = opened.wire(&config).await?;
+        if let Some(bound) = monitor {
+            let serving = observe::serve(bound, member.client.clone(), member.observing.clone());
+            match serving {
+                Ok(serving) => {
+                    member.metrics_addrs = serving.addresses().to_vec();
+                    member.frontends.push(serving);
+                }
+                Err(error) => {
+                    member.shutdown().await;
+                    return Err(error);
+                }
+            }
+        }
+        let joined = tokio::select! {
+            joined = member.join_in(&config) => joined,
+            reason = member.failed() => Err(StartError::Failed(reason)),
+        };
+        if let Err(error) = joined {
+            member.shutdown().await;
+            return Err(error);
+        }
+        let mut member = member.serve_clients(&config, frontend)?;
+        if !config.orchestrator.listen.is_empty() {
+            match Box::pin(orchestrator::start(&member.client, &config, controllers)).await {
+                Ok(started) => member.orchestrator = Some(started),
+                Err(error) => {
+                    member.shutdown().await;
+                    return Err(error);
+                }
+            }
+        }
+        Ok(member)
+    }
+
+    /// A client inside this process.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Where it serves clients.
+    #[must_use]
+    pub fn client_addrs(&self) -> Vec<SocketAddr> {
+        self.client_addrs.clone()
+    }
+
+    /// Where it serves metrics besides.
+    #[must_use]
+    pub fn metrics_addrs(&self) -> Vec<SocketAddr> {
+        self.metrics_addrs.clone()
+    }
+
+    /// All metrics in the Prometheus text format, as `/metrics` serves them. Blocks briefly.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        self.observing.source.render()
+    }
+
+    /// Ends when the member stops by itself, with the reason.
+    pub async fn failed(&self) -> String {
+        let mut failed = self.failed.clone();
+        let reason = failed.wait_for(Option::is_some).await;
+        reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "stopped".to_owned())
+    }
+
+    /// Where it serves Kubernetes' API; none without the orchestrator, or where its port was taken.
+    #[must_use]
+    pub fn kubernetes_addr(&self) -> Option<SocketAddr> {
+        self.orchestrator.as_ref()?.address()
+    }
+
+    /// Kubernetes' objects for the program around, over a client of its own.
+    #[must_use]
+    pub fn registry(&self, client: &Client) -> Option<Registry> {
+        self.orchestrator.as_ref().map(|started| started.registry(client.clone()))
+    }
+
+    /// Stops the member: no more requests, everything acknowledged is on disk.
+    pub async fn shutdown(mut self) {
+        let orchestrator = self.orchestrator.take().and_then(orchestrator::Started::stop_serving);
+        self.frontends.extend(orchestrator);
+        while let Some(frontend) = self.frontends.pop() {
+            let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
+            if let Ok(Err(error)) = joined {
+                tracing::error!(%error, "the front end did not end well");
+            }
+        }
+        self.node.shutdown().await;
+    }
+
+    /// What comes between running and serving.
+    async fn join_in(&self, config: &Config) -> Result<(), StartError> {
+        if config.initial_corrupt_check {
+            corruption::check_at_start(&self.node).await?;
+        }
+        publish(self, config).await?;
+        // Whoever is told that this member is ready sends it everything.
+        self.node.joined().await;
+        // Beside an empty store a lost log would look like a first start, and what was acknowledged would be gone unnoticed.
+        if !self.node.flush().await {
+            return Err(StartError::Failed(self.failed().await));
+        }
+        Ok(())
+    }
+
+    fn serve_clients(
+        mut self,
+        config: &Config,
+        frontend: Option<frontend::BoundFrontend>,
+    ) -> Result<Self, StartError> {
+        let Some(frontend) = frontend else { return Ok(self) };
+        let holds_cluster = !config.orchestrator.listen.is_empty();
+        let base = self.client.reserving(holds_cluster);
+        let progress = config.watch_progress_notify_interval;
+        let request_bytes = config.max_request_bytes as usize;
+        let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
+        let (cors, hosts) = (config.cors.clone(), config.host_whitelist.clone());
+        let observing = self.observing.clone();
+        let (slow_request, grpc_gateway, ui) =
+            (config.warning_unary_request_duration, config.enable_grpc_gateway, config.enable_ui);
+        let factory = Arc::new(move || {
+            let client = client_of_this_thread(&base);
+            let options = grpc::Options {
+                watch_progress_interval: progress,
+                watch_fragment_bytes: request_bytes + GRPC_OVERHEAD_BYTES,
+                slow_request,
+            };
+            let v2 = v2.clone().map(|service| V2::new(client.clone(), service, request_bytes));
+            let source = &observing.source;
+            let health = Rc::new(health::Health::new(client.clone(), source.health.clone()));
+            let services = Rc::new(Rpc::new(client, options).counted(source.calls.thread()));
+            let gateway = GatewayConfig {
+                max_request_bytes: request_bytes,
+                cors: cors.clone(),
+                host_whitelist: hosts.clone(),
+                grpc_gateway,
+                ui,
+                holds_cluster,
+                ..GatewayConfig::default()
+            };
+            let observer = Rc::new(observing.clone());
+            let http = Gateway::new(services.clone(), health, gateway);
+            let http = http.with_v2(v2).with_observer(observer);
+            let connections = source.connections.clone();
+            Handlers { services, http: Rc::new(http), connections }
+        });
+        let serving = frontend.with_home(home(&self.node)).run(factory)?;
+        self.client_addrs = serving.addresses().to_vec();
+        self.frontends.push(serving);
+        Ok(self)
+    }
+}
+
+/// Runs some of the client connections on the consensus thread, so that a lone client pays for
+/// no change of thread.
+fn home(node: &Node) -> frontend::HomeExecutor {
+    let node = node.clone();
+    Arc::new(move |task: LocalTask| {
+        if node.spawn_on_consensus(task).is_err() {
+            tracing::debug!("the member has stopped; it takes no more connections");
+        }
+    })
+}
+
+/// A client whose answers arrive on this thread. Its submitter and watch dispatcher run here.
+fn client_of_this_thread(base: &Client) -> Client {
+    let client = base.fork();
+    tokio::task::spawn_local(client.submitter().drive());
+    tokio::task::spawn_local(client.dispatcher().clone().run());
+    client
+}
+
+#[cfg(test)]
+mod tests;

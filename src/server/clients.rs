@@ -1,0 +1,101 @@
+//! The client port of a member: where it listens, with which limits.
+
+use std::{
+    io,
+    net::{SocketAddr, ToSocketAddrs as _},
+    time::Duration,
+};
+
+use super::{GRPC_OVERHEAD_BYTES, StartError, security};
+use crate::{
+    config::{Config, Url},
+    net::{
+        frontend,
+        frontend::{Address, Distribution, Frontend, Listen, ListenerTls, Serves},
+        transport::h2,
+    },
+};
+
+/// What zero stands for in keepalive settings: it never happens.
+const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Where clients are listened for. URLs for HTTP alone leave the others to gRPC.
+fn client_listeners(config: &Config, tls: Option<&ListenerTls>) -> Result<Vec<Listen>, StartError> {
+    let is_split = !config.listen_client_http_urls.is_empty();
+    let grpc = if is_split { Serves::Grpc } else { Serves::Both };
+    let all = config.listen_client_urls.iter().map(|url| (url, grpc));
+    let http = config.listen_client_http_urls.iter().map(|url| (url, Serves::Http));
+    let mut listen = Vec::new();
+    for (url, serves) in all.chain(http) {
+        let tls = tls.filter(|_| url.scheme().is_secure()).cloned();
+        Listen { address: address_of(url)?, tls, serves }.add_to(&mut listen);
+    }
+    Ok(listen)
+}
+
+/// Where a URL has a member listen. Of a name with addresses of both kinds, that of IPv4.
+pub(super) fn address_of(url: &Url) -> Result<Address, StartError> {
+    if url.scheme().is_unix() {
+        return Ok(Address::File(url.host().into()));
+    }
+    let failed = |source| StartError::Io { action: format!("resolve {url}"), source };
+    let found: Vec<SocketAddr> = url.authority().to_socket_addrs().map_err(failed)?.collect();
+    let best = found.iter().find(|address| address.is_ipv4()).or(found.first());
+    best.map(|address| Address::Tcp(*address))
+        .ok_or_else(|| failed(io::ErrorKind::AddrNotAvailable.into()))
+}
+
+/// Limits of client connections. As in etcd, a keepalive time of zero is none at all.
+fn h2_limits(config: &Config) -> h2::Limits {
+    let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
+    h2::Limits {
+        message_bytes_max: config.max_request_bytes as usize + GRPC_OVERHEAD_BYTES,
+        streams_max: config.max_concurrent_streams.min(h2::STREAMS_MAX),
+        ping_interval_min: config.grpc_keepalive_min_time,
+        keepalive_interval: or_never(config.grpc_keepalive_interval),
+        keepalive_timeout: or_never(config.grpc_keepalive_timeout),
+        ..h2::Limits::default()
+    }
+}
+
+/// Binds the client port, if there is one, before anything is started.
+pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFrontend>, StartError> {
+    let tls = security::of_clients(config)?;
+    let listen = client_listeners(config, tls.as_ref())?;
+    if listen.is_empty() {
+        return Ok(None);
+    }
+    let distribution = Distribution::Acceptor {
+        home: None,
+        home_connections_max: frontend::HOME_CONNECTIONS_MAX_DEFAULT,
+    };
+    let limits = h2_limits(config);
+    let reuse_port = config.socket_options.reuse_port;
+    let frontend = Frontend { listen, distribution, limits, reuse_port, ..Frontend::default() };
+    Ok(Some(frontend.bind()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limits_of_client_connections_are_the_flags() {
+        let mut config = Config {
+            max_concurrent_streams: 7,
+            grpc_keepalive_min_time: Duration::from_secs(1),
+            grpc_keepalive_interval: Duration::from_secs(2),
+            grpc_keepalive_timeout: Duration::from_secs(3),
+            max_request_bytes: 9,
+            ..Config::default()
+        };
+        let limits = h2_limits(&config);
+        assert_eq!((limits.streams_max, limits.message_bytes_max), (7, 9 + GRPC_OVERHEAD_BYTES));
+        assert_eq!(limits.ping_interval_min, Duration::from_secs(1));
+        let keepalive = |limits: &h2::Limits| (limits.keepalive_interval, limits.keepalive_timeout);
+        assert_eq!(keepalive(&limits), (Duration::from_secs(2), Duration::from_secs(3)));
+        // Zero: nobody is pinged, or nobody is given up.
+        (config.grpc_keepalive_interval, config.grpc_keepalive_timeout) = Default::default();
+        assert_eq!(keepalive(&h2_limits(&config)), (NEVER, NEVER));
+    }
+}

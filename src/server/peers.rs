@@ -1,0 +1,54 @@
+//! Where this member listens for its peers, and how.
+
+use std::{
+    io,
+    net::{TcpListener, ToSocketAddrs},
+    sync::Arc,
+};
+
+use super::StartError;
+use crate::{
+    config::{Config, Url},
+    net::{
+        frontend,
+        peer::{PeerListener, PeerSecurity, PeerTimeouts, Plaintext},
+    },
+};
+
+/// How long connections between peers may do nothing.
+pub(super) fn timeouts(config: &Config) -> PeerTimeouts {
+    PeerTimeouts { read: config.raft_read_timeout, write: config.raft_write_timeout }
+}
+
+/// Listens at all peer URLs.
+pub(super) fn bind(
+    config: &Config,
+    tls: Option<&Arc<dyn PeerSecurity>>,
+) -> Result<Vec<PeerListener>, StartError> {
+    let bind = |url: &Url| {
+        let failed = |source| StartError::Listen { url: url.to_string(), source };
+        if url.scheme().is_unix() {
+            let (listener, file) = frontend::listen_at_file(url.host().as_ref()).map_err(failed)?;
+            return Ok(PeerListener::Unix(listener, url.host().to_owned(), file));
+        }
+        let listener = listen(url, config.socket_options.reuse_port).map_err(failed)?;
+        let security: Arc<dyn PeerSecurity> = match tls {
+            Some(tls) if url.scheme().is_secure() => Arc::clone(tls),
+            _ => Arc::new(Plaintext),
+        };
+        Ok(PeerListener::Tcp(listener, security))
+    };
+    config.listen_peer_urls.iter().map(bind).collect()
+}
+
+/// Listens at the first address of a URL that can be.
+pub(super) fn listen(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
+    let mut last = io::ErrorKind::AddrNotAvailable.into();
+    for address in url.authority().to_socket_addrs()? {
+        match frontend::listen(address, reuse_port) {
+            Ok(listener) => return Ok(listener),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
