@@ -1,8 +1,8 @@
 #!/bin/bash
-# Plays the conformance suite (tests/conformance) against real etcd and the server under test.
+# Runs the conformance suite (tests/conformance) against real etcd and the server under test.
 #
 # Environment: TRIPOD_SERVER_BIN (default: the debug build), CONFORMANCE_SKIP (regular expression of
-# cases left out), CONFORMANCE_FILES, CONFORMANCE_SEEDS, CONFORMANCE_STEPS, CONFORMANCE_SMOKE=1 (etcdctl
+# cases to skip), CONFORMANCE_FILES, CONFORMANCE_SEEDS, CONFORMANCE_STEPS, CONFORMANCE_SMOKE=1 (etcdctl
 # sessions too).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -18,37 +18,37 @@ if [ -n "${TRIPOD_SERVER_BIN:-}" ]; then
   candidate=$TRIPOD_SERVER_BIN
 else
   [ -x "$target/debug/tripod" ] || cargo build --quiet --locked --bin tripod
-  # The suite starts a program with etcd's flags; ours has them behind `serve`.
+  # The suite passes etcd flags directly to the binary, but Tripod takes them after `serve`.
   candidate=$work/tripod
   printf '#!/bin/sh\nexec "%s" serve "$@"\n' "$target/debug/tripod" >"$candidate"
   chmod +x "$candidate"
 fi
-# v35 and gw1: answers that later releases of etcd changed on purpose.
+# v35 and gw1 cover responses that later etcd releases changed intentionally.
 skip=${CONFORMANCE_SKIP:-'^(gw1|v35)/'}
 export ARGS_A=${ARGS_A:---enable-v2}
-# Nothing is written into the tree.
+# Keep the working tree clean.
 export PYTHONDONTWRITEBYTECODE=1
 
-# One run of the suite on two fresh servers. Real etcd loses a membership change that comes right
-# behind another (its raft ignores it, and nobody is told); where it alone gave no answer, again.
-play() { # NAME ARGUMENTS...
-  local log=$work/log try
-  for try in 1 2 3 4 5; do
+# Runs the suite against two fresh servers. etcd's Raft silently drops a membership change that immediately follows
+# another, so retry if the only failures are missing responses from etcd.
+run_suite() { # NAME ARGUMENTS...
+  local log=$work/log attempt
+  for attempt in 1 2 3 4 5; do
     echo "conformance: $1"
     "$suite/pair.sh" "$reference" "$candidate" bash -c \
       'python3 "$0"/diff.py --a "$A" --b "$B" --quiet "$@"' "$suite" "${@:2}" 2>&1 | tee "$log" && return
-    [ "$(grep -c '^FAIL ' "$log")" = "$(grep -c 'status A=no answer' "$log")" ] || break
-    echo "conformance: the reference did not answer"
+    [ "$(grep -c '^FAIL ' "$log")" = "$(grep -c 'status A=no response' "$log")" ] || break
+    echo "conformance: the reference did not respond"
   done
   failed+=("$1")
 }
 
 failed=()
 for file in ${CONFORMANCE_FILES:-cases_v3.py cases_v2.py}; do
-  play "$file" --cases "$suite/$file" --skip "$skip"
+  run_suite "$file" --cases "$suite/$file" --skip "$skip"
 done
 for seed in ${CONFORMANCE_SEEDS:-1 2}; do
-  play "random seed $seed" --random "$seed" --steps "${CONFORMANCE_STEPS:-1500}"
+  run_suite "random seed $seed" --random "$seed" --steps "${CONFORMANCE_STEPS:-1500}"
 done
 if [ "${CONFORMANCE_SMOKE:-}" = 1 ]; then
   echo "conformance: etcdctl sessions"
@@ -59,4 +59,4 @@ if [ ${#failed[@]} -gt 0 ]; then
   printf 'conformance: FAILED: %s\n' "${failed[@]}"
   exit 1
 fi
-echo "conformance: all equal"
+echo "conformance: no differences"

@@ -1,7 +1,7 @@
 // etcd3 (Node.js, gRPC) against a cluster: put, get, delete, transaction, lease, watch, lock.
 //
 // Usage: node etcd3_smoke.js URL[,URL...], with SMOKE_CA, SMOKE_CERT, SMOKE_KEY, SMOKE_USER and
-// SMOKE_PASSWORD in the environment where TLS and users are on
+// SMOKE_PASSWORD in the environment if TLS and auth are enabled.
 const assert = require('assert');
 const fs = require('fs');
 const { Etcd3, EtcdLockFailedError } = require('etcd3');
@@ -23,15 +23,15 @@ async function main() {
   assert.deepStrictEqual(await client.getAll().prefix('js/').strings(), { 'js/a': '1', 'js/b': '2' });
   assert.deepStrictEqual(await client.getAll().prefix('js/').sort('Key', 'Descend').keys(), ['js/b', 'js/a']);
 
-  const taken = await client.if('js/a', 'Value', '==', '1')
+  const matched = await client.if('js/a', 'Value', '==', '1')
     .then(client.put('js/a').value('3'), client.get('js/b'))
     .else(client.get('js/a'))
     .commit();
-  assert.strictEqual(taken.succeeded, true);
-  const refused = await client.if('js/a', 'Version', '==', 1)
+  assert.strictEqual(matched.succeeded, true);
+  const unmatched = await client.if('js/a', 'Version', '==', 1)
     .then(client.put('js/a').value('4')).else(client.get('js/a')).commit();
-  assert.strictEqual(refused.succeeded, false);
-  assert.strictEqual(refused.responses[0].response_range.kvs[0].value.toString(), '3');
+  assert.strictEqual(unmatched.succeeded, false);
+  assert.strictEqual(unmatched.responses[0].response_range.kvs[0].value.toString(), '3');
 
   const lease = client.lease(30);
   await lease.put('js/leased').value('x');
@@ -41,13 +41,13 @@ async function main() {
 
   const watcher = await client.watch().prefix('js/w/').create();
   const seen = [];
-  const both = new Promise((resolve) => {
+  const deleteSeen = new Promise((resolve) => {
     watcher.on('put', (kv) => seen.push(`put ${kv.key} ${kv.value}`));
     watcher.on('delete', (kv) => { seen.push(`delete ${kv.key}`); resolve(); });
   });
   await client.put('js/w/1').value('one');
   await client.delete().key('js/w/1');
-  await both;
+  await deleteSeen;
   await watcher.cancel();
   assert.deepStrictEqual(seen, ['put js/w/1 one', 'delete js/w/1']);
 
@@ -62,5 +62,5 @@ async function main() {
   console.log('etcd3 for Node ok');
 }
 
-const late = setTimeout(() => { console.error('no end after 60 s'); process.exit(1); }, 60000);
-main().then(() => clearTimeout(late), (error) => { console.error(error); process.exit(1); });
+const watchdog = setTimeout(() => { console.error('timed out after 60 s'); process.exit(1); }, 60000);
+main().then(() => clearTimeout(watchdog), (error) => { console.error(error); process.exit(1); });

@@ -1,7 +1,7 @@
 """python-etcd3 (gRPC) against one member: put, get, delete, txn, lease, watch, lock, members.
 
 Usage: etcd3_smoke.py HOST PORT, with SMOKE_CA, SMOKE_CERT, SMOKE_KEY, SMOKE_USER and SMOKE_PASSWORD in
-the environment where TLS and users are on
+the environment if TLS and auth are enabled.
 """
 import os
 import sys
@@ -22,12 +22,12 @@ assert [value for value, _ in client.get_prefix("py/", sort_order="descend")] ==
 assert client.replace("py/a", "1", "3")
 assert not client.replace("py/a", "1", "4")
 
-ok, answers = client.transaction(
+ok, responses = client.transaction(
     compare=[client.transactions.value("py/a") == "3", client.transactions.version("py/b") > 0],
     success=[client.transactions.put("py/c", "4"), client.transactions.get("py/a")],
     failure=[client.transactions.delete("py/a")],
 )
-assert ok and answers[1][0][0] == b"3", answers
+assert ok and responses[1][0][0] == b"3", responses
 assert client.delete("py/c") and not client.delete("py/c")
 
 lease = client.lease(60)

@@ -1,7 +1,7 @@
 """etcd3gw (Python, HTTP and JSON) against one member: put, get, delete, txn, lease, watch, lock.
 
 Usage: etcd3gw_smoke.py HOST PORT, with SMOKE_CA, SMOKE_CERT, SMOKE_KEY, SMOKE_USER and SMOKE_PASSWORD in
-the environment where TLS and users are on
+the environment if TLS and auth are enabled.
 """
 import os
 import sys

@@ -3,7 +3,7 @@ import dsl
 from dsl import *  # noqa: F401,F403
 
 V2 = True
-CASES = begin()
+CASES = new_cases()
 DIR = [v2("PUT", "/d/a", "value=1"), v2("PUT", "/d/b", "value=2"), v2("PUT", "/d/sub/c", "value=3")]
 
 case("v2/set-and-get", v2("PUT", "/foo", "value=bar"), v2("GET", "/foo"))
@@ -12,9 +12,9 @@ case("v2/overwrite-shows-prev-node", v2("PUT", "/k", "value=1"), v2("PUT", "/k",
 case("v2/empty-value", v2("PUT", "/k"), v2("PUT", "/k", "value="), v2("GET", "/k"))
 case("v2/value-in-query", v2("PUT", "/k?value=q"), v2("GET", "/k"))
 case("v2/url-encoded-value", v2("PUT", "/k", "value=a%20b%26c%3Dd%0Ae+f"), v2("GET", "/k"))
-case("v2/nested-set-makes-directories", v2("PUT", "/x/y/z", "value=1"), v2("GET", "/x"), v2("GET", "/x/y"), v2("GET", "/x?recursive=true"))
+case("v2/nested-set-creates-directories", v2("PUT", "/x/y/z", "value=1"), v2("GET", "/x"), v2("GET", "/x/y"), v2("GET", "/x?recursive=true"))
 case("v2/delete", v2("PUT", "/k", "value=1"), v2("DELETE", "/k"), v2("GET", "/k"), v2("DELETE", "/k"))
-case("v2/make-directory", v2("PUT", "/d", "dir=true"), v2("GET", "/d"), v2("PUT", "/d", "dir=true"), v2("PUT", "/d", "value=1"))
+case("v2/create-directory", v2("PUT", "/d", "dir=true"), v2("GET", "/d"), v2("PUT", "/d", "dir=true"), v2("PUT", "/d", "value=1"))
 case("v2/key-under-a-file", v2("PUT", "/f", "value=1"), v2("PUT", "/f/x", "value=2"), v2("GET", "/f/x"))
 case("v2/list-directory", DIR, v2("GET", "/d"), v2("GET", "/d?recursive=true"), v2("GET", "/d?sorted=true"), v2("GET", "/d/"))
 case("v2/list-root", DIR, v2("GET", "/"), v2("GET", ""))
@@ -50,5 +50,5 @@ case("v2/methods", v2("PATCH", "/k"), v2("PUT", "/k", "value=1"), call("HEAD", "
 case("v2/quorum-get", v2("PUT", "/k", "value=1"), v2("GET", "/k?quorum=true"), v2("GET", "/none?quorum=true"))
 case("v2/members-and-machines", v2raw("GET", "/v2/members"), v2raw("GET", "/v2/machines", ignore=("shape",)), v2raw("GET", "/v2/members/leader"))
 case("v2/stats-shape", *[v2raw("GET", "/v2/stats/" + s, ignore=("shape",)) for s in ("self", "store", "leader")], v2raw("GET", "/v2/nothing"))
-case("v2/open-under-the-space-alarm", post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}), v2("PUT", "/k", "value=1"),
+case("v2/writable-during-nospace-alarm", post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}), v2("PUT", "/k", "value=1"),
      v2("POST", "/q", "value=2"), v2("GET", "/k"), post("/v3/maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE"}))

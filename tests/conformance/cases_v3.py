@@ -1,13 +1,13 @@
 """Cases for the v3 JSON gateway.
 
-Two prefixes mark answers that later etcd releases changed on purpose:
-gw1/  belongs to grpc-gateway v1 (etcd 3.4, 3.5); etcd 3.6 has v2 with a laxer JSON parser
-v35/  belongs to etcd 3.5 itself and was changed later
+Two prefixes mark responses that later etcd releases changed intentionally:
+gw1/  specific to grpc-gateway v1 (etcd 3.4, 3.5); etcd 3.6 has v2 with a laxer JSON parser
+v35/  specific to etcd 3.5
 """
 import dsl
 from dsl import *  # noqa: F401,F403
 
-CASES = begin()
+CASES = new_cases()
 A3 = [put("a", "1"), put("b", "2"), put("c", "3")]
 
 # ------------------------------------------------------------------ put / range
@@ -46,7 +46,7 @@ case("kv/filters-with-keys-only-and-count-only", A3, getall(min_mod_revision=Rev
      getall(min_mod_revision=Rev(2), count_only=True))
 case("kv/read-past-revisions", put("k", "1"), put("k", "2"), rm("k"), put("k", "4"), get("k", revision=Rev(1)),
      get("k", revision=Rev(2)), get("k", revision=Rev(3)), get("k", revision=Rev(4)), getall(revision=Rev(0)))
-case("kv/negative-revision-means-now", put("k", "1"), get("k", revision=-1), get("k", revision=-7))
+case("kv/negative-revision-means-latest", put("k", "1"), get("k", revision=-1), get("k", revision=-7))
 case("kv/serializable-read", put("k", "1"), get("k", serializable=True), getall(serializable=True, revision=Rev(1)))
 case("kv/delete-one-and-missing", put("k", "1"), rm("k"), rm("k"), rm("k", prev_kv=True))
 case("kv/delete-range-is-one-revision", A3, rm("a", "c", prev_kv=True), getall())
@@ -75,7 +75,7 @@ case("txn/one-revision-for-all-puts", txn(success=[opput("a", "1"), opput("b", "
 case("txn/reads-see-earlier-writes", put("a", "0"), txn(success=[opget("a"), opput("a", "1"), opget("a"), oprm("b"), opget("a")]))
 case("txn/read-only-keeps-revision", A3, txn(success=[opget("a"), opget("b")]), txn(success=[opget("zz")]))
 case("txn/delete-then-count", A3, txn(success=[oprm("a", "c", prev_kv=True), opget("a", END)]), getall())
-case("txn/delete-of-nothing-keeps-revision", txn(success=[oprm("none"), oprm("n", "o")]), getall())
+case("txn/empty-delete-keeps-revision", txn(success=[oprm("none"), oprm("n", "o")]), getall())
 case("txn/put-prev-kv-inside", put("a", "0"), txn(success=[opput("a", "1", prev_kv=True), opput("b", "1", prev_kv=True)]))
 case("txn/duplicate-put", txn(success=[opput("a", "1"), opput("a", "2")]), getall())
 case("txn/put-inside-deleted-range", put("b", "0"), txn(success=[oprm("a", "c"), opput("b", "2")]),
@@ -84,7 +84,7 @@ case("txn/put-may-overlap-delete-from-key", put("b", "0"), txn(success=[oprm("a"
 case("txn/duplicate-in-untaken-branch", txn(success=[opput("x", "1")], failure=[opput("a", "1"), opput("a", "2")]), getall())
 case("txn/nested", put("a", "1"), txn(success=[opput("b", "1"), optxn([cmp("a", "VALUE", "=", "1")],
      [opput("c", "then")], [opput("c", "else")]), opget("c")]), getall())
-case("txn/nested-compares-see-the-state-before", txn(success=[opput("a", "1"), optxn([cmp("a", "VERSION", "=", 0)],
+case("txn/nested-compares-see-initial-state", txn(success=[opput("a", "1"), optxn([cmp("a", "VERSION", "=", 0)],
      [opput("b", "before")], [opput("b", "after")])]), getall())
 case("txn/nested-two-levels", txn(success=[optxn([], [optxn([cmp("z", "VERSION", "=", 0)], [opput("z", "1")]),
      opget("z")])]), get("z"))
@@ -164,7 +164,7 @@ case("auth/enable-needs-root", post("/v3/auth/enable"), user("root", ROOTPW), po
 case("auth/status-and-revision", post("/v3/auth/status"), user("u1"), post("/v3/auth/status"), auth_on(), post("/v3/auth/status", headers=auth(Var("root"))))
 case("auth/no-token", auth_on(), put("k", "1"), get("k"), rm("k"), txn(success=[opput("k", "1")]), post("/v3/auth/user/list"))
 case("auth/bad-token", auth_on(), put("k", "1", token="nonsense"), get("k", token="a.b"), get("k", token=""))
-case("auth/root-may-do-all", auth_on(), put("k", "1", token=Var("root")), getall(token=Var("root")), rm("k", token=Var("root")))
+case("auth/root-has-all-permissions", auth_on(), put("k", "1", token=Var("root")), getall(token=Var("root")), rm("k", token=Var("root")))
 case("auth/read-write-roles", auth_on(user("u1"), *role("r", ("READ", "a", None), ("WRITE", "b", None)), grantrole("u1", "r")),
      login("u1", "pw", "u"), get("a", token=Var("u")), put("a", "1", token=Var("u")), put("b", "1", token=Var("u")),
      get("b", token=Var("u")), rm("b", token=Var("u")))
@@ -216,7 +216,7 @@ case("maintenance/alarm-get-and-repeat", post("/v3/maintenance/alarm", {"action"
      *[post("/v3/maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"})] * 2)
 case("maintenance/defragment", put("k", "1"), post("/v3/maintenance/defragment"), get("k"))
 case("maintenance/snapshot-checksum", put("k", "1"), post("/v3/maintenance/snapshot"))
-case("maintenance/move-leader-to-stranger", post("/v3/maintenance/transfer-leadership", {"targetID": "5"}))
+case("maintenance/move-leader-to-unknown-member", post("/v3/maintenance/transfer-leadership", {"targetID": "5"}))
 case("cluster/member-list", post("/v3/cluster/member/list"), post("/v3/cluster/member/list", {"linearizable": True}))
 case("cluster/learner-add-remove", post("/v3/cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"], "isLearner": True}, save={"m": "member.ID"}),
      post("/v3/cluster/member/list"), post("/v3/cluster/member/promote", {"ID": Var("m")}),
@@ -250,7 +250,7 @@ case("gw1/base64", *[raw("/v3/kv/range", '{"key":"%s"}' % t) for t in ("!!!", "Y
 case("bad/wrong-types", *[raw("/v3/kv/range", '{"key":"YQ==",%s}' % t) for t in (
      '"limit":"x"', '"limit":1.5', '"serializable":"true"', '"serializable":1', '"limit":[]', '"limit":{}')],
      raw("/v3/kv/range", '{"key":1}'), raw("/v3/kv/range", '{"key":{}}'))
-case("bad/numbers-as-text-and-back", put("a", "1"), *[raw("/v3/kv/range", '{"key":"YQ==",%s}' % t) for t in (
+case("bad/quoted-and-unquoted-numbers", put("a", "1"), *[raw("/v3/kv/range", '{"key":"YQ==",%s}' % t) for t in (
      '"limit":"2"', '"limit":2', '"limit":null', '"revision":"-1"')])
 case("gw1/enum-spelling", put("a", "1"), *[raw("/v3/kv/range", '{"key":"YQ==",%s}' % t) for t in (
      '"sort_order":"DESCEND"', '"sort_order":2', '"sort_order":"descend"', '"sort_order":"2"', '"sortOrder":"ASCEND"')])

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Play the same requests on two etcd-compatible servers and compare the answers.
+"""Sends the same requests to two etcd-compatible servers and compares the responses.
 
   diff.py --a URL --b URL --cases cases_v3.py [--only TEXT] [--repeat N]
   diff.py --a URL --b URL --random SEED --steps N
@@ -18,30 +18,30 @@ from urllib.parse import quote
 
 import dsl
 from dsl import Rev, Step, Var, b64
-from normalize import Names, differences, items, normalise, parse, relax, walk, watch_view
+from normalize import Names, differences, items, normalize, parse, relax, walk, watch_view
 from wire import Server, now
 
 SYNC_KEY = b64("\x00sync")
 
 
 class Side:
-    """One server with everything that is specific to it: its ids, captured values, pending calls."""
+    """Per-server state: IDs, captured values and pending calls."""
 
     def __init__(self, tag, server):
         self.tag, self.server = tag, server
         self.names, self.vars, self.pending = Names(), {}, {}
         self.base = 0
 
-    # -------------------------------------------------- filling in a request
-    def fill(self, x):
+    # -------------------------------------------------- request templating
+    def resolve(self, x):
         if isinstance(x, Rev):
             return str(self.base + x.n)
         if isinstance(x, Var):
             return x.fmt.format(self.vars.get(x.name, "<unset>"))
         if isinstance(x, dict):
-            return {k: self.fill(v) for k, v in x.items()}
+            return {k: self.resolve(v) for k, v in x.items()}
         if isinstance(x, (list, tuple)):
-            return [self.fill(v) for v in x]
+            return [self.resolve(v) for v in x]
         return x
 
     def body(self, step):
@@ -50,13 +50,13 @@ class Side:
             return None
         if isinstance(b, (bytes, str)):
             return self.text(b.encode() if isinstance(b, str) else b)
-        b = self.fill(b)
+        b = self.resolve(b)
         if isinstance(b, list):
             return "\n".join(json.dumps(x) for x in b).encode()
         return json.dumps(b).encode()
 
     def text(self, t):
-        """{idx+3} and {var} inside v2 paths and forms."""
+        """Expands {idx+3} and {var} in v2 paths and forms."""
         raw = t if isinstance(t, bytes) else t.encode()
         raw = re.sub(rb"\{idx([+-]\d+)?\}", lambda m: str(self.base + int(m.group(1) or 0)).encode(), raw)
         raw = re.sub(rb"\{(\w+)\}", lambda m: str(self.vars[m.group(1).decode()]).encode()
@@ -64,7 +64,7 @@ class Side:
         return raw if isinstance(t, bytes) else raw.decode()
 
     def headers(self, step):
-        return {k: self.fill(v) for k, v in (step.headers or {}).items()}
+        return {k: self.resolve(v) for k, v in (step.headers or {}).items()}
 
     # -------------------------------------------------- plain helpers used between cases
     def json(self, path, body=None, headers=None):
@@ -72,12 +72,12 @@ class Side:
         doc = parse(r.body)
         return doc if isinstance(doc, dict) else {}
 
-    def learn(self):
+    def load_identity(self):
         members = self.json("/v3/cluster/member/list").get("members", [])
-        own = self.json("/v3/maintenance/status").get("header", {}).get("member_id")
+        member_id = self.json("/v3/maintenance/status").get("header", {}).get("member_id")
         for m in members:
-            if m.get("ID") == own:
-                self.names.learn_self(own, m.get("name", ""), m.get("peerURLs", []), m.get("clientURLs", []))
+            if m.get("ID") == member_id:
+                self.names.set_identity(member_id, m.get("name", ""), m.get("peerURLs", []), m.get("clientURLs", []))
 
     def revision(self):
         return int(self.json("/v3/kv/range", {"key": SYNC_KEY}).get("header", {}).get("revision", 0))
@@ -86,21 +86,21 @@ class Side:
 class Runner:
     def __init__(self, opts):
         self.opts = opts
-        mk = lambda u: Server(u, opts.cacert, opts.cert, opts.key)
-        self.a, self.b = Side("A", mk(opts.a)), Side("B", mk(opts.b))
+        connect = lambda u: Server(u, opts.cacert, opts.cert, opts.key)
+        self.a, self.b = Side("A", connect(opts.a)), Side("B", connect(opts.b))
         self.sides = (self.a, self.b)
-        self.found = []            # differences of the case being played
+        self.diffs = []            # differences in the current case
 
-    # -------------------------------------------------- both at once
-    def both(self, fn):
+    # -------------------------------------------------- concurrent requests
+    def on_both(self, fn):
         out, err = {}, {}
 
         def work(s):
             try:
                 out[s.tag] = fn(s)
-            except Exception as e:      # a refused or broken connection is an answer too
+            except Exception as e:      # connection errors are compared like responses
                 err[s.tag] = e
-                out[s.tag] = {"status": "no answer", "body": type(e).__name__}
+                out[s.tag] = {"status": "no response", "body": type(e).__name__}
         t = threading.Thread(target=work, args=(self.b,))
         t.start()
         work(self.a)
@@ -113,36 +113,36 @@ class Runner:
         if self.opts.show:
             print("  %s\n      -> %s %s" % (label, ra.get("status"), short(ra.get("body"), 1500)))
         if ra.get("status") != rb.get("status"):
-            self.found.append("%s: status A=%s B=%s" % (label, ra.get("status"), rb.get("status")))
+            self.diffs.append("%s: status A=%s B=%s" % (label, ra.get("status"), rb.get("status")))
         ta, tb = ra.get("ctype", ""), rb.get("ctype", "")
         if not self.opts.strict:
             ta, tb = ta.split(";")[0], tb.split(";")[0]
         if ta != tb:
-            self.found.append("%s: content type A=%s B=%s" % (label, ta, tb))
+            self.diffs.append("%s: content type A=%s B=%s" % (label, ta, tb))
         for k in sorted(set(ra.get("heads", {})) | set(rb.get("heads", {}))):
             if ra["heads"].get(k) != rb.get("heads", {}).get(k):
-                self.found.append("%s: header %s A=%s B=%s" % (label, k, ra["heads"].get(k), rb["heads"].get(k)))
+                self.diffs.append("%s: header %s A=%s B=%s" % (label, k, ra["heads"].get(k), rb["heads"].get(k)))
         x, y = relax(ra.get("body"), rb.get("body"), self.opts)
         for path, va, vb in differences(x, y):
-            self.found.append("%s: %s A=%s B=%s" % (label, path, short(va), short(vb)))
+            self.diffs.append("%s: %s A=%s B=%s" % (label, path, short(va), short(vb)))
 
     # -------------------------------------------------- steps
-    def play(self, step, label):
+    def run_step(self, step, label):
         getattr(self, "do_" + step.kind)(step, "%s %s %s" % (label, step.method, step.path or step.name or ""))
 
     def view(self, side, step, reply, path):
         doc = parse(reply.body)
-        for name, where in (step.save or {}).items():
+        for name, field_path in (step.save or {}).items():
             v = doc
-            for part in where.split("."):
+            for part in field_path.split("."):
                 v = v[int(part)] if isinstance(v, list) else v.get(part) if isinstance(v, dict) else None
                 if v is None:
                     break
             side.vars[name] = v
-        req = side.fill(step.body) if isinstance(step.body, dict) else None
+        req = side.resolve(step.body) if isinstance(step.body, dict) else None
         return {"status": reply.status, "ctype": reply.header("content-type"),
                 "heads": {h: reply.header(h) for h in step.heads},
-                "body": normalise(doc, req, path, side.names, self.opts.strict, step.ignore,
+                "body": normalize(doc, req, path, side.names, self.opts.strict, step.ignore,
                                   step.ties)}
 
     def send(self, side, step, timeout=None):
@@ -151,7 +151,7 @@ class Runner:
         return self.view(side, step, reply, path)
 
     def do_call(self, step, label):
-        ra, rb = self.both(lambda s: self.send(s, step))
+        ra, rb = self.on_both(lambda s: self.send(s, step))
         self.compare(label, ra, rb)
         return ra, rb
 
@@ -159,64 +159,64 @@ class Runner:
         time.sleep(step.timeout)
 
     def do_poll(self, step, label):
-        def one(side):
-            end = now() + step.timeout
+        def poll_side(side):
+            deadline = now() + step.timeout
             while True:
                 reply = side.server.call(step.method, side.text(step.path), side.body(step), side.headers(step))
-                if step.until(parse(reply.body)) or now() > end:
+                if step.until(parse(reply.body)) or now() > deadline:
                     return self.view(side, step, reply, side.text(step.path))
                 time.sleep(0.1)
-        self.compare(label, *self.both(one))
+        self.compare(label, *self.on_both(poll_side))
 
     def do_start(self, step, label):
         for side in self.sides:
-            box = {}
+            result = {}
 
-            def work(side=side, box=box):
+            def work(side=side, result=result):
                 try:
-                    box["r"] = self.send(side, step, timeout=30)
+                    result["r"] = self.send(side, step, timeout=30)
                 except Exception as e:
-                    box["r"] = {"status": "no answer", "body": type(e).__name__}
+                    result["r"] = {"status": "no response", "body": type(e).__name__}
             t = threading.Thread(target=work, daemon=True)
             t.start()
-            side.pending[step.name] = (t, box)
+            side.pending[step.name] = (t, result)
         time.sleep(0.15)
 
     def do_join(self, step, label):
         out = []
         for side in self.sides:
-            t, box = side.pending[step.name]
+            t, result = side.pending[step.name]
             t.join(0.3 if step.until else step.timeout)
-            r = dict(box.get("r", {"status": "still waiting", "body": None}))
+            r = dict(result.get("r", {"status": "still waiting", "body": None}))
             if isinstance(r.get("body"), dict):
                 r["body"] = {k: v for k, v in r["body"].items() if k not in step.ignore}
             out.append(r)
         if step.until:
-            out = [{"status": "waiting" if r["status"] == "still waiting" else "answered"} for r in out]
+            out = [{"status": "waiting" if r["status"] == "still waiting" else "responded"} for r in out]
         self.compare(label, *out)
 
     def do_watch(self, step, label):
         streams = {s: s.server.stream(step.method, s.text(step.path), s.body(step), s.headers(step))
                    for s in self.sides}
-        got = {s: [] for s in self.sides}
+        received = {s: [] for s in self.sides}
         try:
             if step.during:
                 if step.method == "POST":
                     for s, st in streams.items():           # wait for the first `created`
                         line = st.get(step.timeout)
                         if line is not None:
-                            got[s].append(parse(line))
+                            received[s].append(parse(line))
                 else:
                     time.sleep(0.15)
                 for i, d in enumerate(step.during):
-                    self.play(d, "%s during[%d]" % (label, i))
+                    self.run_step(d, "%s during[%d]" % (label, i))
 
             def collect(s):
-                end, st, docs = now() + step.timeout, streams[s], got[s]
+                deadline, st, docs = now() + step.timeout, streams[s], received[s]
                 while True:
                     full = step.want is not None and items(docs) >= step.want
-                    quiet = 0.12 if full else 0.6 if step.want is None else end - now()
-                    line = st.get(min(quiet, 0.12 if full else max(end - now(), 0)))
+                    quiet = 0.12 if full else 0.6 if step.want is None else deadline - now()
+                    line = st.get(min(quiet, 0.12 if full else max(deadline - now(), 0)))
                     if line is None:
                         break
                     docs.append(parse(line))
@@ -227,23 +227,23 @@ class Runner:
                 else:
                     body = walk(docs, s.names, self.opts.strict)
                 return {"status": st.status, "ctype": st.headers.get("content-type", ""), "body": body}
-            self.compare(label, *self.both(collect))
+            self.compare(label, *self.on_both(collect))
         finally:
             for st in streams.values():
                 st.close()
 
-    # -------------------------------------------------- a clean, equal start for every case
+    # -------------------------------------------------- reset between cases
     def clean(self, side):
         """Remove everything a case may have left behind."""
         side.vars, side.pending = {}, {}
         side.names.leases.clear()
         j = side.json
-        head = {}
-        if "code" in j("/v3/auth/user/list"):               # auth is on, or there is no such call
+        headers = {}
+        if "code" in j("/v3/auth/user/list"):               # auth is enabled, or the endpoint is not implemented
             tok = j("/v3/auth/authenticate", {"name": "root", "password": dsl.ROOTPW}).get("token")
             if tok:
-                head = {"Authorization": tok}
-                j("/v3/auth/disable", {}, head)
+                headers = {"Authorization": tok}
+                j("/v3/auth/disable", {}, headers)
         for u in j("/v3/auth/user/list").get("users", []):
             j("/v3/auth/user/delete", {"name": u})
         for r in j("/v3/auth/role/list").get("roles", []):
@@ -261,7 +261,7 @@ class Runner:
         side.names.auth_base = int(j("/v3/auth/status").get("authRevision", 0))
         return side.revision()
 
-    def level(self):
+    def sync_revisions(self):
         """Bring both stores to the same, compacted revision with no keys in them."""
         for _ in range(4):
             ra, rb = (self.clean(s) for s in self.sides)
@@ -284,7 +284,7 @@ class Runner:
     def v2_index(self, side):
         return int(side.server.call("GET", "/v2/keys/").header("x-etcd-index", "0") or 0)
 
-    def v2_level(self):
+    def sync_v2_indexes(self):
         for s in self.sides:
             s.vars, s.pending = {}, {}
             root = parse(s.server.call("GET", "/v2/keys/").body)
@@ -302,14 +302,14 @@ class Runner:
 
     # -------------------------------------------------- running
     def case(self, name, steps, v2=False):
-        self.found = []
-        (self.v2_level if v2 else self.level)()
+        self.diffs = []
+        (self.sync_v2_indexes if v2 else self.sync_revisions)()
         for i, step in enumerate(steps):
-            self.play(step, "step %d" % (i + 1))
-            if len(self.found) > 12:
-                self.found.append("... (stopped)")
+            self.run_step(step, "step %d" % (i + 1))
+            if len(self.diffs) > 12:
+                self.diffs.append("... (stopped)")
                 break
-        return self.found
+        return self.diffs
 
 
 class ReferenceDown(Exception):
@@ -337,14 +337,14 @@ def run_cases(opts, runner):
         for name, steps in cases:
             t = now()
             try:
-                found = runner.case(name, steps, v2)
+                diffs = runner.case(name, steps, v2)
             except OSError as e:
-                runner.a.server.call("GET", "/health")          # raises when it is A that is gone
-                found = runner.found + ["server B does not answer: %s" % e]
-            if found:
+                runner.a.server.call("GET", "/health")          # raises if server A is down
+                diffs = runner.diffs + ["server B is not responding: %s" % e]
+            if diffs:
                 failed += 1
                 print("FAIL %s" % name)
-                for f in found:
+                for f in diffs:
                     print("     " + f)
             else:
                 passed += 1
@@ -357,32 +357,32 @@ def run_cases(opts, runner):
 def run_random(opts, runner):
     import randgen
     gen = randgen.Generator(opts.random)
-    runner.level()
+    runner.sync_revisions()
     gen.reset(runner.a.base)
     passed = failed = 0
     for n in range(1, opts.steps + 1):
         if runner.a.names.leases:
             runner.a.names.leases.clear()
         step = gen.next()
-        runner.found = []
+        runner.diffs = []
         try:
             if step.kind == "call":
                 ra, _ = runner.do_call(step, "")
-                gen.saw(step, ra)
+                gen.observe(step, ra)
             else:
-                runner.play(step, "")
+                runner.run_step(step, "")
                 gen.refresh(runner.a.revision())
         except ReferenceDown:
-            print("step %d, request: %s %s" % (n, step.path, short(json.dumps(runner.a.fill(step.body)), 2000)))
+            print("step %d, request: %s %s" % (n, step.path, short(json.dumps(runner.a.resolve(step.body)), 2000)))
             raise
-        if runner.found:
+        if runner.diffs:
             failed += 1
             print("FAIL random seed %d step %d %s %s" % (opts.random, n, step.path,
-                                                         short(json.dumps(runner.a.fill(step.body)), 600)))
-            for f in runner.found[:6]:
+                                                         short(json.dumps(runner.a.resolve(step.body)), 600)))
+            for f in runner.diffs[:6]:
                 print("     " + f)
             if failed >= opts.max_fail:
-                print("     (stopped after %d failures; the stores may have drifted apart)" % failed)
+                print("     (stopped after %d failures; the stores may have diverged)" % failed)
                 break
         else:
             passed += 1
@@ -396,29 +396,29 @@ def main():
     p.add_argument("--a", required=True, help="reference, real etcd")
     p.add_argument("--b", required=True, help="candidate")
     p.add_argument("--cases", help="a case file")
-    p.add_argument("--only", help="play only cases whose name matches this regular expression")
-    p.add_argument("--skip", help="leave out cases whose name matches, e.g. '^(gw1|v35)/'")
+    p.add_argument("--only", help="run only cases whose name matches this regular expression")
+    p.add_argument("--skip", help="skip cases whose name matches, e.g. '^(gw1|v35)/'")
     p.add_argument("--repeat", type=int, default=1)
     p.add_argument("--random", type=int, metavar="SEED")
-    p.add_argument("--level", action="store_true", help="only empty both stores and bring them to one revision")
+    p.add_argument("--level", action="store_true", help="only empty both stores and bring them to the same revision")
     p.add_argument("--steps", type=int, default=2000)
     p.add_argument("--max-fail", type=int, default=10)
     p.add_argument("--strict", action="store_true",
-                   help="also compare library error texts, plain-text bodies and the packing of watch events")
+                   help="also compare library error messages, plain-text bodies and the batching of watch events")
     p.add_argument("--errors36", action="store_true", help="accept the error body shape of etcd 3.6")
-    p.add_argument("--show", action="store_true", help="print every answer of server A")
+    p.add_argument("--show", action="store_true", help="print every response from server A")
     p.add_argument("--quiet", action="store_true", help="print failures only")
     p.add_argument("--cacert"), p.add_argument("--cert"), p.add_argument("--key")
     opts = p.parse_args()
     if (opts.cases is None) + (opts.random is None) + (not opts.level) != 2:
-        p.error("give one of --cases, --random and --level")
+        p.error("specify exactly one of --cases, --random and --level")
     sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
     runner = Runner(opts)
     try:
         for s in runner.sides:
-            s.learn()
+            s.load_identity()
         if opts.level:
-            runner.level()
+            runner.sync_revisions()
             print("revision %d and %d" % (runner.a.base, runner.b.base))
             return 0 if runner.a.base == runner.b.base else 1
         passed, failed = (run_cases if opts.cases else run_random)(opts, runner)

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Does the suite notice wrong servers?  Puts a proxy that lies in one small way in front of a real etcd and
-checks that the case file reports a failure for every lie.
+"""Mutation test for the conformance suite. Runs etcd behind a proxy that injects one small fault at a time and checks
+that the suite detects each fault.
 
   mutants.py --a URL_OF_ETCD --b URL_OF_SECOND_ETCD [--cases cases_v3.py]
 """
@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 
 def kvs(d, fn):
-    """Apply fn to every list of kvs in an answer, txn answers included."""
+    """Apply fn to every kvs list in a response, including nested txn responses."""
     if isinstance(d.get("kvs"), list):
         d["kvs"] = fn(d["kvs"])
     for r in d.get("responses", []):
@@ -76,10 +76,10 @@ def swap_status(old, new):
     return lambda status: new if status == old else status
 
 
-# name, which cases to play, path it touches, body change, status change
+# name, case filter, affected path, body mutation, status mutation
 MUTANTS = [
-    ("put answers the next revision", "^kv/", "/kv/put", bump, None),
-    ("range never says more", "^kv/limit", "/kv/range", drop("more"), None),
+    ("put returns the next revision", "^kv/", "/kv/put", bump, None),
+    ("range never sets more", "^kv/limit", "/kv/range", drop("more"), None),
     ("count is the number returned", "^kv/", "/kv/range", lambda d: {**d, "count": str(len(d.get("kvs", [])))} if "kvs" in d else d, None),
     ("zero count is printed", "^kv/get-missing", "/kv/range", lambda d: {"count": "0", **d}, None),
     ("descending order ignored", "^kv/sort", "/kv/range", lambda d: kvs(d, lambda x: sorted(x, key=lambda k: k["key"])), None),
@@ -88,14 +88,14 @@ MUTANTS = [
     ("numbers not quoted", "^kv/put-then-get", "/kv/put", lambda d: {**d, "header": {**d["header"], "revision": int(d["header"]["revision"])}}, None),
     ("no prev_kv", "^kv/put-prev", "/kv/put", drop("prev_kv"), None),
     ("no prev_kvs on delete", "^kv/delete", "/kv/deleterange", drop("prev_kvs"), None),
-    ("txn says succeeded false", "^txn/", "/kv/txn", drop("succeeded"), None),
+    ("txn reports succeeded false", "^txn/", "/kv/txn", drop("succeeded"), None),
     ("full headers inside txn", "^txn/", "/kv/txn", nested_header, None),
-    ("compacted answered as future", "^compact/", "/kv/range", errors("has been compacted", "is a future revision"), None),
+    ("compacted reported as future", "^compact/", "/kv/range", errors("has been compacted", "is a future revision"), None),
     ("not found is 400", "^lease/", "", None, swap_status(404, 400)),
     ("lease ttl not raised", "^lease/short", "/lease/grant", lambda d: {**d, "TTL": "1"} if "TTL" in d else d, None),
     ("time to live hides keys", "^lease/time", "timetolive", drop("keys"), None),
     ("unknown lease keepalive has a ttl", "^lease/keepalive", "keepalive", lambda d: {"result": {**d.get("result", {}), "TTL": "300"}}, None),
-    ("watch not announced", "^watch/live", "/watch", lambda d: None if d.get("result", {}).get("created") else d, None),
+    ("no watch created response", "^watch/live", "/watch", lambda d: None if d.get("result", {}).get("created") else d, None),
     ("events reversed", "^watch/(txn|delete-range)", "/watch", events(lambda e: e[::-1]), None),
     ("delete events carry no type", "^watch/", "/watch", events(each("type")), None),
     ("no prev_kv in events", "^watch/prev", "/watch", events(each("prev_kv")), None),
@@ -104,15 +104,15 @@ MUTANTS = [
     ("denied is 401", "^auth/", "", None, swap_status(403, 401)),
     ("wrong error text", "^auth/", "", errors("user name is empty", "user name empty"), None),
     ("isLearner missing", "^cluster/", "member/add", lambda d: {**d, "member": {k: v for k, v in d.get("member", {}).items() if k != "isLearner"}}, None),
-    ("alarm does not show", "^maintenance/alarm", "/alarm", drop("alarms"), None),
-    ("health always fine", "^http/|^maintenance/alarm", "/health", lambda d: {"health": "true", "reason": ""}, swap_status(503, 200)),
+    ("alarms omitted", "^maintenance/alarm", "/alarm", drop("alarms"), None),
+    ("health always true", "^http/|^maintenance/alarm", "/health", lambda d: {"health": "true", "reason": ""}, swap_status(503, 200)),
     ("bad base64 accepted", "^gw1/base64", "/kv/range", None, swap_status(400, 200)),
     ("content type text/plain", "^kv/put-then", "/kv/put", "plain", None),
 ]
 
 
 def proxy(upstream, mutant):
-    _, _, touch, change, status_of = mutant
+    _, _, path, change, map_status = mutant
     u = urlsplit(upstream)
 
     class Handler(BaseHTTPRequestHandler):
@@ -126,8 +126,8 @@ def proxy(upstream, mutant):
             c = http.client.HTTPConnection(u.hostname, u.port, timeout=30)
             c.request(self.command, self.path, self.rfile.read(n) or None, dict(self.headers))
             r = c.getresponse()
-            hit = touch in self.path
-            self.send_response(status_of(r.status) if hit and status_of else r.status)
+            hit = path in self.path
+            self.send_response(map_status(r.status) if hit and map_status else r.status)
             ctype = r.getheader("Content-Type") or ""
             self.send_header("Content-Type", "text/plain" if hit and change == "plain" else ctype)
             self.send_header("Transfer-Encoding", "chunked")
@@ -155,20 +155,20 @@ def main():
     p.add_argument("--cases", default="cases_v3.py")
     o = p.parse_args()
     here = os.path.dirname(os.path.abspath(__file__))
-    honest = ("no lie at all", "^(kv|watch|http)/", "", None, None)
+    control = ("no mutation", "^(kv|watch|http)/", "", None, None)
     missed = 0
-    for m in [honest] + MUTANTS:
+    for m in [control] + MUTANTS:
         s = proxy(o.b, m)
         out = subprocess.run([sys.executable, os.path.join(here, "diff.py"), "--a", o.a, "--b",
                               "http://127.0.0.1:%d" % s.server_port, "--cases", os.path.join(here, o.cases),
                               "--only", m[1], "--quiet"], capture_output=True, text=True).stdout
         s.shutdown()
-        tally = re.search(r"(\d+) passed, (\d+) failed", out)
-        failed = int(tally.group(2)) if tally else -1
-        ok = failed == 0 if m is honest else failed > 0
+        summary = re.search(r"(\d+) passed, (\d+) failed", out)
+        failed = int(summary.group(2)) if summary else -1
+        ok = failed == 0 if m is control else failed > 0
         missed += not ok
-        print("%s  %-40s %s" % ("ok    " if ok else "MISSED", m[0], tally.group(0) if tally else out[-200:]))
-    print("%d lies, %d missed" % (len(MUTANTS), missed))
+        print("%s  %-40s %s" % ("ok    " if ok else "MISSED", m[0], summary.group(0) if summary else out[-200:]))
+    print("%d mutants, %d missed" % (len(MUTANTS), missed))
     return 1 if missed else 0
 
 

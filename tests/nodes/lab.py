@@ -1,7 +1,7 @@
-"""Machines on this machine: network, mount and process namespaces, each held by one process.
+"""Simulates machines on one host with network, mount and PID namespaces.
 
-`lan` is the outside: three members, a registry and kubectl. `a` and `b` are nodes. Everything lies below one folder
-and in these namespaces, and goes with them.
+`lan` hosts three members, a registry and kubectl. `a` and `b` are nodes. All state lives in these namespaces and one
+directory, and is removed with them.
 """
 
 import gzip
@@ -17,64 +17,64 @@ import subprocess
 import tarfile
 import time
 
-# An init that reaps what is left to it.
-HOLDER = "while :; do sleep 3600 & wait $!; done"
+# A minimal init process that reaps orphans.
+INIT_SCRIPT = "while :; do sleep 3600 & wait $!; done"
 MEMBERS = {"m1": "192.168.77.11", "m2": "192.168.77.12", "m3": "192.168.77.13"}
 NODES = {"a": "192.168.77.1", "b": "192.168.77.2"}
 CENTERS = {"m1": "north", "m2": "north", "m3": "south", "a": "north", "b": "south"}
-OUTSIDE = "192.168.77.9"
-REGISTRY = f"{OUTSIDE}:5000"
-# The same images for whoever says `reader` and `sesame`.
-LOCKED = f"{OUTSIDE}:5001"
-READER = "reader:$2b$04$aaaaaaaaaaaaaaaaaaaaaOKeZyGRqfo32qEoK50QvxJFyQKENnoQC"
-# A name server outside the cluster: every name has this address.
-ELSEWHERE = "192.0.2.99"
-NAMES = f"""
+LAN_IP = "192.168.77.9"
+REGISTRY = f"{LAN_IP}:5000"
+# Serves the same images, but requires the user `reader` and the password `sesame`.
+PRIVATE_REGISTRY = f"{LAN_IP}:5001"
+HTPASSWD = "reader:$2b$04$aaaaaaaaaaaaaaaaaaaaaOKeZyGRqfo32qEoK50QvxJFyQKENnoQC"
+# The upstream DNS server resolves every name to this address.
+EXTERNAL_IP = "192.0.2.99"
+DNS_SERVER = f"""
 import socket
-door = socket.socket(type=socket.SOCK_DGRAM)
-door.bind(("{OUTSIDE}", 53))
+sock = socket.socket(type=socket.SOCK_DGRAM)
+sock.bind(("{LAN_IP}", 53))
 while True:
-    question, peer = door.recvfrom(512)
+    question, peer = sock.recvfrom(512)
     end = question.index(0, 12) + 5
     is_a = question[end - 4:end] == bytes([0, 1, 0, 1])
-    record = bytes([192, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]) + socket.inet_aton("{ELSEWHERE}")
-    door.sendto(question[:2] + bytes([129, 128, 0, 1, 0, is_a, 0, 0, 0, 0]) + question[12:end] + record * is_a, peer)
+    record = bytes([192, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]) + socket.inet_aton("{EXTERNAL_IP}")
+    sock.sendto(question[:2] + bytes([129, 128, 0, 1, 0, is_a, 0, 0, 0, 0]) + question[12:end] + record * is_a, peer)
 """
 
 
 class Machine:
-    """Namespaces of their own; `kill` ends everything in them at once, as a power cut does."""
+    """A set of namespaces. `kill` stops all of their processes at once to simulate power loss."""
 
     def __init__(self, lab, name):
         self.lab, self.name, self.dir = lab, name, lab.dir / name
         self.dir.mkdir(exist_ok=True)
         self.logs = []
-        unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "bash", "-c", HOLDER]
+        unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "bash", "-c", INIT_SCRIPT]
         self.outer = subprocess.Popen(unshare, stdin=subprocess.DEVNULL, start_new_session=True)
-        self.pid = wait_for(lambda: self._holder(), "a namespace")
+        self.pid = wait_for(lambda: self._init_pid(), "a namespace")
         self.sh("ip link set lo up; mount -t tmpfs tmpfs /run; mkdir -p /run/netns")
 
-    def _holder(self):
-        found = subprocess.run(["pgrep", "-P", str(self.outer.pid)], capture_output=True, text=True).stdout.split()
-        # It holds them once it runs its own program.
-        return found and b"sleep 3600" in pathlib.Path(f"/proc/{found[0]}/cmdline").read_bytes() and int(found[0])
+    def _init_pid(self):
+        pids = subprocess.run(["pgrep", "-P", str(self.outer.pid)], capture_output=True, text=True).stdout.split()
+        # The namespaces are ready once the child runs the init script.
+        return pids and b"sleep 3600" in pathlib.Path(f"/proc/{pids[0]}/cmdline").read_bytes() and int(pids[0])
 
     def command(self, *args):
         return ["nsenter", "-t", str(self.pid), "-n", "-m", "-p", "--", *map(str, args)]
 
     def run(self, *args, check=True, **options):
-        """Runs a command to its end."""
+        """Runs a command to completion."""
         options = {"capture_output": True, "text": True, "timeout": 120, **options}
-        done = subprocess.run(self.command(*args), **options)
-        if check and done.returncode != 0:
-            raise RuntimeError(f"{self.name}: {' '.join(map(str, args))}: {done.stdout}{done.stderr}")
-        return done
+        result = subprocess.run(self.command(*args), **options)
+        if check and result.returncode != 0:
+            raise RuntimeError(f"{self.name}: {' '.join(map(str, args))}: {result.stdout}{result.stderr}")
+        return result
 
     def sh(self, script):
         return self.run("bash", "-euc", script).stdout
 
     def start(self, log, *args):
-        """Starts a program that goes on; what it says is in a file."""
+        """Starts a background process and appends its output to a log file."""
         path = self.dir / f"{log}.log"
         out = open(path, "ab")
         if not log.startswith("registry") and path not in self.logs:
@@ -84,62 +84,63 @@ class Machine:
     def kill(self):
         self.outer.send_signal(signal.SIGKILL)
         self.outer.wait()
-        wait_for(lambda: not pathlib.Path(f"/proc/{self.pid}").exists(), "the end of a machine")
+        wait_for(lambda: not pathlib.Path(f"/proc/{self.pid}").exists(), "the machine to stop")
 
 
-def wait_for(ready, what, seconds=60):
-    """Waits until something is so, and returns it."""
-    end = time.monotonic() + seconds
+def wait_for(ready, description, seconds=60):
+    """Polls `ready` until it returns a truthy value, and returns that value."""
+    deadline = time.monotonic() + seconds
     last = None
-    while time.monotonic() < end:
+    while time.monotonic() < deadline:
         try:
-            found = ready()
-            if found:
-                return found
-            last = found
+            value = ready()
+            if value:
+                return value
+            last = value
         except (OSError, RuntimeError, subprocess.SubprocessError) as error:
             last = error
         time.sleep(0.05)
-    raise TimeoutError(f"{what} did not come in {seconds} s: {last}")
+    raise TimeoutError(f"timed out after {seconds} s waiting for {description}: {last}")
 
 
 class Lab:
-    """The machines, and what runs on them."""
+    """The test machines and their processes."""
 
-    def __init__(self, folder, tripod, kubectl, client):
-        self.dir = pathlib.Path(folder).resolve()
-        self.tripod, self.kubectl_path, self.client_path = (pathlib.Path(one).resolve() for one in (tripod, kubectl, client))
+    def __init__(self, directory, tripod, kubectl, client):
+        self.dir = pathlib.Path(directory).resolve()
+        self.tripod, self.kubectl_path, self.client_path = (pathlib.Path(path).resolve() for path in (tripod, kubectl, client))
         self.machines, self.members, self.agents = {}, {}, {}
 
     def up(self):
         self.dir.mkdir(parents=True)
         lan = self.machines["lan"] = Machine(self, "lan")
-        addresses = "".join(f"ip addr add {ip}/24 dev sw;" for ip in [OUTSIDE, *MEMBERS.values()])
-        # A hardware address of its own: by default a bridge takes that of a port, and changes it when machines come and go.
+        addresses = "".join(f"ip addr add {ip}/24 dev sw;" for ip in [LAN_IP, *MEMBERS.values()])
+        # Pin the MAC address. By default a bridge inherits one from a port, so it changes as ports are added or
+        # removed.
         lan.sh(f"ip link add sw address 02:00:00:00:01:00 type bridge; ip link set sw up; {addresses}")
-        (self.dir / "readers").write_text(READER)
-        locked = {"auth": {"htpasswd": {"realm": "lab", "path": str(self.dir / "readers")}}}
-        for name, address, more in (("registry", REGISTRY, {}), ("registry-locked", LOCKED, locked)):
+        (self.dir / "readers").write_text(HTPASSWD)
+        auth = {"auth": {"htpasswd": {"realm": "lab", "path": str(self.dir / "readers")}}}
+        for name, address, extra in (("registry", REGISTRY, {}), ("registry-locked", PRIVATE_REGISTRY, auth)):
             storage = {"filesystem": {"rootdirectory": str(self.dir / "images")}}
             config = self.dir / f"{name}.json"
-            config.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": address}, **more}))
+            config.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": address}, **extra}))
             lan.start(name, "docker-registry", "serve", config)
-        lan.start("names", "python3", "-c", NAMES)
+        lan.start("dns", "python3", "-c", DNS_SERVER)
         for name in MEMBERS:
             self.start_member(name)
         for name in NODES:
             self.boot(name)
         wait_for(lambda: self._push(), "the registry")
-        self.kubeconfig = self.kubeconfig_of("m1")
+        self.kubeconfig = self.kubeconfig_for("m1")
         self.start_agent("a")
-        # Another way in, and a node that keeps no image for long.
+        # This node joins with a token and garbage-collects images aggressively.
         self.start_agent("b", ["--server", f"{MEMBERS['m1']}:6443", "--token", self._token(), "--ca", self.dir / "m1.etcd/kubernetes/ca.crt",
                                "--image-gc-high-threshold", "0", "--minimum-image-ttl-duration", "3s"])
         wait_for(lambda: self.kubectl("get", "nodes", "--no-headers").count(" Ready ") == len(NODES), "two nodes")
 
     def start_member(self, name):
         ip = MEMBERS[name]
-        cluster = ",".join(f"{one}=http://{address}:2380" for one, address in MEMBERS.items())
+        cluster = ",".join(f"{member}=http://{address}:2380" for member, address in MEMBERS.items())
         self.members[name] = self.machines["lan"].start(
             name, self.tripod, "serve", "--name", name, "--data-dir", self.dir / f"{name}.etcd",
             "--listen-client-urls", f"http://{ip}:2379", "--advertise-client-urls", f"http://{ip}:2379",
@@ -147,72 +148,72 @@ class Lab:
             "--initial-cluster", cluster, "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS[name])
 
     def _token(self):
-        """Of somebody who may add nodes and nothing else, as docs/orchestrator.md has it."""
-        wait_for(lambda: self.kubectl("get", "namespace", "kube-system"), "the cluster's own namespace")
+        """Returns a token that is only authorized to add nodes, as described in docs/orchestrator.md."""
+        wait_for(lambda: self.kubectl("get", "namespace", "kube-system"), "the kube-system namespace")
         self.kubectl("create", "serviceaccount", "adder", "--namespace=kube-system")
         requests = "certificatesigningrequests,certificatesigningrequests/nodeclient"
         self.kubectl("create", "clusterrole", "add-nodes", "--verb=create,get", f"--resource={requests}")
         self.kubectl("create", "clusterrolebinding", "add-nodes", "--clusterrole=add-nodes", "--serviceaccount=kube-system:adder")
         return self.kubectl("create", "token", "adder", "--namespace=kube-system").strip()
 
-    def kubeconfig_of(self, member):
-        """The administrator's file for one member."""
-        made = wait_for(lambda: self.machines["lan"].run(
+    def kubeconfig_for(self, member):
+        """Writes the admin kubeconfig for a member and returns its path."""
+        content = wait_for(lambda: self.machines["lan"].run(
             self.tripod, "kubeconfig", "--data-dir", self.dir / f"{member}.etcd").stdout, f"{member}'s kubeconfig")
         path = self.dir / f"{member}.kubeconfig"
-        path.write_text(made)
+        path.write_text(content)
         return path
 
     def boot(self, name, ip=None):
-        """Starts a node's machine: a network cable, and nothing that runs."""
+        """Creates a node's machine and connects it to the network, without starting the agent."""
         machine = self.machines[name] = Machine(self, name)
         lan, ip = self.machines["lan"], ip or NODES[name]
-        # The same hardware address after a restart: others know it.
+        # Keep the MAC address stable across restarts, because peers cache it.
         subprocess.run(["ip", "link", "add", "name", f"to-{name}", "netns", str(lan.pid), "type", "veth", "peer", "name",
                         "eth0", "address", f"02:00:00:00:00:0{ip[-1]}", "netns", str(machine.pid)], check=True)
         lan.sh(f"ip link set dev to-{name} master sw up")
-        for host, address in (("lab.test", REGISTRY), (LOCKED, LOCKED)):
-            folder = machine.dir / "certs.d" / host
-            folder.mkdir(parents=True, exist_ok=True)
-            (folder / "hosts.toml").write_text(
+        for host, address in (("lab.test", REGISTRY), (PRIVATE_REGISTRY, PRIVATE_REGISTRY)):
+            directory = machine.dir / "certs.d" / host
+            directory.mkdir(parents=True, exist_ok=True)
+            (directory / "hosts.toml").write_text(
                 f'server = "http://{address}"\n[host."http://{address}"]\ncapabilities = ["pull", "resolve"]\n')
-        (machine.dir / "resolv.conf").write_text(f"nameserver {OUTSIDE}\n")
-        for folder in ("cni", "log"):
-            (machine.dir / folder).mkdir(exist_ok=True)
-        machine.sh(f"""ip addr add {ip}/24 dev eth0; ip link set eth0 up; ip route add default via {OUTSIDE}
+        (machine.dir / "resolv.conf").write_text(f"nameserver {LAN_IP}\n")
+        for directory in ("cni", "log"):
+            (machine.dir / directory).mkdir(exist_ok=True)
+        machine.sh(f"""ip addr add {ip}/24 dev eth0; ip link set eth0 up; ip route add default via {LAN_IP}
             mkdir -p /var/lib/cni; mount --bind {machine.dir}/cni /var/lib/cni
             mount --bind {machine.dir}/resolv.conf /etc/resolv.conf
             mount --bind {machine.dir}/log /var/log
             iptables -P FORWARD DROP; sysctl -qw net.bridge.bridge-nf-call-iptables=0""")
 
-    def start_agent(self, name, way_in=None):
-        """What a user types on a new machine."""
+    def start_agent(self, name, join_args=None):
+        """Runs `tripod node` as a user would on a new machine."""
         machine = self.machines[name]
         self.agents[name] = machine.start(
-            "agent", self.tripod, "node", *(way_in or ["--kubeconfig", self.kubeconfig]), "--name", name, "--data-dir", machine.dir / "node",
+            "agent", self.tripod, "node", *(join_args or ["--kubeconfig", self.kubeconfig]), "--name", name, "--data-dir", machine.dir / "node",
             "--containerd", machine.dir / "c.sock", "--registries", machine.dir / "certs.d",
             "--label", f"topology.kubernetes.io/zone={CENTERS[name]}")
 
     def kubectl(self, *args, member=None, check=True, **options):
-        """Runs kubectl outside the nodes; returns what it prints."""
-        config = self.kubeconfig if member is None else self.kubeconfig_of(member)
+        """Runs kubectl on `lan`. Returns stdout, or the completed process if `check` is false."""
+        config = self.kubeconfig if member is None else self.kubeconfig_for(member)
         environment = {"KUBECONFIG": str(config), "HOME": str(self.dir), "KUBERC": "off", "PATH": os.environ["PATH"]}
-        done = self.machines["lan"].run(self.kubectl_path, *args, check=check, env=environment, **options)
-        return done.stdout if check else done
+        result = self.machines["lan"].run(self.kubectl_path, *args, check=check, env=environment, **options)
+        return result.stdout if check else result
 
     def down(self):
         for machine in self.machines.values():
             machine.kill()
-        for folder, _, _ in os.walk("/sys/fs/cgroup", topdown=False):
-            if "tripod" in folder and not any(pathlib.Path(folder).rglob("cgroup.procs") and read(f"{folder}/cgroup.procs")):
+        for directory, _, _ in os.walk("/sys/fs/cgroup", topdown=False):
+            if "tripod" in directory and not any(pathlib.Path(directory).rglob("cgroup.procs") and read(f"{directory}/cgroup.procs")):
                 try:
-                    os.rmdir(folder)
+                    os.rmdir(directory)
                 except OSError:
                     pass
         shutil.rmtree(self.dir, ignore_errors=True)
 
     def _push(self):
-        """Puts the images into the registry, from the outside's own network."""
+        """Pushes the images to the registry from the `lan` network namespace."""
         script = "import sys; sys.path.insert(0, sys.argv[1]); import lab; lab.push_all()"
         return self.machines["lan"].run("python3", "-c", script, pathlib.Path(__file__).parent).returncode == 0
 
@@ -224,59 +225,59 @@ def read(path):
         return ""
 
 
-WHO = """#!/bin/sh
+IDENTITY_CGI = """#!/bin/sh
 echo "Content-Type: text/plain"; echo
 echo "pod=$(hostname) peer=$REMOTE_ADDR release=$RELEASE"
 """
 
 
 def push_all():
-    """Two releases of a web server that says who answers, and an image that is needed once."""
+    """Pushes two releases of a web server that reports its pod name, and an image for the image GC check."""
     for release in "12":
         push("web", release, ["httpd", "-f", "-v", "-p", "80", "-h", "/www"], [f"RELEASE={release}"])
     push("once", "1", ["sleep", "1000"], ["ONCE=1"])
 
 
 def push(name, tag, command, environment):
-    """Makes an image of busybox and pushes it, as registries want it."""
-    packed = io.BytesIO()
-    layer = tarfile.open(fileobj=packed, mode="w")
+    """Builds a busybox OCI image and pushes it to the registry."""
+    archive = io.BytesIO()
+    layer = tarfile.open(fileobj=archive, mode="w")
 
     def add(path, kind, data=b"", link=""):
         entry = tarfile.TarInfo(path)
         entry.type, entry.mode, entry.size, entry.linkname = kind, 0o755, len(data), link
         layer.addfile(entry, io.BytesIO(data))
 
-    for folder in ("bin", "etc", "dev", "proc", "sys", "tmp", "www", "www/cgi-bin"):
-        add(folder, tarfile.DIRTYPE)
+    for directory in ("bin", "etc", "dev", "proc", "sys", "tmp", "www", "www/cgi-bin"):
+        add(directory, tarfile.DIRTYPE)
     add("bin/busybox", tarfile.REGTYPE, pathlib.Path("/bin/busybox").read_bytes())
-    add("www/cgi-bin/who", tarfile.REGTYPE, WHO.encode())
+    add("www/cgi-bin/who", tarfile.REGTYPE, IDENTITY_CGI.encode())
     for applet in subprocess.check_output(["busybox", "--list"], text=True).split():
         if applet != "busybox":
             add(f"bin/{applet}", tarfile.SYMTYPE, link="busybox")
     layer.close()
     digest = lambda data: "sha256:" + hashlib.sha256(data).hexdigest()
-    raw = packed.getvalue()
-    squeezed = gzip.compress(raw, 1)
+    raw = archive.getvalue()
+    compressed = gzip.compress(raw, 1)
     config = json.dumps({
         "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin", *environment], "Cmd": command},
         "rootfs": {"type": "layers", "diff_ids": [digest(raw)]}}).encode()
-    part = lambda kind, data: {
+    descriptor = lambda kind, data: {
         "mediaType": f"application/vnd.oci.image.{kind}", "digest": digest(data), "size": len(data)}
     manifest = json.dumps({
         "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": part("config.v1+json", config), "layers": [part("layer.v1.tar+gzip", squeezed)]}).encode()
+        "config": descriptor("config.v1+json", config), "layers": [descriptor("layer.v1.tar+gzip", compressed)]}).encode()
     registry = http.client.HTTPConnection(REGISTRY)
 
     def call(verb, url, body=None, kind="application/octet-stream"):
         registry.request(verb, url, body, {"Content-Type": kind})
-        answer = registry.getresponse()
-        answer.read()
-        if answer.status >= 300:
-            raise RuntimeError(f"{verb} {url}: {answer.status}")
-        return answer
+        response = registry.getresponse()
+        response.read()
+        if response.status >= 300:
+            raise RuntimeError(f"{verb} {url}: {response.status}")
+        return response
 
-    for blob in (squeezed, config):
-        place = call("POST", f"/v2/{name}/blobs/uploads/").getheader("Location")
-        call("PUT", f"{place[place.index('/v2/'):]}&digest={digest(blob)}", blob)
+    for blob in (compressed, config):
+        location = call("POST", f"/v2/{name}/blobs/uploads/").getheader("Location")
+        call("PUT", f"{location[location.index('/v2/'):]}&digest={digest(blob)}", blob)
     call("PUT", f"/v2/{name}/manifests/{tag}", manifest, "application/vnd.oci.image.manifest.v1+json")

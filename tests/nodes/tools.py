@@ -1,4 +1,4 @@
-"""What the checks of containers share."""
+"""Helpers shared by the node checks."""
 
 import json
 
@@ -8,19 +8,19 @@ CHECKS = []
 
 
 def check(function):
-    """One promise; its docstring says which."""
+    """Registers a check. Its docstring is printed with the result."""
     CHECKS.append(function)
     return function
 
 
-def same(found, wanted):
-    """Fails with both."""
-    if found != wanted:
-        raise AssertionError(f"{found!r} instead of {wanted!r}")
+def assert_equal(actual, expected):
+    """Asserts that two values are equal."""
+    if actual != expected:
+        raise AssertionError(f"expected {expected!r}, got {actual!r}")
 
 
-def has(text, *parts):
-    """Fails if a part is missing."""
+def assert_contains(text, *parts):
+    """Asserts that `text` contains every part."""
     for part in parts:
         if part not in text:
             raise AssertionError(f"{part!r} is not in {text!r}")
@@ -30,15 +30,15 @@ def pods(lab, selector="app=web"):
     return json.loads(lab.kubectl("get", "pods", "-l", selector, "-o", "json"))["items"]
 
 
-def inside(lab, pod, *command, container=None):
-    """What a command in a container prints."""
+def exec_in(lab, pod, *command, container=None):
+    """Runs a command in a container and returns its stdout."""
     return lab.kubectl("exec", pod, *(["-c", container] if container else []), "--", *command)
 
 
-def ask(machine, url):
+def http_get(machine, url):
     return machine.run("wget", "-T", "5", "-t", "1", "-qO-", url, timeout=10).stdout
 
 
-def told(lab, about, *parts):
-    """Waits until the events of an object say all of it."""
-    wait_for(lambda: all(part in lab.kubectl("events", "--for", about) for part in parts), f"{parts} in the events of {about}", 10)
+def wait_for_events(lab, resource, *parts):
+    """Waits until the Events of an object contain every part."""
+    wait_for(lambda: all(part in lab.kubectl("events", "--for", resource) for part in parts), f"{parts} in the events of {resource}", 10)

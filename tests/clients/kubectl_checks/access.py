@@ -1,107 +1,107 @@
-"""Who may do what."""
+"""Authentication and authorization."""
 import base64
 import json
 
-from .kube import contains
+from .kube import assert_contains
 
 RBAC = "rbac.authorization.k8s.io"
 
 
-def whoami_tells_the_user(kube):
-    """auth whoami, also as somebody else."""
-    contains(kube("auth", "whoami"), "Username", "system:authenticated")
-    found = kube.json("auth", "whoami", "--as=eve", "--as-group=friends")
-    info = found["status"]["userInfo"]
+def whoami_reports_user(kube):
+    """auth whoami reports the current or impersonated user."""
+    assert_contains(kube("auth", "whoami"), "Username", "system:authenticated")
+    output = kube.json("auth", "whoami", "--as=eve", "--as-group=friends")
+    info = output["status"]["userInfo"]
     assert info["username"] == "eve" and info["groups"] == ["friends", "system:authenticated"], info
 
 
-def rights_come_from_bindings(kube):
-    """can-i before and after; Forbidden in Kubernetes' words."""
+def role_binding_grants_permissions(kube):
+    """Requests are Forbidden until a binding allows them, and can-i agrees."""
     assert kube("auth", "can-i", "delete", "pods") == "yes"
-    done = kube.run("auth", "can-i", "list", "pods", "--as=eve")
-    assert (done.returncode, done.stdout.strip()) == (1, "no"), done
-    assert kube.refused("get", "pods", "--as=eve") == (
+    result = kube.run("auth", "can-i", "list", "pods", "--as=eve")
+    assert (result.returncode, result.stdout.strip()) == (1, "no"), result
+    assert kube.expect_error("get", "pods", "--as=eve") == (
         'Error from server (Forbidden): pods is forbidden: User "eve" cannot list resource "pods" in API group "" '
         f'in the namespace "{kube.namespace}"'
     )
     kube("create", "role", "reader", "--verb=list", "--resource=pods")
     kube("create", "rolebinding", "readers", "--role=reader", "--user=eve")
-    kube.until("the right", lambda: kube.run("get", "pods", "--as=eve").returncode == 0)
+    kube.wait_until("the permission", lambda: kube.run("get", "pods", "--as=eve").returncode == 0)
     assert kube("auth", "can-i", "list", "pods", "--as=eve") == "yes"
-    contains(kube("auth", "can-i", "--list", "--as=eve"), "pods", "[list]")
-    contains(kube.refused("get", "pods", "-A", "--as=eve"), "at the cluster scope")
+    assert_contains(kube("auth", "can-i", "--list", "--as=eve"), "pods", "[list]")
+    assert_contains(kube.expect_error("get", "pods", "-A", "--as=eve"), "at the cluster scope")
 
 
-def nobody_gives_more_than_he_has(kube):
-    """A role with more rights than its maker's is refused."""
+def rejects_role_escalation(kube):
+    """A user cannot create a role with permissions that the user does not hold."""
     kube("create", "rolebinding", "admins", "--clusterrole=admin", "--user=eve")
-    kube.until("the right", lambda: kube.run("get", "roles", "--as=eve").returncode == 0)
+    kube.wait_until("the permission", lambda: kube.run("get", "roles", "--as=eve").returncode == 0)
     kube("create", "role", "reader", "--verb=get", "--resource=pods", "--as=eve")
-    found = kube.refused("create", "role", "nodes", "--verb=delete", "--resource=nodes", "--as=eve")
-    contains(found, "is attempting to grant RBAC permissions not currently held")
+    output = kube.expect_error("create", "role", "nodes", "--verb=delete", "--resource=nodes", "--as=eve")
+    assert_contains(output, "is attempting to grant RBAC permissions not currently held")
 
 
-def nobody_binds_himself_to_more(kube):
-    """Who may write roles and bindings of the whole cluster, and no more, finds no way round."""
+def rejects_binding_escalation(kube):
+    """Write access to ClusterRoles and ClusterRoleBindings does not allow privilege escalation."""
     name = kube.namespace
     kinds = "--resource=clusterroles,clusterrolebindings"
     kube("create", "clusterrole", name, "--verb=get,list,create,update,patch", kinds)
     kube("create", "clusterrolebinding", name, f"--clusterrole={name}", f"--user={name}")
     kube("create", "clusterrolebinding", f"{name}-top", "--clusterrole=cluster-admin", "--user=boss")
-    kube.until("the right", lambda: kube.run("get", "clusterroles", f"--as={name}").returncode == 0)
-    # He applies only his own name to a binding that others have made.
+    kube.wait_until("the permission", lambda: kube.run("get", "clusterroles", f"--as={name}").returncode == 0)
+    # Apply only the subject to a binding that another user created.
     subject = {"kind": "User", "apiGroup": RBAC, "name": name}
     binding = {
         "apiVersion": f"{RBAC}/v1", "kind": "ClusterRoleBinding", "metadata": {"name": f"{name}-top"},
         "subjects": [subject],
     }
-    applied = ["apply", "--server-side", "--force-conflicts", "--validate=false", f"--as={name}", "-f", "-"]
-    contains(kube.refused(*applied, stdin=binding), "not currently held")
-    gathers = ["create", "clusterrole", f"{name}-all", "--aggregation-rule=a=b", f"--as={name}"]
-    contains(kube.refused(*gathers), "must have cluster-admin privileges to use the aggregationRule")
-    # Whoever makes that role later may give it any rights.
-    early = ["create", "clusterrolebinding", f"{name}-early", "--clusterrole=none-yet", f"--user={name}", f"--as={name}"]
-    contains(kube.refused(*early), 'clusterroles.rbac.authorization.k8s.io "none-yet" not found')
+    apply_args = ["apply", "--server-side", "--force-conflicts", "--validate=false", f"--as={name}", "-f", "-"]
+    assert_contains(kube.expect_error(*apply_args, stdin=binding), "not currently held")
+    aggregate_args = ["create", "clusterrole", f"{name}-all", "--aggregation-rule=a=b", f"--as={name}"]
+    assert_contains(kube.expect_error(*aggregate_args), "must have cluster-admin privileges to use the aggregationRule")
+    # A role that does not exist yet could later be created with any permissions.
+    missing_role_args = ["create", "clusterrolebinding", f"{name}-early", "--clusterrole=none-yet", f"--user={name}", f"--as={name}"]
+    assert_contains(kube.expect_error(*missing_role_args), 'clusterroles.rbac.authorization.k8s.io "none-yet" not found')
     assert kube.run("auth", "can-i", "delete", "nodes", f"--as={name}").returncode == 1
     kube("delete", "clusterrolebinding", name, f"{name}-top")
     kube("delete", "clusterrole", name)
 
 
-def a_token_ends_with_its_secret(kube):
-    """One that was made by hand for an account."""
+def deleting_secret_revokes_token(kube):
+    """A manually created service account token is valid only while its Secret exists."""
     kube("create", "serviceaccount", "robot")
-    of_type = "kubernetes.io/service-account-token"
+    secret_type = "kubernetes.io/service-account-token"
     meta = {"name": "robot-token", "annotations": {"kubernetes.io/service-account.name": "robot"}}
-    kube.create({"apiVersion": "v1", "kind": "Secret", "type": of_type, "metadata": meta})
+    kube.create({"apiVersion": "v1", "kind": "Secret", "type": secret_type, "metadata": meta})
     token = base64.b64decode(kube.field("secret/robot-token", ".data.token")).decode()
     review = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}}
 
-    def is_good():
-        _, answer = kube.http("POST", "/apis/authentication.k8s.io/v1/tokenreviews", review)
-        return answer["status"].get("authenticated", False)
+    def is_valid():
+        _, response = kube.http("POST", "/apis/authentication.k8s.io/v1/tokenreviews", review)
+        return response["status"].get("authenticated", False)
 
-    kube.until("a good token", is_good)
+    kube.wait_until("a valid token", is_valid)
     kube("delete", "secret", "robot-token")
-    kube.until("the end of the token", lambda: not is_good())
+    kube.wait_until("token revocation", lambda: not is_valid())
 
 
-def a_service_account_has_its_own_rights(kube):
-    """With its token, through the API."""
+def service_account_has_bound_permissions(kube):
+    """A service account can be issued a token and has only the permissions bound to it."""
     kube("create", "serviceaccount", "robot")
     kube("create", "rolebinding", "robots", "--clusterrole=view", f"--serviceaccount={kube.namespace}:robot")
     token = kube("create", "token", "robot")
     name = f"system:serviceaccount:{kube.namespace}:robot"
-    kube.until("the right", lambda: kube.run("auth", "can-i", "get", "pods", f"--as={name}").returncode == 0)
+    kube.wait_until("the permission", lambda: kube.run("auth", "can-i", "get", "pods", f"--as={name}").returncode == 0)
     assert kube.run("auth", "can-i", "get", "secrets", f"--as={name}").returncode == 1
     assert len(token.split(".")) == 3
 
 
-def reviews_answer(kube):
-    """SubjectAccessReview for somebody else."""
+def subject_access_review(kube):
+    """SubjectAccessReview evaluates the permissions of another user."""
     spec = {"user": "eve", "resourceAttributes": {"verb": "get", "resource": "pods", "namespace": kube.namespace}}
     review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec}
-    status, answer = kube.http("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", review)
-    assert status == 201 and answer["status"]["allowed"] is False, answer
+    status, response = kube.http("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", review)
+    assert status == 201 and response["status"]["allowed"] is False, response
     spec["groups"] = ["system:masters"]
-    _, answer = kube.http("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", json.dumps(review))
-    assert answer["status"]["allowed"] is True, answer
+    _, response = kube.http("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", json.dumps(review))
+    assert response["status"]["allowed"] is True, response

@@ -1,7 +1,7 @@
-"""How things end."""
+"""Deletion, finalizers and garbage collection."""
 import json
 
-from .kube import config, contains, deployment
+from .kube import assert_contains, config_map, deployment
 
 
 def _replica_set(kube):
@@ -10,78 +10,78 @@ def _replica_set(kube):
     return kube("get", "rs", "-o", "name")
 
 
-def dependents_go_with_their_owner(kube):
-    """The default: ReplicaSet and pods go, soon after."""
+def background_deletion_removes_dependents(kube):
+    """By default, the ReplicaSet and pods are garbage-collected after their owner."""
     _replica_set(kube)
-    contains(kube("delete", "deployment", "web"), 'deployment.apps "web" deleted')
-    kube.until("nothing left", lambda: kube("get", "rs,pods", "-o", "name") == "")
+    assert_contains(kube("delete", "deployment", "web"), 'deployment.apps "web" deleted')
+    kube.wait_until("deletion of the dependents", lambda: kube("get", "rs,pods", "-o", "name") == "")
 
 
-def orphans_stay(kube):
-    """--cascade=orphan leaves the ReplicaSet, without its owner."""
-    found = _replica_set(kube)
+def orphan_deletion_keeps_dependents(kube):
+    """--cascade=orphan keeps the ReplicaSet and removes its owner reference."""
+    replica_set = _replica_set(kube)
     kube("delete", "deployment", "web", "--cascade=orphan")
-    kube.until("no owner", lambda: kube.field(found, ".metadata.ownerReferences") == "")
+    kube.wait_until("removal of the owner reference", lambda: kube.field(replica_set, ".metadata.ownerReferences") == "")
     assert kube("get", "pods", "-o", "name") != ""
 
 
-def a_foreground_deletion_ends_last(kube):
-    """When kubectl comes back, nothing is left."""
+def foreground_deletion_waits_for_dependents(kube):
+    """All dependents are deleted by the time kubectl returns."""
     _replica_set(kube)
     kube("delete", "deployment", "web", "--cascade=foreground")
     assert kube("get", "deployments,rs,pods", "-o", "name") == ""
 
 
-def a_finalizer_holds_its_object(kube):
-    """The object stays with a deletionTimestamp until the finalizer is gone."""
-    kube.create(config("one", finalizers=["example.com/wait"]))
+def finalizer_blocks_deletion(kube):
+    """The object remains, with a deletionTimestamp, until the finalizer is removed."""
+    kube.create(config_map("one", finalizers=["example.com/wait"]))
     kube("delete", "cm", "one", "--wait=false")
     assert kube.field("cm/one", ".metadata.deletionTimestamp") != ""
-    contains(kube.refused("delete", "cm", "one", "--timeout=1s"), "timed out waiting for the condition")
+    assert_contains(kube.expect_error("delete", "cm", "one", "--timeout=1s"), "timed out waiting for the condition")
     kube("patch", "cm", "one", "--type=merge", "-p", '{"metadata": {"finalizers": null}}')
-    kube.refused("get", "cm", "one")
+    kube.expect_error("get", "cm", "one")
 
 
-def a_deletion_may_name_its_object(kube):
-    """Preconditions on uid and revision: 409 if it is another one."""
-    kube.create(config("one"))
-    for only in ({"uid": "other"}, {"resourceVersion": "1"}):
-        options = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": only}
-        status, answer = kube.http("DELETE", "/api/v1/$/configmaps/one", options)
-        assert (status, answer["reason"]) == (409, "Conflict"), answer
-    status, answer = kube.http("DELETE", "/api/v1/$/configmaps/one")
-    assert (status, answer["kind"], answer["status"]) == (200, "Status", "Success"), answer
-    assert answer["details"]["name"] == "one" and answer["details"]["kind"] == "configmaps", answer
+def delete_checks_preconditions(kube):
+    """A UID or resourceVersion mismatch returns 409."""
+    kube.create(config_map("one"))
+    for preconditions in ({"uid": "other"}, {"resourceVersion": "1"}):
+        options = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": preconditions}
+        status, response = kube.http("DELETE", "/api/v1/$/configmaps/one", options)
+        assert (status, response["reason"]) == (409, "Conflict"), response
+    status, response = kube.http("DELETE", "/api/v1/$/configmaps/one")
+    assert (status, response["kind"], response["status"]) == (200, "Status", "Success"), response
+    assert response["details"]["name"] == "one" and response["details"]["kind"] == "configmaps", response
 
 
-def a_collection_goes_by_selector(kube):
-    """DELETE on the list, and kubectl delete -l and --all."""
+def delete_collection_by_selector(kube):
+    """DELETE on a collection and kubectl delete -l remove only matching objects."""
     for name, label in (("one", "a"), ("two", "a"), ("three", "b")):
-        kube.create(config(name, labels={"set": label}))
-    status, answer = kube.http("DELETE", "/api/v1/$/configmaps?labelSelector=set%3Da")
-    assert status == 200, answer
+        kube.create(config_map(name, labels={"set": label}))
+    status, response = kube.http("DELETE", "/api/v1/$/configmaps?labelSelector=set%3Da")
+    assert status == 200, response
     assert kube("get", "cm", "-l", "set", "-o", "name") == "configmap/three"
-    contains(kube("delete", "cm", "-l", "set=b"), 'configmap "three" deleted')
+    assert_contains(kube("delete", "cm", "-l", "set=b"), 'configmap "three" deleted')
     assert kube("delete", "cm", "-l", "set=b") == "No resources found"
 
 
-def a_namespace_takes_everything_with_it(kube):
-    """And takes nothing new on its way."""
+def namespace_deletion_removes_contents(kube):
+    """A terminating namespace is emptied and rejects new objects."""
     other = f"{kube.namespace}-inner"
     kube("create", "namespace", other)
-    held = config("held", finalizers=["example.com/wait"])
+    held = config_map("held", finalizers=["example.com/wait"])
     kube("create", "-n", other, "-f", "-", stdin=held)
     kube("create", "-n", other, "-f", "-", stdin=deployment("web"))
     kube("delete", "namespace", other, "--wait=false")
     assert kube("get", "namespace", other, "--no-headers").split()[1] == "Terminating"
-    found = kube.refused("create", "configmap", "late", "-n", other)
-    contains(found, "is forbidden: unable to create new content in namespace", "because it is being terminated")
-    kube.until("all but one gone", lambda: kube("get", "deploy,rs,pods,cm", "-n", other, "-o", "name") == "configmap/held")
-    free = json.dumps({"metadata": {"finalizers": None}})
-    kube("patch", "cm", "held", "-n", other, "--type=merge", "-p", free)
+    output = kube.expect_error("create", "configmap", "late", "-n", other)
+    assert_contains(output, "is forbidden: unable to create new content in namespace", "because it is being terminated")
+    kube.wait_until("deletion of objects without finalizers", lambda: kube("get", "deploy,rs,pods,cm", "-n", other, "-o", "name") == "configmap/held")
+    patch = json.dumps({"metadata": {"finalizers": None}})
+    kube("patch", "cm", "held", "-n", other, "--type=merge", "-p", patch)
     kube("wait", "--for=delete", f"namespace/{other}", "--timeout=60s")
 
 
-def default_namespaces_stay(kube):
+def system_namespaces_are_protected(kube):
     """default, kube-system and kube-public cannot be deleted."""
-    contains(kube.refused("delete", "namespace", "default"), 'namespaces "default" is forbidden: this namespace may not be deleted')
+    assert_contains(kube.expect_error("delete", "namespace", "default"), 'namespaces "default" is forbidden: this namespace may not be deleted')

@@ -1,4 +1,4 @@
-"""How checks speak to a cluster: through kubectl, and by HTTP where the exact answer counts."""
+"""Cluster access for the checks: kubectl, or raw HTTP where the exact response matters."""
 import base64
 import http.client
 import json
@@ -9,24 +9,24 @@ import subprocess
 import time
 import urllib.parse
 
-# For whatever a cluster does on its own, in seconds.
-PATIENCE = 60
+# Timeout for commands and for the cluster to converge.
+TIMEOUT_SECONDS = 60
 IMAGE = "registry.k8s.io/pause:3.10"
 
 
 class Kube:
-    """kubectl in one namespace."""
+    """Runs kubectl in one namespace."""
 
     def __init__(self, kubectl, kubeconfig, namespace, home, cache):
         self.namespace = namespace
         self.home = home
         self._command = [kubectl, f"--namespace={namespace}", f"--cache-dir={cache}"]
         self._environment = {**os.environ, "KUBECONFIG": str(kubeconfig), "HOME": str(home), "KUBERC": "off"}
-        # It lives for a moment, a quarter of which it would spend on collecting garbage.
+        # kubectl is short-lived and would spend a quarter of its run time on garbage collection.
         self._environment.update(GOGC="off", GOMEMLIMIT="256MiB")
 
-    def run(self, *arguments, stdin=None, timeout=PATIENCE, **environment):
-        """Runs kubectl, whatever comes of it. Objects on stdin are written as JSON."""
+    def run(self, *arguments, stdin=None, timeout=TIMEOUT_SECONDS, **environment):
+        """Runs kubectl without checking the exit code. Objects passed as stdin are encoded as JSON."""
         if stdin is not None and not isinstance(stdin, str):
             stdin = json.dumps(stdin)
         return subprocess.run(
@@ -35,85 +35,85 @@ class Kube:
         )
 
     def __call__(self, *arguments, **options):
-        """What kubectl prints; it must succeed."""
-        done = self.run(*arguments, **options)
-        if done.returncode:
-            raise AssertionError(f"kubectl {' '.join(arguments)}: exit {done.returncode}: {done.stderr.strip()}")
-        return done.stdout.strip()
+        """Runs kubectl, asserts that it succeeds and returns stdout."""
+        result = self.run(*arguments, **options)
+        if result.returncode:
+            raise AssertionError(f"kubectl {' '.join(arguments)}: exit {result.returncode}: {result.stderr.strip()}")
+        return result.stdout.strip()
 
-    def refused(self, *arguments, code=1, **options):
-        """What kubectl complains of; it must fail."""
-        done = self.run(*arguments, **options)
-        if done.returncode != code:
-            raise AssertionError(f"kubectl {' '.join(arguments)}: exit {done.returncode}, not {code}: {done.stdout}")
-        return done.stderr.strip()
+    def expect_error(self, *arguments, code=1, **options):
+        """Runs kubectl, asserts that it exits with `code` and returns stderr."""
+        result = self.run(*arguments, **options)
+        if result.returncode != code:
+            raise AssertionError(f"kubectl {' '.join(arguments)}: exit {result.returncode}, not {code}: {result.stdout}")
+        return result.stderr.strip()
 
     def json(self, *arguments, **options):
         return json.loads(self(*arguments, "-o", "json", **options))
 
     def create(self, *objects):
-        for one in objects:
-            self("create", "-f", "-", stdin=one)
+        for obj in objects:
+            self("create", "-f", "-", stdin=obj)
 
-    def field(self, what, path):
-        """A field by kubectl's own JSONPath."""
-        return self("get", what, "-o", "jsonpath={%s}" % path)
+    def field(self, resource, path):
+        """Returns the field selected by a kubectl JSONPath expression."""
+        return self("get", resource, "-o", "jsonpath={%s}" % path)
 
-    def until(self, what, holds, patience=PATIENCE):
-        """Waits until something holds; returns what it was."""
-        deadline = time.monotonic() + patience
+    def wait_until(self, description, condition, timeout=TIMEOUT_SECONDS):
+        """Polls `condition` until it returns a truthy value, and returns that value."""
+        deadline = time.monotonic() + timeout
         while True:
-            found = holds()
-            if found:
-                return found
-            assert time.monotonic() < deadline, f"{what}: not within {patience} s"
+            value = condition()
+            if value:
+                return value
+            assert time.monotonic() < deadline, f"timed out after {timeout} s waiting for {description}"
             time.sleep(0.2)
 
     def _connection(self):
         config = self.json("config", "view", "--raw", "--minify")
         cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
 
-        def path(owner, name):
-            if name in owner:
-                return owner[name]
+        def path(section, name):
+            if name in section:
+                return section[name]
             file = pathlib.Path(self.home, name)
-            file.write_bytes(base64.b64decode(owner[f"{name}-data"]))
+            file.write_bytes(base64.b64decode(section[f"{name}-data"]))
             return file
 
         context = ssl.create_default_context(cafile=path(cluster, "certificate-authority"))
         context.load_cert_chain(path(user, "client-certificate"), path(user, "client-key"))
         server = urllib.parse.urlsplit(cluster["server"])
-        return http.client.HTTPSConnection(server.hostname, server.port or 443, context=context, timeout=PATIENCE)
+        return http.client.HTTPSConnection(server.hostname, server.port or 443, context=context, timeout=TIMEOUT_SECONDS)
 
-    def http(self, method, path, body=None, of_type="application/json", **headers):
-        """Status and answer of a request; `$` in the path stands for the check's namespace."""
+    def http(self, method, path, body=None, content_type="application/json", **headers):
+        """Sends a request and returns the status and body. `$` in the path expands to the check's namespace."""
         connection = self._connection()
         if body is not None and not isinstance(body, (str, bytes)):
             body = json.dumps(body)
-        headers = {"Content-Type": of_type, **{name.replace("_", "-"): value for name, value in headers.items()}}
+        headers = {"Content-Type": content_type, **{name.replace("_", "-"): value for name, value in headers.items()}}
         try:
             connection.request(method, path.replace("$", f"namespaces/{self.namespace}"), body, headers)
-            answer = connection.getresponse()
-            text = answer.read().decode()
+            response = connection.getresponse()
+            text = response.read().decode()
         finally:
             connection.close()
-        is_json = answer.getheader("Content-Type", "").startswith("application/json")
-        return answer.status, json.loads(text) if is_json else text
+        is_json = response.getheader("Content-Type", "").startswith("application/json")
+        return response.status, json.loads(text) if is_json else text
 
     def watch(self, path, query):
-        """Events of a watch, one by one, until the server ends it."""
+        """Yields watch events until the server closes the stream."""
         connection = self._connection()
         try:
             connection.request("GET", path.replace("$", f"namespaces/{self.namespace}") + "?watch=true&" + query)
-            answer = connection.getresponse()
-            assert answer.status == 200, answer.read()
-            while line := answer.readline():
+            response = connection.getresponse()
+            assert response.status == 200, response.read()
+            while line := response.readline():
                 yield json.loads(line)
         finally:
             connection.close()
 
 
-def labelled(name):
+def label_selector(name):
     return {"matchLabels": {"app": name}}
 
 
@@ -133,17 +133,17 @@ def pod(name, labels=None, **spec):
 def deployment(name, replicas=1, **spec):
     return {
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
-        "spec": {"replicas": replicas, "selector": labelled(name), "template": template(name), **spec},
+        "spec": {"replicas": replicas, "selector": label_selector(name), "template": template(name), **spec},
     }
 
 
-def config(name, data=None, **metadata):
+def config_map(name, data=None, **metadata):
     return {
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, **metadata}, "data": data or {"key": "value"},
     }
 
 
-def contains(text, *parts):
-    """All parts stand in a text; says which one does not."""
+def assert_contains(text, *parts):
+    """Asserts that `text` contains every part."""
     for part in parts:
         assert part in text, f"{part!r} is not in {text!r}"

@@ -1,69 +1,69 @@
-"""One object: read, change, replace."""
+"""Get, patch and replace operations on a single object."""
 import json
 
-from .kube import config, contains, deployment, pod
+from .kube import assert_contains, config_map, deployment, pod
 
 
-def a_missing_object_is_not_found(kube):
+def missing_object_returns_not_found(kube):
     """NotFound names resource and group; --ignore-not-found is silent."""
-    assert kube.refused("get", "deployment", "none") == (
+    assert kube.expect_error("get", "deployment", "none") == (
         'Error from server (NotFound): deployments.apps "none" not found'
     )
-    assert kube.refused("get", "cm", "none") == 'Error from server (NotFound): configmaps "none" not found'
+    assert kube.expect_error("get", "cm", "none") == 'Error from server (NotFound): configmaps "none" not found'
     assert kube("get", "deployment", "none", "--ignore-not-found") == ""
 
 
-def a_name_is_taken_once(kube):
-    """AlreadyExists, and the first object stays as it is."""
-    kube.create(config("one", {"a": "1"}))
-    found = kube.refused("create", "configmap", "one", "--from-literal=a=2")
-    contains(found, "failed to create configmap", 'configmaps "one" already exists')
+def rejects_duplicate_name(kube):
+    """A second create returns AlreadyExists and leaves the existing object unchanged."""
+    kube.create(config_map("one", {"a": "1"}))
+    output = kube.expect_error("create", "configmap", "one", "--from-literal=a=2")
+    assert_contains(output, "failed to create configmap", 'configmaps "one" already exists')
     assert kube.field("cm/one", ".data.a") == "1"
-    status, answer = kube.http("POST", "/api/v1/$/configmaps", config("one"))
-    assert (status, answer["reason"], answer["code"]) == (409, "AlreadyExists", 409)
-    assert answer["details"] == {"name": "one", "kind": "configmaps"}
+    status, response = kube.http("POST", "/api/v1/$/configmaps", config_map("one"))
+    assert (status, response["reason"], response["code"]) == (409, "AlreadyExists", 409)
+    assert response["details"] == {"name": "one", "kind": "configmaps"}
 
 
 def generated_names_differ(kube):
-    """generateName appends five letters, each time others."""
+    """generateName appends five random characters."""
     names = set()
     for _ in range(3):
-        one = config("")
-        one["metadata"] = {"generateName": "gen-"}
-        names.add(kube("create", "-f", "-", "-o", "name", stdin=one))
+        manifest = config_map("")
+        manifest["metadata"] = {"generateName": "gen-"}
+        names.add(kube("create", "-f", "-", "-o", "name", stdin=manifest))
     assert len(names) == 3 and all(name.startswith("configmap/gen-") and len(name) == 19 for name in names), names
 
 
-def labels_are_added_kept_and_removed(kube):
-    """A label that is there is not overwritten unless asked."""
-    kube.create(config("one"))
+def labels_are_added_and_removed(kube):
+    """Changing an existing label requires --overwrite."""
+    kube.create(config_map("one"))
     assert kube("label", "cm", "one", "a=1", "b=2") == "configmap/one labeled"
     assert kube("label", "cm", "one", "a=1") == "configmap/one not labeled"
-    contains(kube.refused("label", "cm", "one", "a=2"), "'a' already has a value (1), and --overwrite is false")
+    assert_contains(kube.expect_error("label", "cm", "one", "a=2"), "'a' already has a value (1), and --overwrite is false")
     assert kube("label", "cm", "one", "a=2", "--overwrite") == "configmap/one labeled"
     assert kube("label", "cm", "one", "b-") == "configmap/one unlabeled"
     assert json.loads(kube.field("cm/one", ".metadata.labels")) == {"a": "2"}
-    contains(kube.refused("label", "cm", "one", "a=no good"), "a valid label must be an empty string or consist of")
+    assert_contains(kube.expect_error("label", "cm", "one", "a=no good"), "a valid label must be an empty string or consist of")
 
 
 def annotations_are_added_and_removed(kube):
-    """Also on all objects of a kind at once."""
-    kube.create(config("one"), config("two"))
+    """annotate works on named objects and with --all."""
+    kube.create(config_map("one"), config_map("two"))
     kube("annotate", "cm", "one", "two", "note=a text with spaces")
     assert kube.field("cm/two", ".metadata.annotations.note") == "a text with spaces"
     kube("annotate", "cm", "--all", "note-")
     assert kube.field("cm/two", ".metadata.annotations") == ""
 
 
-def a_strategic_patch_merges_containers_by_name(kube):
-    """A new container joins the others, one is deleted by directive; a merge patch replaces the list."""
+def strategic_patch_merges_containers_by_name(kube):
+    """A strategic merge patch adds or deletes one container; a merge patch replaces the list."""
     kube.create(deployment("web", 0))
     path = "{.spec.template.spec.containers[*].name}"
     change = {"spec": {"template": {"spec": {"containers": [{"name": "side", "image": "busybox"}]}}}}
     assert kube("patch", "deployment", "web", "-p", json.dumps(change)) == "deployment.apps/web patched"
     assert kube("get", "deployment", "web", "-o", f"jsonpath={path}") == "side main"
-    gone = {"spec": {"template": {"spec": {"containers": [{"name": "side", "$patch": "delete"}]}}}}
-    kube("patch", "deployment", "web", "-p", json.dumps(gone))
+    removal = {"spec": {"template": {"spec": {"containers": [{"name": "side", "$patch": "delete"}]}}}}
+    kube("patch", "deployment", "web", "-p", json.dumps(removal))
     assert kube("get", "deployment", "web", "-o", f"jsonpath={path}") == "main"
     kube("patch", "deployment", "web", "--type=merge", "-p", json.dumps(change))
     assert kube("get", "deployment", "web", "-o", f"jsonpath={path}") == "side"
@@ -72,57 +72,57 @@ def a_strategic_patch_merges_containers_by_name(kube):
     )
 
 
-def a_json_patch_tests_before_it_changes(kube):
-    """A failed test leaves everything as it was."""
-    kube.create(config("one", {"a": "1"}))
-    steps = [{"op": "test", "path": "/data/a", "value": "1"}, {"op": "replace", "path": "/data/a", "value": "2"}]
-    kube("patch", "cm", "one", "--type=json", "-p", json.dumps(steps))
+def json_patch_honors_test_operation(kube):
+    """A failed test operation leaves the object unchanged."""
+    kube.create(config_map("one", {"a": "1"}))
+    operations = [{"op": "test", "path": "/data/a", "value": "1"}, {"op": "replace", "path": "/data/a", "value": "2"}]
+    kube("patch", "cm", "one", "--type=json", "-p", json.dumps(operations))
     assert kube.field("cm/one", ".data.a") == "2"
-    contains(kube.refused("patch", "cm", "one", "--type=json", "-p", json.dumps(steps)), "the server rejected our request")
-    status, answer = kube.http(
-        "PATCH", "/api/v1/$/configmaps/one", json.dumps(steps), "application/json-patch+json"
+    assert_contains(kube.expect_error("patch", "cm", "one", "--type=json", "-p", json.dumps(operations)), "the server rejected our request")
+    status, response = kube.http(
+        "PATCH", "/api/v1/$/configmaps/one", json.dumps(operations), "application/json-patch+json"
     )
-    assert (status, answer["reason"]) == (422, "Invalid"), answer
+    assert (status, response["reason"]) == (422, "Invalid"), response
     assert kube.field("cm/one", ".data.a") == "2"
 
 
-def a_stale_object_does_not_replace_a_newer_one(kube):
-    """Conflict, with Kubernetes' sentence; without a revision the last writer wins."""
-    kube.create(config("one"))
+def rejects_stale_update(kube):
+    """A stale resourceVersion returns Conflict; without one, the last writer wins."""
+    kube.create(config_map("one"))
     old = kube.json("get", "cm", "one")
     kube("label", "cm", "one", "a=1")
     old["data"]["key"] = "late"
-    sentence = (
+    message = (
         'Operation cannot be fulfilled on configmaps "one": the object has been modified; please apply your changes '
         "to the latest version and try again"
     )
-    contains(kube.refused("replace", "-f", "-", stdin=old), "(Conflict)", sentence)
-    status, answer = kube.http("PUT", "/api/v1/$/configmaps/one", old)
-    assert (status, answer["reason"], answer["message"]) == (409, "Conflict", sentence), answer
+    assert_contains(kube.expect_error("replace", "-f", "-", stdin=old), "(Conflict)", message)
+    status, response = kube.http("PUT", "/api/v1/$/configmaps/one", old)
+    assert (status, response["reason"], response["message"]) == (409, "Conflict", message), response
     del old["metadata"]["resourceVersion"]
     kube("replace", "-f", "-", stdin=old)
     assert kube.field("cm/one", ".data.key") == "late"
 
 
-def replace_by_force_makes_a_new_object(kube):
-    """Another uid, and what cannot change can."""
+def force_replace_recreates_object(kube):
+    """The object gets a new UID, so immutable fields can change."""
     kube.create(pod("one"))
     before = kube.field("pod/one", ".metadata.uid")
-    contains(kube("replace", "--force", "-f", "-", stdin=pod("one", hostname="other")), "pod/one replaced")
+    assert_contains(kube("replace", "--force", "-f", "-", stdin=pod("one", hostname="other")), "pod/one replaced")
     assert kube.field("pod/one", ".metadata.uid") != before
 
 
-def edit_changes_what_the_editor_changed(kube):
-    """And says when nothing was."""
-    kube.create(config("one", {"color": "red"}))
+def edit_applies_changes(kube):
+    """edit saves the editor's changes, or reports that there were none."""
+    kube.create(config_map("one", {"color": "red"}))
     assert kube("edit", "cm", "one", KUBE_EDITOR="sed -i s/red/blue/") == "configmap/one edited"
     assert kube.field("cm/one", ".data.color") == "blue"
-    done = kube.run("edit", "cm", "one", KUBE_EDITOR="true")
-    contains(done.stdout + done.stderr, "Edit cancelled, no changes made.")
+    result = kube.run("edit", "cm", "one", KUBE_EDITOR="true")
+    assert_contains(result.stdout + result.stderr, "Edit cancelled, no changes made.")
 
 
-def spec_counts_its_changes_and_status_does_not(kube):
-    """generation follows spec alone; a write that changes nothing keeps the revision."""
+def generation_tracks_spec_changes(kube):
+    """Only spec changes increment generation; a no-op update keeps the resourceVersion."""
     kube.create(deployment("web", 0, paused=True))
     kube("wait", "deployment/web", "--for=jsonpath={.status.observedGeneration}=1", "--timeout=60s")
     kube("label", "deployment", "web", "a=1")
@@ -135,7 +135,7 @@ def spec_counts_its_changes_and_status_does_not(kube):
     assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
 
 
-def status_has_a_way_of_its_own(kube):
+def status_subresource_is_isolated(kube):
     """The main resource ignores status, /status ignores everything else."""
     kube.create(pod("one", schedulerName="nobody"))
     kube("patch", "pod", "one", "--type=merge", "-p", '{"status": {"message": "a"}}')

@@ -1,151 +1,151 @@
-"""What is refused, and in which words."""
+"""Validation and admission errors."""
 import json
 
-from .kube import config, contains, deployment, pod
+from .kube import assert_contains, config_map, deployment, pod
 
 
-def unknown_fields_are_refused_warned_of_or_ignored(kube):
-    """--validate=strict, warn, ignore."""
-    wrong = deployment("web", 0)
-    wrong["spec"]["replica"] = 3
-    contains(kube.refused("create", "-f", "-", stdin=wrong), 'strict decoding error: unknown field "spec.replica"')
-    done = kube.run("create", "--validate=warn", "-f", "-", stdin=wrong)
-    assert done.returncode == 0, done
-    contains(done.stderr, 'Warning: unknown field "spec.replica"')
+def unknown_field_validation_modes(kube):
+    """Unknown fields cause an error, a warning or nothing, depending on --validate."""
+    invalid = deployment("web", 0)
+    invalid["spec"]["replica"] = 3
+    assert_contains(kube.expect_error("create", "-f", "-", stdin=invalid), 'strict decoding error: unknown field "spec.replica"')
+    result = kube.run("create", "--validate=warn", "-f", "-", stdin=invalid)
+    assert result.returncode == 0, result
+    assert_contains(result.stderr, 'Warning: unknown field "spec.replica"')
     kube("delete", "deployment", "web")
-    done = kube.run("create", "--validate=ignore", "-f", "-", stdin=wrong)
-    assert (done.returncode, done.stderr) == (0, ""), done
+    result = kube.run("create", "--validate=ignore", "-f", "-", stdin=invalid)
+    assert (result.returncode, result.stderr) == (0, ""), result
 
 
-def a_repeated_field_is_found(kube):
-    """JSON and YAML with the same key twice."""
+def rejects_duplicate_field(kube):
+    """Strict field validation rejects a duplicate key."""
     text = '{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"one"},"data":{"a":"1","a":"2"}}'
-    status, answer = kube.http("POST", "/api/v1/$/configmaps?fieldValidation=Strict", text)
-    assert status == 400, answer
-    contains(answer["message"], 'strict decoding error: duplicate field "data.a"')
+    status, response = kube.http("POST", "/api/v1/$/configmaps?fieldValidation=Strict", text)
+    assert status == 400, response
+    assert_contains(response["message"], 'strict decoding error: duplicate field "data.a"')
     status, _ = kube.http("POST", "/api/v1/$/configmaps?fieldValidation=Ignore", text)
     assert status == 201
 
 
-def a_wrong_type_is_refused(kube):
-    """With Go's own sentence."""
-    wrong = deployment("web")
-    wrong["spec"]["replicas"] = "three"
-    status, answer = kube.http("POST", "/apis/apps/v1/$/deployments", wrong)
-    assert (status, answer["reason"]) == (400, "BadRequest"), answer
-    contains(answer["message"], 'Deployment in version "v1" cannot be handled as a Deployment: ',
+def rejects_wrong_type(kube):
+    """The message matches that of Go's JSON decoder."""
+    invalid = deployment("web")
+    invalid["spec"]["replicas"] = "three"
+    status, response = kube.http("POST", "/apis/apps/v1/$/deployments", invalid)
+    assert (status, response["reason"]) == (400, "BadRequest"), response
+    assert_contains(response["message"], 'Deployment in version "v1" cannot be handled as a Deployment: ',
              "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32")
 
 
-def all_that_is_invalid_is_told_at_once(kube):
-    """kubectl lists each field with its complaint."""
-    wrong = deployment("web", -1)
-    del wrong["spec"]["template"]["spec"]["containers"][0]["image"]
-    wrong["spec"]["template"]["metadata"]["labels"] = {"app": "other"}
-    found = kube.refused("create", "-f", "-", stdin=wrong)
-    contains(
-        found, 'The Deployment "web" is invalid: ',
+def reports_all_validation_errors(kube):
+    """kubectl lists every invalid field with its error."""
+    invalid = deployment("web", -1)
+    del invalid["spec"]["template"]["spec"]["containers"][0]["image"]
+    invalid["spec"]["template"]["metadata"]["labels"] = {"app": "other"}
+    output = kube.expect_error("create", "-f", "-", stdin=invalid)
+    assert_contains(
+        output, 'The Deployment "web" is invalid: ',
         "* spec.replicas: Invalid value: -1: must be greater than or equal to 0",
         "* spec.template.spec.containers[0].image: Required value",
         '* spec.template.metadata.labels: Invalid value: {"app":"other"}: `selector` does not match template `labels`',
     )
-    status, answer = kube.http("POST", "/apis/apps/v1/$/deployments", wrong)
-    assert (status, answer["reason"], answer["status"]) == (422, "Invalid", "Failure"), answer
-    assert answer["details"]["kind"] == "Deployment" and answer["details"]["group"] == "apps", answer
-    causes = {cause["field"]: cause["reason"] for cause in answer["details"]["causes"]}
+    status, response = kube.http("POST", "/apis/apps/v1/$/deployments", invalid)
+    assert (status, response["reason"], response["status"]) == (422, "Invalid", "Failure"), response
+    assert response["details"]["kind"] == "Deployment" and response["details"]["group"] == "apps", response
+    causes = {cause["field"]: cause["reason"] for cause in response["details"]["causes"]}
     assert causes["spec.template.spec.containers[0].image"] == "FieldValueRequired", causes
 
 
-def names_must_fit_their_kind(kube):
+def rejects_invalid_names(kube):
     """RFC 1123 for most objects, RFC 1035 for services."""
-    contains(
-        kube.refused("create", "configmap", "Wrong_Name"),
+    assert_contains(
+        kube.expect_error("create", "configmap", "Wrong_Name"),
         'ConfigMap "Wrong_Name" is invalid: metadata.name: Invalid value: "Wrong_Name": a lowercase RFC 1123 subdomain',
     )
-    contains(kube.refused("create", "-f", "-", stdin=config("")), "Required value: name or generateName is required")
-    contains(kube.refused("create", "namespace", "a.b"), "must not contain dots")
-    contains(kube.refused("create", "namespace", "A"), "a lowercase RFC 1123 label must consist of")
+    assert_contains(kube.expect_error("create", "-f", "-", stdin=config_map("")), "Required value: name or generateName is required")
+    assert_contains(kube.expect_error("create", "namespace", "a.b"), "must not contain dots")
+    assert_contains(kube.expect_error("create", "namespace", "A"), "a lowercase RFC 1123 label must consist of")
 
 
-def of_a_pod_little_may_change(kube):
-    """Its image may, its volumes may not."""
+def pod_spec_is_mostly_immutable(kube):
+    """The image can be updated, but the hostname cannot."""
     kube.create(pod("one", schedulerName="nobody"))
     kube("set", "image", "pod/one", "main=busybox:2")
     assert kube.field("pod/one", ".spec.containers[0].image") == "busybox:2"
-    found = kube.refused("patch", "pod", "one", "-p", '{"spec": {"hostname": "other"}}')
-    contains(found, 'The Pod "one" is invalid: spec: Forbidden: pod updates may not change fields other than')
+    output = kube.expect_error("patch", "pod", "one", "-p", '{"spec": {"hostname": "other"}}')
+    assert_contains(output, 'The Pod "one" is invalid: spec: Forbidden: pod updates may not change fields other than')
 
 
-def selectors_and_addresses_do_not_change(kube):
-    """field is immutable."""
+def rejects_immutable_field_changes(kube):
+    """Deployment selectors, cluster IPs and Secret types are immutable."""
     kube.create(deployment("web", 0))
     change = {"spec": {"selector": {"matchLabels": {"b": "1"}}, "template": {"metadata": {"labels": {"b": "1"}}}}}
-    found = kube.refused("patch", "deployment", "web", "-p", json.dumps(change))
-    contains(found, 'The Deployment "web" is invalid: spec.selector: Invalid value:', "field is immutable")
+    output = kube.expect_error("patch", "deployment", "web", "-p", json.dumps(change))
+    assert_contains(output, 'The Deployment "web" is invalid: spec.selector: Invalid value:', "field is immutable")
     kube("create", "service", "clusterip", "one", "--tcp=80")
-    found = kube.refused("patch", "service", "one", "-p", '{"spec": {"clusterIP": "None"}}')
-    contains(found, "spec.clusterIPs[0]: Invalid value:", "may not change once set")
+    output = kube.expect_error("patch", "service", "one", "-p", '{"spec": {"clusterIP": "None"}}')
+    assert_contains(output, "spec.clusterIPs[0]: Invalid value:", "may not change once set")
     kube("create", "secret", "generic", "two")
-    contains(kube.refused("patch", "secret", "two", "-p", '{"type": "other"}'), "field is immutable")
+    assert_contains(kube.expect_error("patch", "secret", "two", "-p", '{"type": "other"}'), "field is immutable")
 
 
-def an_immutable_configmap_stays(kube):
-    """Once set, `immutable` cannot be taken back."""
-    kube.create({**config("one"), "immutable": True})
-    contains(kube.refused("patch", "cm", "one", "-p", '{"data": {"key": "b"}}'),
+def immutable_configmap_rejects_updates(kube):
+    """Once `immutable` is set, neither it nor the data can change."""
+    kube.create({**config_map("one"), "immutable": True})
+    assert_contains(kube.expect_error("patch", "cm", "one", "-p", '{"data": {"key": "b"}}'),
              "data: Forbidden: field is immutable when `immutable` is set")
-    contains(kube.refused("patch", "cm", "one", "-p", '{"immutable": false}'),
+    assert_contains(kube.expect_error("patch", "cm", "one", "-p", '{"immutable": false}'),
              "immutable: Forbidden: field is immutable when `immutable` is set")
 
 
-def paths_and_bodies_must_fit(kube):
-    """Namespace, name and kind of a body are those of its path; unknown media types are refused."""
-    other = config("one", namespace="default")
-    contains(kube.refused("create", "-f", "-", stdin=other), "does not match the namespace")
-    status, answer = kube.http("PUT", "/api/v1/$/configmaps/two", config("one"))
-    assert status == 400, answer
-    contains(answer["message"], "the name of the object (one) does not match the name on the URL (two)")
-    status, answer = kube.http("POST", "/api/v1/$/configmaps", deployment("web"))
-    assert (status, answer["reason"]) == (400, "BadRequest"), answer
-    status, answer = kube.http("PATCH", "/api/v1/$/configmaps/one", "{}", "application/json")
-    assert (status, answer["reason"]) == (415, "UnsupportedMediaType"), answer
-    status, answer = kube.http("GET", "/api/v1/$/nothing")
-    assert (status, answer["reason"]) == (404, "NotFound") or status == 404, answer
+def body_must_match_path(kube):
+    """The namespace, name and kind in the body must match the path; unknown media types are rejected."""
+    other = config_map("one", namespace="default")
+    assert_contains(kube.expect_error("create", "-f", "-", stdin=other), "does not match the namespace")
+    status, response = kube.http("PUT", "/api/v1/$/configmaps/two", config_map("one"))
+    assert status == 400, response
+    assert_contains(response["message"], "the name of the object (one) does not match the name on the URL (two)")
+    status, response = kube.http("POST", "/api/v1/$/configmaps", deployment("web"))
+    assert (status, response["reason"]) == (400, "BadRequest"), response
+    status, response = kube.http("PATCH", "/api/v1/$/configmaps/one", "{}", "application/json")
+    assert (status, response["reason"]) == (415, "UnsupportedMediaType"), response
+    status, response = kube.http("GET", "/api/v1/$/nothing")
+    assert (status, response["reason"]) == (404, "NotFound") or status == 404, response
 
 
-def a_quota_is_kept(kube):
-    """Forbidden, with what was asked, used and limited."""
+def enforces_resource_quota(kube):
+    """Exceeding a quota returns Forbidden with the requested amount, usage and limit."""
     kube("create", "quota", "small", "--hard=configmaps=2")
     kube("wait", "quota/small", "--for=jsonpath={.status.used.configmaps}=1", "--timeout=60s")
-    kube.create(config("one"))
-    found = kube.until("a full quota", lambda: kube.run("create", "configmap", "two").stderr)
-    contains(found, "exceeded quota: small, requested: configmaps=1, used: configmaps=2, limited: configmaps=2")
+    kube.create(config_map("one"))
+    output = kube.wait_until("a quota error", lambda: kube.run("create", "configmap", "two").stderr)
+    assert_contains(output, "exceeded quota: small, requested: configmaps=1, used: configmaps=2, limited: configmaps=2")
     kube("delete", "cm", "one")
-    kube.until("room again", lambda: kube.run("create", "configmap", "two").returncode == 0)
+    kube.wait_until("quota to be released", lambda: kube.run("create", "configmap", "two").returncode == 0)
 
 
-def a_limit_range_fills_in(kube):
-    """Defaults for containers that say nothing, a bound for those that say too much."""
+def limit_range_sets_defaults_and_maximum(kube):
+    """A LimitRange defaults missing resources and rejects limits above its maximum."""
     limits = [{"type": "Container", "default": {"cpu": "200m"}, "defaultRequest": {"cpu": "100m"}, "max": {"cpu": "1"}}]
     kube.create({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "one"}, "spec": {"limits": limits}})
 
-    def filled():
+    def defaulted_resources():
         kube.run("delete", "pod", "one", "--ignore-not-found", "--grace-period=0", "--force")
         kube.create(pod("one"))
         return kube.json("get", "pod", "one")["spec"]["containers"][0]["resources"]
-    found = kube.until("defaults", filled)
-    assert found == {"limits": {"cpu": "200m"}, "requests": {"cpu": "100m"}}, found
-    greedy = pod("two")
-    greedy["spec"]["containers"][0]["resources"] = {"limits": {"cpu": "2"}}
-    contains(kube.refused("create", "-f", "-", stdin=greedy), "maximum cpu usage per Container is 1, but limit is 2")
+    output = kube.wait_until("defaults", defaulted_resources)
+    assert output == {"limits": {"cpu": "200m"}, "requests": {"cpu": "100m"}}, output
+    oversized = pod("two")
+    oversized["spec"]["containers"][0]["resources"] = {"limits": {"cpu": "2"}}
+    assert_contains(kube.expect_error("create", "-f", "-", stdin=oversized), "maximum cpu usage per Container is 1, but limit is 2")
 
 
-def what_is_no_certificate_request_is_refused(kube):
-    """Nobody waits for a signature that cannot come."""
+def rejects_malformed_csr(kube):
+    """A request that can never be signed is rejected on creation."""
     name = f"{kube.namespace}-odd"
     request = {
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": name},
         "spec": {"request": "bm90aGluZw==", "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"]},
     }
-    contains(kube.refused("create", "-f", "-", stdin=request), "spec.request: Invalid value", "PEM block type must be CERTIFICATE REQUEST")
-    kube.refused("get", "csr", name)
+    assert_contains(kube.expect_error("create", "-f", "-", stdin=request), "spec.request: Invalid value", "PEM block type must be CERTIFICATE REQUEST")
+    kube.expect_error("get", "csr", name)
