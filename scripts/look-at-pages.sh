@@ -1,10 +1,10 @@
 #!/bin/bash
-# Looks at both pages of ours in Chromium, on a screen and on a phone: the live one of a cluster (/ui) and the map of
-# 'tripod center plan --html'. Checks what they say, and leaves pictures in target/pages.
+# Renders the cluster status page (/ui) and the output of 'tripod center plan --html' in Chromium at desktop and phone
+# sizes. Checks their content and saves screenshots to target/pages.
 #
-#   scripts/look-at-pages.sh [PROGRAM]      PROGRAM: target/debug/tripod
+#   scripts/look-at-pages.sh [BINARY]      BINARY: target/debug/tripod
 #
-# Installs Chromium on Debian (root or sudo) where it is missing.
+# Installs Chromium from Debian if it is missing (requires root or sudo).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tripod=$(realpath "${1:-target/debug/tripod}")
@@ -32,17 +32,17 @@ done
 "$tripod" center plan examples/three-center/city.yaml --html "$pages/plan.html"
 
 browser() { timeout 60 chromium --headless --no-sandbox --disable-gpu --hide-scrollbars "$@" 2>/dev/null; }
-# Says what a page shows after a while, and fails where it does not show what it should.
-look() {
-  local name=$1 url=$2 wanted=$3 shown
-  shown=$(browser --virtual-time-budget=3000 --dump-dom "$url")
-  if ! grep -q "$wanted" <<<"$shown"; then
-    echo "$name does not show: $wanted"
+# Checks that the rendered page contains the expected text, then takes screenshots.
+check_page() {
+  local name=$1 url=$2 expected=$3 dom
+  dom=$(browser --virtual-time-budget=3000 --dump-dom "$url")
+  if ! grep -q "$expected" <<<"$dom"; then
+    echo "$name does not show: $expected"
     exit 1
   fi
   browser --window-size=1100,640 --virtual-time-budget=3000 --screenshot="$pages/$name.png" "$url" >/dev/null
   browser --window-size=390,1000 --virtual-time-budget=3000 --screenshot="$pages/$name-phone.png" "$url" >/dev/null
-  echo "$name: shows '$wanted'; pictures in $pages"
+  echo "$name: shows '$expected'; screenshots in $pages"
 }
-look live "http://127.0.0.1:$port/ui" 'a leads in production'
-look plan "file://$pages/plan.html" 'p1 (production)'
+check_page live "http://127.0.0.1:$port/ui" 'Leader: a (production)'
+check_page plan "file://$pages/plan.html" 'p1 (production)'
