@@ -1,12 +1,12 @@
--- Puts of 256 bytes over 10,000 keys through the JSON gateway, for wrk. Requests are made before the
--- load begins. Ends with one line: requests a second, answers that were no success, p99 in ms.
+-- wrk script: puts 256-byte values to 10,000 keys through the JSON gateway. Requests are built before the run. Prints
+-- one result line: requests per second, failed requests and p99 latency in ms.
 local KEYS, VALUE_BYTES = 10000, 256
 local ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 
 local function base64(text)
   local out = {}
-  for at = 1, #text, 3 do
-    local a, b, c = text:byte(at, at + 2)
+  for offset = 1, #text, 3 do
+    local a, b, c = text:byte(offset, offset + 2)
     local bits = a * 65536 + (b or 0) * 256 + (c or 0)
     for digit = 3, 0, -1 do
       local index = math.floor(bits / 64 ^ digit) % 64 + 1
@@ -18,7 +18,7 @@ local function base64(text)
   return table.concat(out)
 end
 
-local requests, at = {}, 0
+local requests, cursor = {}, 0
 
 function init()
   local headers = { ["Content-Type"] = "application/json" }
@@ -30,8 +30,8 @@ function init()
 end
 
 function request()
-  at = at % KEYS + 1
-  return requests[at]
+  cursor = cursor % KEYS + 1
+  return requests[cursor]
 end
 
 function done(summary, latency)

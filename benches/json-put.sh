@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Compares puts through the JSON gateway with the load generator wrk, which costs less than ours: one
-# member, 256 connections, the real etcd and Tripod started afresh in turn, medians of the rounds.
+# Compares the JSON gateway put throughput of etcd and Tripod using wrk, which has less overhead than `tripod bench`.
+# Each round runs a fresh single-member cluster of each with 256 connections. Reports the median ratio.
 #
 # Usage: benches/json-put.sh [ROUNDS [SECONDS [TRIPOD]]]      default: 7 3 target/release/tripod
 set -euo pipefail
@@ -16,7 +16,7 @@ work=$(mktemp -d -p target/bench-data)
 server=
 trap '[ -n "$server" ] && kill "$server" 2>/dev/null; rm -rf "$work"' EXIT
 
-# measure COMMAND...: sets `rate`, the puts a second of a server started with etcd's flags.
+# measure COMMAND...: starts a server with etcd flags and sets `rate` to its puts per second.
 measure() {
   rm -rf "$work/data"
   "$@" --name a --data-dir "$work/data" --log-level error \
@@ -29,7 +29,7 @@ measure() {
     curl -fs "http://127.0.0.1:$port/health" >/dev/null && break
     sleep 0.1
   done
-  # Another server on this port would answer in its place.
+  # Make sure that the health check was not served by another process on this port.
   kill -0 "$server" || { tail -3 "$work/server.log" >&2; exit 1; }
   wrk --timeout 10s -t1 -c$connections -d1s -s benches/json-put.lua "http://127.0.0.1:$port" >/dev/null # warm-up
   local result failed
@@ -40,7 +40,7 @@ measure() {
   server=
   read -r _ rate failed _ <<<"$result"
   if [ "$failed" != 0 ] || [ "$rate" = 0 ]; then
-    echo "$1: $failed of the puts failed, $rate a second did not" >&2
+    echo "$1: $failed puts failed at $rate requests/s" >&2
     exit 1
   fi
 }
@@ -49,16 +49,16 @@ median() { sort -g | awk '{ all[NR] = $1 } END { print (all[int((NR + 1) / 2)] +
 
 ratios=()
 for round in $(seq "$rounds"); do
-  # Who is first changes each round.
+  # Alternate the order between rounds.
   if [ $((round % 2)) = 1 ]; then
-    measure "$etcd"; theirs=$rate
-    measure "$tripod" serve; ours=$rate
+    measure "$etcd"; etcd_rate=$rate
+    measure "$tripod" serve; tripod_rate=$rate
   else
-    measure "$tripod" serve; ours=$rate
-    measure "$etcd"; theirs=$rate
+    measure "$tripod" serve; tripod_rate=$rate
+    measure "$etcd"; etcd_rate=$rate
   fi
-  ratios+=("$(awk "BEGIN { printf \"%.2f\", $ours / $theirs }")")
-  echo "round $round: etcd $theirs/s, tripod $ours/s, ratio ${ratios[-1]}"
+  ratios+=("$(awk "BEGIN { printf \"%.2f\", $tripod_rate / $etcd_rate }")")
+  echo "round $round: etcd $etcd_rate/s, tripod $tripod_rate/s, ratio ${ratios[-1]}"
 done
 echo "median ratio $(printf '%s\n' "${ratios[@]}" | median), \
-smallest $(printf '%s\n' "${ratios[@]}" | sort -g | head -1), largest $(printf '%s\n' "${ratios[@]}" | sort -g | tail -1)"
+min $(printf '%s\n' "${ratios[@]}" | sort -g | head -1), max $(printf '%s\n' "${ratios[@]}" | sort -g | tail -1)"

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Installs a program that conda-forge builds: scripts/conda.sh 'kubernetes-client 1.32.*' FOLDER
+# Installs a conda-forge package: scripts/conda.sh 'kubernetes-client 1.32.*' DIRECTORY
 #
-# Through rattler, a Python package of conda-forge's own people, so that Python is all that has to be there.
+# Uses py-rattler, the conda community's Python library, so Python is the only prerequisite.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=target/tools/conda/bin/python
@@ -11,9 +11,9 @@ $python - "$@" <<'INSTALL'
 import asyncio, sys
 import rattler
 
-async def install(what, folder):
-    found = await rattler.solve(["conda-forge"], [what], virtual_packages=rattler.VirtualPackage.detect())
-    await rattler.install(found, folder)
+async def install(spec, prefix):
+    records = await rattler.solve(["conda-forge"], [spec], virtual_packages=rattler.VirtualPackage.detect())
+    await rattler.install(records, prefix)
 
 asyncio.run(install(*sys.argv[1:]))
 INSTALL

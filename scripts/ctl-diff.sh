@@ -2,8 +2,8 @@
 # Compares `tripod ctl` with a real etcdctl, on a real etcd.
 #
 # The same commands run with each tool against a fresh server with the same ports, so that ids,
-# terms and revisions are equal; then the transcripts (output, complaint, exit code) are compared.
-# What is random is masked: lease ids, durations, raft indexes, database sizes.
+# terms and revisions are equal; then the transcripts (output, stderr, exit code) are compared.
+# Nondeterministic values are masked: lease IDs, durations, Raft indexes and database sizes.
 #
 # Usage: scripts/ctl-diff.sh ETCD_DIR TRIPOD      (ETCD_DIR holds etcd and etcdctl 3.5)
 set -u
@@ -52,7 +52,7 @@ mask() {
     -e 's/^\| (http:\/\/)?127[^|]*\|.*$/| ROW |/; s/^\+[-+]+\+$/+RULE+/; s/^\| +ENDPOINT.*HASH.*/| HASHES |/'
 }
 
-# c [--stdin TEXT] ARGS...: one command of the transcript.
+# c [--stdin TEXT] ARGS...: runs a command and appends it to the transcript.
 c() {
   local input=/dev/null
   if [ "$1" = --stdin ]; then
@@ -68,17 +68,17 @@ c() {
   echo "exit $code"
 }
 
-each_form() { for form in simple json fields table protobuf; do c -w "$form" "$@"; done; }
+each_format() { for format in simple json fields table protobuf; do c -w "$format" "$@"; done; }
 
 transcript() {
   local lease
-  each_form put k v --prev-kv
-  each_form get k
+  each_format put k v --prev-kv
+  each_format get k
   c put 'k"2' $'bin\x01\xff\n\t<&>'
   c put 'é中' 'ü'
-  each_form get '' --prefix
-  each_form get k zzz --limit 1
-  each_form get k --prefix --hex --keys-only
+  each_format get '' --prefix
+  each_format get k zzz --limit 1
+  each_format get k --prefix --hex --keys-only
   c get k --prefix --print-value-only
   c get k --rev 2
   c get k --rev 1
@@ -86,17 +86,17 @@ transcript() {
   c get k --from-key --order DESCEND --sort-by VERSION
   c get k --prefix --order=ascend --sort-by=modify --consistency=s
   c -w fields get k --prefix --count-only
-  each_form get nokey
+  each_format get nokey
   c put a 1 2 3
   c put a --ignore-value --prev-kv
   c put nokey --ignore-value
   c --stdin 'line\n' put stdin
   c get stdin
-  each_form del stdin --prev-kv
-  each_form del nokey
-  for form in simple json fields protobuf; do
-    c --stdin 'mod("k") > "0"\nval("nokey") = "v1"\n\nput k n\n\nget k\nget k --prefix --limit 1\ndel nokey\nput k x --prev-kv\n\n' -w $form txn
-    c --stdin 'ver("k") > "0"\nc("k") != "0"\n\ndel a --prev-kv\nget a\n\n\n' -w $form txn
+  each_format del stdin --prev-kv
+  each_format del nokey
+  for format in simple json fields protobuf; do
+    c --stdin 'mod("k") > "0"\nval("nokey") = "v1"\n\nput k n\n\nget k\nget k --prefix --limit 1\ndel nokey\nput k x --prev-kv\n\n' -w $format txn
+    c --stdin 'ver("k") > "0"\nc("k") != "0"\n\ndel a --prev-kv\nget a\n\n\n' -w $format txn
   done
   c --stdin '\nput i 1\n\n\n' txn -i
   c --stdin '\n\n\n' -w json txn
@@ -108,8 +108,8 @@ transcript() {
   c --stdin '\nput\n\n\n' txn
   c --stdin '\nput k1\n\n\n' txn
   c --stdin '' txn
-  for form in simple json fields protobuf; do
-    LIMIT=2 c -w $form watch k --rev 2 --prefix --prev-kv
+  for format in simple json fields protobuf; do
+    LIMIT=2 c -w $format watch k --rev 2 --prefix --prev-kv
   done
   LIMIT=2 c watch k --rev 2 --hex
   LIMIT=2 c watch b a
@@ -119,20 +119,20 @@ transcript() {
   c watch --
   ETCDCTL_WATCH_KEY=k c watch foo
   ETCDCTL_WATCH_KEY=k LIMIT=2 c watch --rev 2
-  each_form lease grant 300
+  each_format lease grant 300
   lease=$($etcd_dir/etcdctl --endpoints "127.0.0.1:$port" lease grant 300 | cut -d' ' -f2)
-  # One key only: etcd lists a lease's keys in no order.
+  # Attach only one key, because etcd lists a lease's keys in unspecified order.
   c put l1 x --lease "$lease" | sed "s/$lease/LEASE/"
-  for form in simple json fields table protobuf; do
-    c -w $form lease list
-    c -w $form lease timetolive "$lease" --keys | sed "s/$lease/LEASE/"
-    c -w $form lease timetolive "$lease" | sed "s/$lease/LEASE/"
-    c -w $form lease keep-alive "$lease" --once | sed "s/$lease/LEASE/"
-    LIMIT=2 c -w $form lease keep-alive "$lease" | sed "s/$lease/LEASE/"
-    c -w $form lease timetolive 123
-    [ $form = protobuf ] || c -w $form get l1
+  for format in simple json fields table protobuf; do
+    c -w $format lease list
+    c -w $format lease timetolive "$lease" --keys | sed "s/$lease/LEASE/"
+    c -w $format lease timetolive "$lease" | sed "s/$lease/LEASE/"
+    c -w $format lease keep-alive "$lease" --once | sed "s/$lease/LEASE/"
+    LIMIT=2 c -w $format lease keep-alive "$lease" | sed "s/$lease/LEASE/"
+    c -w $format lease timetolive 123
+    [ $format = protobuf ] || c -w $format get l1
   done
-  for form in json simple; do c -w $form lease revoke "$lease" | sed "s/$lease/LEASE/"; done
+  for format in json simple; do c -w $format lease revoke "$lease" | sed "s/$lease/LEASE/"; done
   c get l --prefix
   c lease keep-alive 99
   c lease keep-alive 99 --once
@@ -142,12 +142,12 @@ transcript() {
   c lease grant -- -1
   c lease grant
   c lease grant 9000000001
-  each_form member list
+  each_format member list
   c -w json member list --hex
-  each_form endpoint status
-  each_form endpoint status --cluster
-  each_form endpoint health
-  each_form endpoint hashkv
+  each_format endpoint status
+  each_format endpoint status --cluster
+  each_format endpoint health
+  each_format endpoint hashkv
   c endpoint hashkv --rev 3
   c --command-timeout=1s --endpoints=127.0.0.1:1 endpoint status
   c --command-timeout=1s --endpoints=127.0.0.1:1 endpoint health
@@ -155,17 +155,17 @@ transcript() {
   c --command-timeout=1s --endpoints=127.0.0.1:1 defrag
   c --command-timeout=1s --endpoints=127.0.0.1:1 get k
   c --endpoints="127.0.0.1:1,127.0.0.1:$port" get k
-  each_form alarm list
-  for form in simple json; do
+  each_format alarm list
+  for format in simple json; do
     curl -s "http://127.0.0.1:$port/v3/maintenance/alarm" \
       -d '{"action":"ACTIVATE","memberID":"5","alarm":"NOSPACE"}' >/dev/null
-    each_form alarm list
-    c -w $form endpoint health
-    c -w $form endpoint status
-    c -w $form alarm disarm
+    each_format alarm list
+    c -w $format endpoint health
+    c -w $format endpoint status
+    c -w $format alarm disarm
   done
   c alarm list x
-  each_form move-leader "$($etcd_dir/etcdctl --endpoints "127.0.0.1:$port" member list | cut -d, -f1)"
+  each_format move-leader "$($etcd_dir/etcdctl --endpoints "127.0.0.1:$port" member list | cut -d, -f1)"
   c move-leader 123
   c move-leader zz
   c move-leader
@@ -206,22 +206,22 @@ transcript() {
   c --user root:x get k
   c del '' --prefix
   auth_transcript
-  # Last, since a second member takes the quorum away: ids of added members depend on the second.
-  # Ids decide the order, so the lines are sorted.
+  # Runs last, because a second member can cost the cluster its quorum. New member IDs depend on the current time and
+  # determine the output order, so the lines are sorted.
   c member add n2 --learner --peer-urls=http://127.0.0.1:65001 | tr ',"' '\n\n' |
     sed -E 's/Member +[0-9a-f]+ added( as learner)?/Member ID added/' | sort
   c -w table member list | sed -E 's/^\| +[0-9a-f]+ /| ID /' | sort
 }
 
-# Users, roles, permissions, the switch. Prompts are left out: etcdctl asks stty for silence.
+# Covers users, roles, permissions and auth enable/disable. Skips password prompts, for which etcdctl needs stty.
 auth_transcript() {
-  local form
-  each_form auth status
+  local format
+  each_format auth status
   c auth enable
   c auth enable x
   c auth disable x
   c auth status x
-  for form in simple json fields table protobuf; do c -w $form user add "u$form:pw"; done
+  for format in simple json fields table protobuf; do c -w $format user add "u$format:pw"; done
   c user add
   c user add a b
   c user add :pw
@@ -233,16 +233,16 @@ auth_transcript() {
   c user add a:b:c
   c --stdin 'secret\n' user add inter --interactive=false
   c --stdin '' user add inter2 --interactive=false
-  each_form user list
+  each_format user list
   c user list x
   c role add r1
-  each_form role add r1
+  each_format role add r1
   c role add
   c role add a b
   c role add ''
   c role add r2
-  for form in simple json fields table protobuf; do
-    c -w $form role grant-permission r1 read "k$form"
+  for format in simple json fields table protobuf; do
+    c -w $format role grant-permission r1 read "k$format"
   done
   c role grant-permission r1 write a b
   c role grant-permission r1 readwrite p/ --prefix
@@ -259,20 +259,20 @@ auth_transcript() {
   c role grant-permission r1 read a --prefix --from-key
   c role grant-permission r1 read '' --prefix --from-key
   c role grant-permission zz read a
-  each_form role get r1
+  each_format role get r1
   c role get
   c role get zz
   c role get a b
-  each_form role list
+  each_format role list
   c role list x
-  for form in simple json fields table protobuf; do
-    c -w $form user grant-role "u$form" r1
+  for format in simple json fields table protobuf; do
+    c -w $format user grant-role "u$format" r1
   done
   c user grant-role usimple
   c user grant-role usimple zz
   c user grant-role zz r1
   c user grant-role usimple r2
-  each_form user get usimple
+  each_format user get usimple
   c role grant-permission r2 write w
   c role grant-permission r2 read p --prefix
   c role grant-permission r2 readwrite y --from-key
@@ -282,8 +282,8 @@ auth_transcript() {
   c user get np --detail
   c user get zz
   c user get
-  for form in simple json fields table protobuf; do
-    c -w $form role revoke-permission r1 "k$form"
+  for format in simple json fields table protobuf; do
+    c -w $format role revoke-permission r1 "k$format"
   done
   c role revoke-permission r1 a b
   c role revoke-permission r1 p/ --prefix
@@ -293,8 +293,8 @@ auth_transcript() {
   c role revoke-permission r1 '' --prefix
   c role revoke-permission r1 a b c
   c role revoke-permission zz a
-  for form in simple json fields table protobuf; do
-    c -w $form user revoke-role "u$form" r1
+  for format in simple json fields table protobuf; do
+    c -w $format user revoke-role "u$format" r1
   done
   c user revoke-role usimple r1
   c user revoke-role usimple
@@ -303,25 +303,25 @@ auth_transcript() {
   c --stdin 'x\n' user passwd zz --interactive=false
   c user passwd
   c user passwd a b
-  for form in simple json fields table protobuf; do c -w $form user delete "u$form"; done
+  for format in simple json fields table protobuf; do c -w $format user delete "u$format"; done
   c user delete
   c user delete zz
   c user delete a b
-  for form in simple json fields table protobuf; do
-    c -w $form role delete r1
+  for format in simple json fields table protobuf; do
+    c -w $format role delete r1
     c role add r1
   done
   c role delete
   c role delete zz
-  each_form auth disable
+  each_format auth disable
   c user add root:r
   c user add u:p
   c user grant-role u r2
   # Adds the role root and grants it.
   c auth enable
   c auth enable
-  each_form --user root:r auth enable
-  each_form --user root:r auth status
+  each_format --user root:r auth enable
+  each_format --user root:r auth status
   c --user root:r role get root
   c --user root:r user get root
   c --user root:r put pk 1
@@ -345,7 +345,7 @@ auth_transcript() {
   c --user root:r user delete root
   c --user root:r role delete root
   c --user root:r user revoke-role root root
-  each_form --user root:r auth disable
+  each_format --user root:r auth disable
 }
 
 run() {

@@ -1,12 +1,12 @@
 #!/bin/bash
-# Runs every fuzz target for a while, with coverage feedback, on a stable compiler.
+# Runs the fuzz targets with coverage feedback on a stable toolchain.
 #
 #   scripts/fuzz.sh SECONDS [TARGET...]     SECONDS for each target; default: all of them
 #
-# The same bodies (fuzz/bodies) run for a moment in every run of the tests, without feedback and
-# without the minutes of compiling: tests/it/fuzz.
+# The regular test suite (tests/it/fuzz) also runs the same harnesses (fuzz/bodies) briefly, without coverage feedback
+# or the slow instrumented build.
 #
-# Inputs that were interesting are kept in target/fuzz/corpus, crashes in target/fuzz/crashes.
+# The corpus is stored in target/fuzz/corpus and crashing inputs in target/fuzz/crashes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 seconds=${1:?usage: scripts/fuzz.sh SECONDS [TARGET...]}; shift
@@ -18,11 +18,11 @@ out=target/fuzz
 bins=()
 for target in "${targets[@]}"; do bins+=(--bin "$target"); done
 host=$(rustc -vV | sed -n 's/^host: //p')
-# What `cargo fuzz` would pass; --target keeps these flags away from build scripts.
+# The flags that `cargo fuzz` passes. With --target they do not apply to build scripts.
 export RUSTFLAGS="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions --cfg fuzzing"
-echo "fuzz: building (minutes the first time)"
+echo "fuzz: building (the first build takes several minutes)"
 cargo build --quiet --release --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out/build \
   "${bins[@]}"
 for target in "${targets[@]}"; do
@@ -37,5 +37,5 @@ for target in "${targets[@]}"; do
     exit 1
   fi
   runs=$(sed -n 's/^stat::number_of_executed_units: *//p' "$log")
-  echo "fuzz: $target: $runs runs, $(find "$corpus" -type f | wc -l) inputs kept, no crash"
+  echo "fuzz: $target: $runs runs, $(find "$corpus" -type f | wc -l) corpus inputs, no crash"
 done

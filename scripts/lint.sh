@@ -1,5 +1,5 @@
 #!/bin/bash
-# Format, lints and documents: what to run before every commit. tests/verify.sh starts with it.
+# Checks formatting, lints and documentation. Run it before every commit; tests/verify.sh runs it first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 warnings=(-D warnings)
