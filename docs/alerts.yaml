@@ -1,6 +1,6 @@
 # Prometheus rules for a cluster whose members are scraped as job "tripod".
-# Each alert says what a client feels and what to look at first. Thresholds suit local disks and
-# one site; raise the times for members in several sites.
+# Each alert describes the client impact and what to check first. Thresholds assume local disks and a single site; raise
+# the latency thresholds for multi-site clusters.
 groups:
   - name: tripod
     rules:
@@ -9,102 +9,102 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer scrapes"
-          description: "The cluster serves on while a majority of voters is up. Look at the process and its log."
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: "The cluster remains available while a majority of voters is up. Check the process and its log."
       - alert: QuorumLost
         expr: sum by (job) (up{job="tripod"}) < (max by (job) (tripod_members{role="voter"}) + 1) / 2
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "fewer voters than a majority answer"
+          summary: "a majority of voters is not reachable"
           description: "Writes and linearizable reads fail until enough members are back."
       - alert: NoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
-          description: "It answers serializable reads only. Look at the peer connections and at the other members."
+          summary: "{{ $labels.instance }} has no leader"
+          description: "The member serves only serializable reads. Check its peer connections and the other members."
       - alert: LeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} saw {{ $value }} leaders in 15 minutes"
-          description: "Each change stops writes for up to two election timeouts. Slow disks, starved CPUs or a bad network."
+          summary: "{{ $labels.instance }} saw {{ $value }} leader changes in 15 minutes"
+          description: "Each change blocks writes for up to two election timeouts. Check for slow disks, CPU starvation and network problems."
       - alert: PeerUnreachable
         expr: etcd_network_active_peers == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.Local }} gets no answer from {{ $labels.Remote }}"
-          description: "If only some pairs are affected, look at the network between them."
+          summary: "{{ $labels.Local }} cannot reach {{ $labels.Remote }}"
+          description: "If only some pairs are affected, check the network between them."
       - alert: PeerLatency
         expr: histogram_quantile(0.99, sum by (instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[10m]))) > 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "round trips from {{ $labels.instance }} to {{ $labels.To }} take {{ $value }} s"
-          description: "Every write waits for a majority of such round trips."
+          description: "Every write waits for a round trip to a majority of voters."
       - alert: PeerFailures
         expr: rate(etcd_network_peer_sent_failures_total[5m]) > 1 and on (instance, To) label_replace(etcd_network_active_peers == 1, "To", "$1", "Remote", "(.*)")
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "requests from {{ $labels.instance }} to {{ $labels.To }} fail although it answers"
+          summary: "requests from {{ $labels.instance }} to {{ $labels.To }} are failing although the peer is reachable"
           description: "The peer is overloaded or the connection is lossy."
       - alert: WalSyncSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "log syncs on {{ $labels.instance }} take {{ $value }} s"
-          description: "Every write waits for them. Give the log a disk of its own, with power-loss protection."
+          summary: "WAL fsyncs on {{ $labels.instance }} take {{ $value }} s"
+          description: "Every write waits for a WAL fsync. Put the WAL on a dedicated disk with power-loss protection."
       - alert: EngineCommitSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 2
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "engine commits on {{ $labels.instance }} take {{ $value }} s"
-          description: "Writes do not wait for them until tripod_flush_pending_bytes reaches its limit."
+          description: "Engine commits block writes only once tripod_flush_pending_bytes reaches its limit."
       - alert: FlushBehind
         expr: tripod_flush_pending_bytes > 64e6
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} bytes on {{ $labels.instance }} are not in the engine"
-          description: "The engine is slower than the log; at 128 MiB writes wait for it."
+          summary: "{{ $value }} bytes on {{ $labels.instance }} are waiting to be flushed"
+          description: "The storage engine is falling behind the WAL. Writes stall at 128 MiB."
       - alert: QuotaNear
         expr: etcd_mvcc_db_total_size_in_use_in_bytes > 0.85 * etcd_server_quota_backend_bytes and etcd_server_quota_backend_bytes > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used 85 % of its quota"
-          description: "At 100 % the cluster refuses writes. Compact the history or raise --quota-backend-bytes."
+          summary: "{{ $labels.instance }} has used 85% of its quota"
+          description: "At 100% the cluster rejects writes. Compact the history or raise --quota-backend-bytes."
       - alert: NoSpace
         expr: tripod_alarms{type="NOSPACE"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "the cluster refuses writes: the quota is used up"
+          summary: "storage quota exceeded: the cluster is rejecting writes"
           description: "Compact, or raise the quota, then clear the alarm with alarm disarm."
       - alert: Corrupt
         expr: tripod_alarms{type="CORRUPT"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "members disagree about the data"
+          summary: "data is inconsistent across members"
           description: "Compare HashKV of the members, replace the one that differs, then clear the alarm."
       - alert: ProposalsFailed
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} proposals failed on {{ $labels.instance }} in 15 minutes"
-          description: "Leader changes, a lost quorum, or a member that is overloaded."
+          description: "Check for leader changes, quorum loss or an overloaded member."
       - alert: ProposalsPending
         expr: etcd_server_proposals_pending > 5000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} proposals wait on {{ $labels.instance }}"
-          description: "More writes come than the disks of a majority take."
+          summary: "{{ $value }} proposals are pending on {{ $labels.instance }}"
+          description: "The write rate exceeds the disk throughput of the quorum."
       - alert: CallsFail
         expr: >-
           sum by (instance, grpc_service, grpc_method)
@@ -113,19 +113,19 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of {{ $labels.grpc_method }} fail on {{ $labels.instance }}"
-          description: "Look at the code: Unavailable is a lost leader, DeadlineExceeded an overloaded member."
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests are failing on {{ $labels.instance }}"
+          description: "Check the gRPC code: Unavailable indicates leader loss, DeadlineExceeded an overloaded member."
       - alert: WatchersBehind
         expr: tripod_watch_lag_revisions > 10000 or etcd_debugging_mvcc_pending_events_total > 100000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "watchers of {{ $labels.instance }} are behind"
+          summary: "watchers on {{ $labels.instance }} are lagging"
           description: "Clients read too slowly, or a front-end thread is starved."
       - alert: FileDescriptorsShort
         expr: process_open_fds / process_max_fds > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used 80 % of its file descriptors"
-          description: "Raise the limit; without descriptors no connection is accepted."
+          summary: "{{ $labels.instance }} has used 80% of its file descriptors"
+          description: "Raise the limit. A member that runs out of file descriptors cannot accept connections."

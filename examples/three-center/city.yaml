@@ -1,23 +1,23 @@
-# Two data centers in one city and one in another: any one of them may be lost.
-# What each failure costs:  tripod center plan examples/three-center/city.yaml
+# Two data centers at one site and a third at a remote site. Tolerates the loss of any one center.
+# RTO and RPO for each failure:  tripod center plan examples/three-center/city.yaml
 cluster: city
 
 centers:
-  - name: production          # the users are here, so the leader is, too
+  - name: production          # closest to the users, so it hosts the leader
     site: shanghai
     role: production
     members:
       - { name: p1, address: 10.81.1.1 }
       - { name: p2, address: 10.81.1.2 }
 
-  - name: recovery            # takes over by itself when production is lost
+  - name: recovery            # takes over automatically if production fails
     site: shanghai
     role: local-recovery
     members:
       - { name: d1, address: 10.81.2.1 }
       - { name: d2, address: 10.81.2.2 }
 
-  - name: remote              # one vote, so that either of the others may be lost; all data three times
+  - name: remote              # three replicas; one votes, to keep quorum if either other center fails
     site: beijing
     role: remote-recovery
     members:
