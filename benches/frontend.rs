@@ -42,15 +42,15 @@ static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
 /// A put of a 16-byte key and a 256-byte value is about this long.
 const REQUEST_BYTES: usize = 280;
 /// Its answer: header with ids, revision and term.
-const ANSWER_BYTES: usize = 30;
+const RESPONSE_BYTES: usize = 30;
 const PATH: &str = "/etcdserverpb.KV/Put";
 
-type Waiting = Rc<RefCell<Vec<oneshot::Sender<Result<Bytes, Status>>>>>;
+type Waiters = Rc<RefCell<Vec<oneshot::Sender<Result<Bytes, Status>>>>>;
 
 struct NoOp {
-    answer: Bytes,
+    response: Bytes,
     /// Calls to answer together, and who does it.
-    batch: Option<(Waiting, Rc<Notify>)>,
+    batch: Option<(Waiters, Rc<Notify>)>,
 }
 
 impl Services for NoOp {
@@ -64,11 +64,11 @@ impl Services for NoOp {
         _request: Bytes,
         _context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
-        let Some((waiting, wake)) = &self.batch else {
-            return Box::pin(std::future::ready(Ok(self.answer.clone())));
+        let Some((waiters, wake)) = &self.batch else {
+            return Box::pin(std::future::ready(Ok(self.response.clone())));
         };
         let (sender, receiver) = oneshot::channel();
-        waiting.borrow_mut().push(sender);
+        waiters.borrow_mut().push(sender);
         wake.notify_one();
         Box::pin(async move { receiver.await.expect("the batch task answers everything") })
     }
@@ -97,23 +97,23 @@ impl HttpHandler for NoOp {
 
 fn factory(batched: bool) -> HandlersFactory {
     Arc::new(move || {
-        let answer = Bytes::from(vec![0; ANSWER_BYTES]);
-        let batch = batched.then(|| (Waiting::default(), Rc::new(Notify::new())));
-        if let Some((waiting, wake)) = batch.clone() {
-            let answer = answer.clone();
+        let response = Bytes::from(vec![0; RESPONSE_BYTES]);
+        let batch = batched.then(|| (Waiters::default(), Rc::new(Notify::new())));
+        if let Some((waiters, wake)) = batch.clone() {
+            let response = response.clone();
             tokio::task::spawn_local(async move {
                 loop {
                     wake.notified().await;
                     // Let everything that is ready come in first.
                     tokio::task::yield_now().await;
-                    for sender in waiting.take() {
-                        let _ = sender.send(Ok(answer.clone()));
+                    for sender in waiters.take() {
+                        let _ = sender.send(Ok(response.clone()));
                     }
                 }
             });
         }
-        let services = Rc::new(NoOp { answer, batch });
-        let http = Rc::new(NoOp { answer: Bytes::new(), batch: None });
+        let services = Rc::new(NoOp { response, batch });
+        let http = Rc::new(NoOp { response: Bytes::new(), batch: None });
         Handlers { services, http, connections: Arc::default() }
     })
 }
@@ -124,8 +124,8 @@ fn server_cpu() -> io::Result<Duration> {
     for task in fs::read_dir("/proc/self/task")? {
         let path = task?.path();
         if fs::read_to_string(path.join("comm"))?.starts_with("tripod-front") {
-            let account = fs::read_to_string(path.join("schedstat"))?;
-            let first = account.split(' ').next().and_then(|number| number.parse::<u64>().ok());
+            let schedstat = fs::read_to_string(path.join("schedstat"))?;
+            let first = schedstat.split(' ').next().and_then(|number| number.parse::<u64>().ok());
             nanoseconds += first.unwrap_or_default();
         }
     }
@@ -141,7 +141,7 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]
 }
 
 /// The header block of a call as common clients send it: first in full, then by index.
-fn blocks() -> [Vec<u8>; 2] {
+fn header_blocks() -> [Vec<u8>; 2] {
     let mut first = vec![0x83, 0x86];
     let fields = [(4, PATH), (1, "127.0.0.1:2379"), (58, "bench/1"), (31, "application/grpc")];
     for (name, value) in fields {
@@ -173,7 +173,7 @@ async fn drive(
     put_frame(&mut out, 4, 0, 0, &[]);
     // A window no run uses up.
     put_frame(&mut out, 8, 0, 0, &0x7fff_0000_u32.to_be_bytes()[..]);
-    let [first, repeated] = blocks();
+    let [first, repeated] = header_blocks();
     let repeated = |stream: u32| {
         let mut block = repeated.clone();
         if deadline {
@@ -188,44 +188,44 @@ async fn drive(
         next += 2;
     }
     socket.write_all(&out).await?;
-    let mut answers = 0;
+    let mut responses = 0;
     let mut buffer = vec![0; 64 << 10];
-    let mut held = 0;
+    let mut filled = 0;
     while Instant::now() < until {
-        let read = socket.read(&mut buffer[held..]).await?;
+        let read = socket.read(&mut buffer[filled..]).await?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        held += read;
+        filled += read;
         out.clear();
-        let mut at = 0;
-        while let Some(head) = buffer[..held].get(at..at + 9) {
+        let mut offset = 0;
+        while let Some(head) = buffer[..filled].get(offset..offset + 9) {
             let length = usize::from(head[1]) << 8 | usize::from(head[2]);
-            if at + 9 + length > held {
+            if offset + 9 + length > filled {
                 break;
             }
             if head[3] == 3 || head[3] == 7 {
                 return Err(io::Error::other("the server refuses a request"));
             }
             if head[3] == 1 && head[4] & 1 != 0 {
-                answers += 1;
+                responses += 1;
                 put_request(&mut out, next, &repeated(next));
                 next += 2;
             }
-            at += 9 + length;
+            offset += 9 + length;
         }
-        buffer.copy_within(at..held, 0);
-        held -= at;
+        buffer.copy_within(offset..filled, 0);
+        filled -= offset;
         socket.write_all(&out).await?;
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 fn main() -> anyhow::Result<()> {
     let mut arguments: Vec<String> = env::args().skip(1).collect();
     arguments.retain(|argument| !argument.starts_with("--"));
-    let number = |at: usize, default: usize| {
-        arguments.get(at).and_then(|text| text.parse().ok()).unwrap_or(default)
+    let number = |index: usize, default: usize| {
+        arguments.get(index).and_then(|text| text.parse().ok()).unwrap_or(default)
     };
     let mode = arguments.first().map_or("ready", String::as_str).to_owned();
     let seconds = number(1, 5);
@@ -243,26 +243,26 @@ fn main() -> anyhow::Result<()> {
     let before = server_cpu()?;
     let started = Instant::now();
     let until = started + Duration::from_secs(seconds as u64);
-    let answers: u64 = local.block_on(&runtime, async {
+    let responses: u64 = local.block_on(&runtime, async {
         let tasks: Vec<_> = (0..connections)
             .map(|n| {
                 let share = streams / connections + usize::from(n < streams % connections);
                 tokio::task::spawn_local(drive(address, share, until, deadline))
             })
             .collect();
-        let mut answers = 0;
+        let mut responses = 0;
         for task in tasks {
-            answers += task.await??;
+            responses += task.await??;
         }
-        anyhow::Ok(answers)
+        anyhow::Ok(responses)
     })?;
     let elapsed = started.elapsed();
     let cpu = server_cpu()? - before;
     println!(
-        "{mode}: {streams} streams over {connections} connections, {answers} answers in {elapsed:.1?}, \
+        "{mode}: {streams} streams over {connections} connections, {responses} answers in {elapsed:.1?}, \
          {:.0}/s, server CPU {:.2} us per request",
-        answers as f64 / elapsed.as_secs_f64(),
-        cpu.as_secs_f64() * 1e6 / answers as f64,
+        responses as f64 / elapsed.as_secs_f64(),
+        cpu.as_secs_f64() * 1e6 / responses as f64,
     );
     handle.join()?;
     Ok(())

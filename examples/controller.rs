@@ -6,13 +6,13 @@
 use tripod::{
     Tripod,
     orchestrator::{
-        cache::{Change, snapshot::World},
+        cache::{Change, snapshot::Snapshot},
         object::Key,
         objects::json,
         registry::Preconditions,
         resources::{deployments, services},
-        runtime::controller::{Controller, Now, Plan, Write, own, owners},
-        strategy::Deletion,
+        runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
+        strategy::DeleteOptions,
     },
 };
 
@@ -24,15 +24,20 @@ impl Controller for Expose {
     }
 
     // A Deployment that changed, and the one whose Service changed: somebody may have deleted it.
-    fn touched(&self, change: &Change, _: &World) -> Vec<Key> {
-        own(change, deployments()).into_iter().chain(owners(change, deployments())).collect()
+    fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
+        key_if_kind(change, deployments())
+            .into_iter()
+            .chain(owner_keys(change, deployments()))
+            .collect()
     }
 
     // A plain function of what is there. It is asked again after its writes, so it must find nothing left to do then.
-    fn reconcile(&self, key: &Key, world: &World, _: Now) -> Plan {
-        let Some(deployment) = world.get(deployments(), key) else { return Plan::default() };
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _: Now) -> Plan {
+        let Some(deployment) = snapshot.get(deployments(), key) else { return Plan::default() };
         let port = deployment.label("expose").and_then(|port| port.parse::<u16>().ok());
-        let (Some(port), None) = (port, world.get(services(), key)) else { return Plan::default() };
+        let (Some(port), None) = (port, snapshot.get(services(), key)) else {
+            return Plan::default();
+        };
         let service = json!({
             "metadata": {
                 "name": &*key.name,
@@ -74,21 +79,23 @@ async fn main() -> anyhow::Result<()> {
         },
     });
     // An informer: the member's cache, and each change of it from a revision on.
-    let mut changes = registry.hub.watch(services(), registry.hub.revision());
+    let mut changes = registry.cache.watch(services(), registry.cache.revision());
     registry.create(deployments(), "default", deployment, false).await?;
 
-    let mut is_there = true;
-    while is_there {
+    let mut exists = true;
+    while exists {
         for change in
             changes.next().await?.iter().filter(|change| &*change.object().key.name == "shop")
         {
             let service = change.object().value();
             let (name, address) = (&service["metadata"]["name"], &service["spec"]["clusterIP"]);
-            is_there = change.now.is_some();
-            if is_there {
+            exists = change.new.is_some();
+            if exists {
                 println!("{name} got the address {address}");
-                let (how, any) = (Deletion::default(), Preconditions::default());
-                registry.delete(deployments(), "default", "shop", &how, &any, false).await?;
+                let (options, preconditions) = (DeleteOptions::default(), Preconditions::default());
+                registry
+                    .delete(deployments(), "default", "shop", &options, &preconditions, false)
+                    .await?;
             } else {
                 println!("{name} went with its Deployment");
             }

@@ -5,7 +5,7 @@
 
 use tripod::{
     Tripod,
-    client::watch::{WatchRequest, Watched},
+    client::watch::{WatchRequest, WatchUpdate},
 };
 use tripod_storage::command::{Compare, CompareTarget, Put, Txn, TxnOp};
 
@@ -40,8 +40,8 @@ async fn main() -> anyhow::Result<()> {
         })],
         failure: vec![],
     };
-    let (header, answer) = client.txn(txn).await?;
-    println!("transaction succeeded: {} at revision {}", answer.succeeded, header.revision);
+    let (header, response) = client.txn(txn).await?;
+    println!("transaction succeeded: {} at revision {}", response.succeeded, header.revision);
 
     let (_, (lease, ttl_s)) = client.lease_grant(0, 60).await?;
     let put = Put { key: "session".into(), value: "me".into(), lease, ..Put::default() };
@@ -51,7 +51,7 @@ async fn main() -> anyhow::Result<()> {
 
     let mut seen = 0;
     while seen < 2 {
-        if let Watched::Events(events) = watcher.next().await? {
+        if let WatchUpdate::Events(events) = watcher.next().await? {
             for event in events {
                 seen += 1;
                 println!("watched: {:?} {}", event.kind, String::from_utf8_lossy(&event.kv.value));

@@ -31,7 +31,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tripod_raft::Node;
+use tripod_raft::RaftNode;
 use tripod_storage::auth::{Caller, TokenDigest};
 
 use crate::config::{AuthToken, Config};
@@ -45,9 +45,9 @@ pub(crate) use password::Busy;
 /// Longest token looked at, in bytes.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 /// How long a token of another member's login waits here for that login to be applied.
-const LOGIN_WAIT_MAX: Duration = Duration::from_secs(3);
+const LOGIN_APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two looks for login changes and expired tokens.
-const TICK: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings of authentication.
 #[derive(Clone, Debug)]
@@ -59,17 +59,17 @@ pub struct Options {
     /// bcrypt's work factor.
     pub bcrypt_cost: u32,
     /// The common name of a client certificate is its user.
-    pub certificates_name_users: bool,
+    pub client_cert_auth: bool,
 }
 
 impl Options {
     /// Those of a validated configuration.
-    pub(crate) fn of(config: &Config) -> Self {
+    pub(crate) fn from_config(config: &Config) -> Self {
         Self {
             token: config.auth_token().unwrap_or(AuthToken::Simple),
             token_ttl: Duration::from_secs(config.auth_token_ttl_s),
             bcrypt_cost: config.bcrypt_cost,
-            certificates_name_users: config.client_transport_security.client_cert_auth,
+            client_cert_auth: config.client_transport_security.client_cert_auth,
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) struct Credentials<'a> {
 }
 
 /// What proves a login that is still to be replicated.
-pub(crate) struct Ticket {
+pub(crate) struct PendingToken {
     /// What the log says about the token.
     pub(crate) digest: Option<TokenDigest>,
     text: String,
@@ -106,16 +106,16 @@ pub enum TokenError {
 /// One member's side of authentication; see the module.
 #[derive(Debug)]
 pub struct AuthService {
-    node: Node,
-    switch: Arc<AtomicBool>,
-    kind: Kind,
+    node: RaftNode,
+    enabled: Arc<AtomicBool>,
+    provider: TokenProvider,
     hasher: Hasher,
-    certificates_name_users: bool,
+    client_cert_auth: bool,
     started: Instant,
 }
 
 #[derive(Debug)]
-enum Kind {
+enum TokenProvider {
     Simple(Mutex<Tokens>),
     Jwt(Box<Jwt>),
 }
@@ -125,18 +125,18 @@ impl AuthService {
     ///
     /// # Errors
     /// [`KeyError`] where the keys of signed tokens cannot be used.
-    pub fn new(node: Node, options: &Options) -> Result<Arc<Self>, KeyError> {
-        let switch = node.state().read().auth_switch();
-        let kind = match &options.token {
-            AuthToken::Simple => Kind::Simple(Mutex::new(Tokens::new(options.token_ttl))),
-            AuthToken::Jwt(jwt) => Kind::Jwt(Box::new(Jwt::load(jwt)?)),
+    pub fn new(node: RaftNode, options: &Options) -> Result<Arc<Self>, KeyError> {
+        let enabled = node.state().read().auth_enabled_flag();
+        let provider = match &options.token {
+            AuthToken::Simple => TokenProvider::Simple(Mutex::new(Tokens::new(options.token_ttl))),
+            AuthToken::Jwt(jwt) => TokenProvider::Jwt(Box::new(Jwt::load(jwt)?)),
         };
         Ok(Arc::new(Self {
             node,
-            switch,
-            kind,
+            enabled,
+            provider,
             hasher: Hasher::new(options.bcrypt_cost),
-            certificates_name_users: options.certificates_name_users,
+            client_cert_auth: options.client_cert_auth,
             started: Instant::now(),
         }))
     }
@@ -144,17 +144,17 @@ impl AuthService {
     /// Takes in what happened to logins and lets go of expired tokens; returns when the node
     /// stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !self.node.is_stopped() {
             ticks.tick().await;
-            match &self.kind {
-                Kind::Simple(tokens) => {
+            match &self.provider {
+                TokenProvider::Simple(tokens) => {
                     let mut tokens = tokens.lock();
-                    self.take_changes(&mut tokens);
+                    self.apply_login_changes(&mut tokens);
                     tokens.expire(self.now_ms());
                 }
-                Kind::Jwt(_) => {
+                TokenProvider::Jwt(_) => {
                     if self.node.state().read().has_login_changes() {
                         let _ = self.node.state().write().take_login_changes();
                     }
@@ -165,7 +165,7 @@ impl AuthService {
 
     /// Authentication is on, as far as this member has applied.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.switch.load(Ordering::Acquire)
+        self.enabled.load(Ordering::Acquire)
     }
 
     /// Passwords in, hashes out.
@@ -182,7 +182,7 @@ impl AuthService {
         if let Some(token) = credentials.token {
             return self.token_user(token).await.unwrap_or(Caller::InvalidToken);
         }
-        let trusts_name = self.certificates_name_users && !credentials.from_gateway;
+        let trusts_name = self.client_cert_auth && !credentials.from_gateway;
         match credentials.certificate_cn {
             Some(name) if trusts_name && !name.is_empty() => {
                 Caller::User { name: name.into(), auth_revision: self.auth_revision() }
@@ -199,20 +199,20 @@ impl AuthService {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
-        match &self.kind {
-            Kind::Jwt(jwt) => {
-                let claims = jwt.verify(token, self.node.since_1970().as_secs())?;
+        match &self.provider {
+            TokenProvider::Jwt(jwt) => {
+                let claims = jwt.verify(token, self.node.unix_time().as_secs())?;
                 let (name, auth_revision) = (claims.username.into(), claims.revision);
                 Some(Caller::User { name, auth_revision })
             }
-            Kind::Simple(known) => {
+            TokenProvider::Simple(table) => {
                 let (random, index) = token.rsplit_once('.')?;
-                let index = tokens::index(index)?;
+                let index = tokens::parse_index(index)?;
                 self.wait_applied(index).await?;
                 let auth_revision = self.auth_revision();
-                let mut known = known.lock();
-                self.take_changes(&mut known);
-                let name = known.renew(&tokens::digest(random), index, self.now_ms())?;
+                let mut table = table.lock();
+                self.apply_login_changes(&mut table);
+                let name = table.renew(&tokens::digest(random), index, self.now_ms())?;
                 Some(Caller::User { name, auth_revision })
             }
         }
@@ -224,36 +224,36 @@ impl AuthService {
         if *next.borrow() > index {
             return Some(());
         }
-        let there = next.wait_for(|&next| next > index);
-        tokio::time::timeout(LOGIN_WAIT_MAX, there).await.ok()?.ok()?;
+        let applied = next.wait_for(|&next| next > index);
+        tokio::time::timeout(LOGIN_APPLY_TIMEOUT, applied).await.ok()?.ok()?;
         Some(())
     }
 
     /// Under the lock of the tokens, so that changes are taken in in their order.
-    fn take_changes(&self, tokens: &mut Tokens) {
+    fn apply_login_changes(&self, tokens: &mut Tokens) {
         if !self.node.state().read().has_login_changes() {
             return;
         }
         let changes = self.node.state().write().take_login_changes();
-        tokens.take_in(changes, self.now_ms());
+        tokens.apply(changes, self.now_ms());
     }
 
     /// Makes the token of a user whose password was right at `auth_revision`.
-    pub(crate) fn issue(&self, name: &str, auth_revision: u64) -> Result<Ticket, TokenError> {
-        match &self.kind {
-            Kind::Simple(_) => {
+    pub(crate) fn issue(&self, name: &str, auth_revision: u64) -> Result<PendingToken, TokenError> {
+        match &self.provider {
+            TokenProvider::Simple(_) => {
                 let text = tokens::random().ok_or(TokenError::Failed)?;
-                Ok(Ticket { digest: Some(tokens::digest(&text)), text })
+                Ok(PendingToken { digest: Some(tokens::digest(&text)), text })
             }
-            Kind::Jwt(jwt) => {
-                let text = jwt.sign(name, auth_revision, self.node.since_1970().as_secs())?;
-                Ok(Ticket { digest: None, text })
+            TokenProvider::Jwt(jwt) => {
+                let text = jwt.sign(name, auth_revision, self.node.unix_time().as_secs())?;
+                Ok(PendingToken { digest: None, text })
             }
         }
     }
 }
 
-impl Ticket {
+impl PendingToken {
     /// The token, once the login is applied at `index`.
     pub(crate) fn token(self, index: u64) -> String {
         if self.digest.is_some() { format!("{}.{index}", self.text) } else { self.text }

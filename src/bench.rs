@@ -30,4 +30,4 @@ mod wire;
 pub use load::{Observer, run};
 pub use plan::{Op, Plan, Protocol, Stop};
 pub use progress::Progress;
-pub use stats::{Failed, Latency, Summary};
+pub use stats::{FailureCount, Latency, Summary};

@@ -2,24 +2,24 @@
 //! gives way to a better center, takes the votes of lost ones, brings in learners and knows who confirms writes for the
 //! other site.
 
+mod demotion;
 pub(crate) mod durability;
 mod learners;
 mod placement;
 pub mod planning;
 mod preference;
 mod remote;
-mod votes;
 pub(crate) mod watermark;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tripod_raft::{Node, Peer};
+use tripod_raft::{Peer, RaftNode};
 
 use crate::{centers::durability::SitePolicy, config::Config};
 
 /// All of it, until the member stops. Costs next to nothing where no center is configured.
 pub(super) fn run(
-    node: &Node,
+    node: &RaftNode,
     member_id: u64,
     config: &Config,
     initial_learners: BTreeMap<u64, (String, Peer)>,
@@ -27,12 +27,12 @@ pub(super) fn run(
 ) -> impl Future<Output = ()> + Send + 'static {
     let (center, site) = (config.center.clone(), config.site.clone());
     let order: Arc<[String]> = config.leader_preference.clone().into();
-    let lead = preference::keep(node.clone(), center.clone(), order);
-    let votes = votes::keep(node.clone(), config.lost_center_timeout);
+    let preference = preference::run(node.clone(), center.clone(), order);
+    let demotion = demotion::run(node.clone(), config.lost_center_timeout);
     let learners = learners::add(node.clone(), initial_learners);
-    let place = placement::publish(node.clone(), member_id, center, site);
-    let remote = remote::keep(node.clone(), sites);
+    let placement = placement::publish(node.clone(), member_id, center, site);
+    let remote = remote::run(node.clone(), sites);
     async move {
-        tokio::join!(lead, votes, learners, place, remote);
+        tokio::join!(preference, demotion, learners, placement, remote);
     }
 }

@@ -7,17 +7,17 @@
 mod auth;
 mod budget;
 mod concurrency;
+mod convenience;
 mod delete;
 mod downgrade;
 mod durability;
 mod error;
-mod follow;
 mod lease;
+mod list_watch;
 mod maintenance;
 mod members;
-mod meters;
+mod metrics;
 pub(crate) mod overview;
-mod program;
 mod reserved;
 mod snapshot;
 mod thread;
@@ -28,23 +28,23 @@ pub mod watch;
 use std::sync::Arc;
 
 pub use auth::AuthStatus;
-use budget::AnswerBudget;
 pub(crate) use budget::Budgeted;
+use budget::ResponseBudget;
 use bytes::Bytes;
-pub use concurrency::{LeaderKey, Observer};
-pub use error::{DowngradeRefused, Error, MemberRefused};
-pub use follow::{Followed, Follower};
-pub use lease::{LeaseRemaining, LeaseService};
-pub(crate) use maintenance::hash_of;
+pub use concurrency::{ElectionObserver, LeaderKey};
+pub use convenience::{CasOutcome, Listing};
+pub use error::{DowngradeError, Error, MembershipError};
+pub use lease::{LeaseService, LeaseTimeToLive};
+pub use list_watch::{ListWatcher, WatchEvent};
+pub(crate) use maintenance::compute_kv_hash;
 pub use maintenance::{KvHash, MemberInfo, Status};
-pub use meters::{ClientReading, Upkeep};
-pub use program::{Listing, Swap};
+pub use metrics::{ClientStats, MaintenanceMetrics};
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
-use tripod_raft::{Answer, Node, Submitter};
-pub use tripod_raft::{Leadership, Leads};
+pub use tripod_raft::{LeaderState, Leadership};
+use tripod_raft::{ProposeResponse, RaftNode, Submitter};
 use tripod_storage::{
     Rejected, Revision,
-    auth::{Ask, Caller},
+    auth::{AccessRequest, Caller},
     command::{
         AlarmAction, AlarmKind, Command, Compact, Put, PutResponse, Range, RangeResponse, Response,
     },
@@ -106,12 +106,12 @@ pub struct Header {
 }
 
 /// An answer and its header.
-pub type Answered<T> = Result<(Header, T), Error>;
+pub type ClientResult<T> = Result<(Header, T), Error>;
 
 /// See the module's text.
 #[derive(Clone, Debug)]
 pub struct Client {
-    node: Node,
+    node: RaftNode,
     submitter: Submitter,
     identity: Arc<Identity>,
     limits: Limits,
@@ -122,16 +122,16 @@ pub struct Client {
     caller: Caller,
     /// What writes wait for; else what the configuration says.
     durability: Option<Durability>,
-    sites: Arc<SitePolicy>,
+    site_policy: Arc<SitePolicy>,
     workloads: overview::Workloads,
     /// The orchestrator's keys are kept from callers without proof; see `reserved`.
-    reserves: bool,
+    protect_reserved: bool,
     /// It belongs to the member itself: a learner answers it, too.
-    is_own: bool,
+    is_internal: bool,
     snapshots: snapshot::Slots,
-    meters: meters::Meters,
+    metrics: metrics::ClientMetrics,
     /// Shared by all clients of a member.
-    answers: AnswerBudget,
+    response_budget: ResponseBudget,
 }
 
 impl Client {
@@ -139,7 +139,7 @@ impl Client {
     #[must_use]
     #[expect(clippy::too_many_arguments, reason = "one caller, the composition root")]
     pub(crate) fn new(
-        node: Node,
+        node: RaftNode,
         submitter: Submitter,
         identity: Arc<Identity>,
         limits: Limits,
@@ -149,8 +149,8 @@ impl Client {
         auth: Arc<AuthService>,
     ) -> Self {
         let (caller, snapshots) = (Caller::System, snapshot::Slots::default());
-        let meters = meters::Meters::new(Arc::clone(&dispatcher));
-        let answers = AnswerBudget::default();
+        let metrics = metrics::ClientMetrics::new(Arc::clone(&dispatcher));
+        let response_budget = ResponseBudget::default();
         Self {
             node,
             submitter,
@@ -162,13 +162,13 @@ impl Client {
             auth,
             caller,
             durability: Some(Durability::Quorum),
-            sites: Arc::default(),
+            site_policy: Arc::default(),
             workloads: overview::Workloads::default(),
-            reserves: false,
-            is_own: false,
+            protect_reserved: false,
+            is_internal: false,
             snapshots,
-            meters,
-            answers,
+            metrics,
+            response_budget,
         }
     }
 
@@ -176,25 +176,25 @@ impl Client {
     /// the one and runs the other.
     pub(crate) fn fork(&self) -> Self {
         let dispatcher = Dispatcher::new(self.node.clone());
-        let meters = self.meters.fork(Arc::clone(&dispatcher));
-        Self { submitter: self.node.submitter(), dispatcher, meters, ..self.clone() }
+        let metrics = self.metrics.fork(Arc::clone(&dispatcher));
+        Self { submitter: self.node.submitter(), dispatcher, metrics, ..self.clone() }
     }
 
     /// The same client for a part of this member, which works on learners as everywhere: they pass on what
     /// only others can decide.
-    pub(crate) fn of_member(&self) -> Self {
-        Self { is_own: true, ..self.clone() }
+    pub(crate) fn internal(&self) -> Self {
+        Self { is_internal: true, ..self.clone() }
     }
 
     /// What this member's clients have counted, on all threads.
     #[must_use]
-    pub fn reading(&self) -> ClientReading {
-        self.meters.read()
+    pub fn stats(&self) -> ClientStats {
+        self.metrics.read()
     }
 
     /// How maintenance went that was asked of this member.
-    pub(crate) fn upkeep(&self) -> &Upkeep {
-        &self.meters.upkeep
+    pub(crate) fn maintenance_metrics(&self) -> &MaintenanceMetrics {
+        &self.metrics.maintenance
     }
 
     /// Leases that this member renewed while it led.
@@ -219,15 +219,15 @@ impl Client {
     /// Ends when no leader was known for three election timeouts.
     pub(crate) async fn leader_lost(&self) {
         let timeout = self.node.config().election_timeout();
-        let mut without = 0;
-        while without < LEADERLESS_TIMEOUTS {
+        let mut leaderless = 0;
+        while leaderless < LEADERLESS_TIMEOUTS {
             tokio::time::sleep(timeout).await;
-            without = if self.node.live_leader().is_some() { 0 } else { without + 1 };
+            leaderless = if self.node.live_leader().is_some() { 0 } else { leaderless + 1 };
         }
     }
 
     /// The consensus node under this client.
-    pub(crate) fn node(&self) -> &Node {
+    pub(crate) fn node(&self) -> &RaftNode {
         &self.node
     }
 
@@ -244,13 +244,13 @@ impl Client {
     }
 
     /// Makes headers like [`Client::header`], for those who outlive the client.
-    pub(crate) fn headers(&self) -> Headers {
-        Headers { node: self.node.clone(), identity: Arc::clone(&self.identity) }
+    pub(crate) fn header_factory(&self) -> HeaderFactory {
+        HeaderFactory { node: self.node.clone(), identity: Arc::clone(&self.identity) }
     }
 
     /// A header at the store's present revision.
     #[must_use]
-    pub fn header_now(&self) -> Header {
+    pub fn current_header(&self) -> Header {
         self.header(self.node.state().read().revision())
     }
 
@@ -264,17 +264,17 @@ impl Client {
     /// revision, the availability errors without a leader.
     ///
     /// Source: etcd `RangeRequest`.
-    pub async fn range(&self, range: Range, serializable: bool) -> Answered<RangeResponse> {
-        let (header, Budgeted { answer, .. }) = self.range_budgeted(range, serializable).await?;
-        Ok((header, answer))
+    pub async fn range(&self, range: Range, serializable: bool) -> ClientResult<RangeResponse> {
+        let (header, Budgeted { response, .. }) = self.range_budgeted(range, serializable).await?;
+        Ok((header, response))
     }
 
     /// Whether a read would be answered now, on a learner too, which answers linearizable ones to
     /// nobody else. A member that is to vote is not well before it does.
     pub(crate) async fn check_read(&self, serializable: bool) -> Result<(), Error> {
-        self.refuse_removed()?;
+        self.check_running()?;
         if !serializable {
-            if self.node.awaits_its_vote() {
+            if self.node.is_pending_voter() {
                 return Err(Error::Learner);
             }
             self.submitter.read_index().await?;
@@ -289,91 +289,91 @@ impl Client {
         &self,
         range: Range,
         serializable: bool,
-    ) -> Answered<Budgeted<RangeResponse>> {
+    ) -> ClientResult<Budgeted<RangeResponse>> {
         validate::range(&range)?;
         if serializable {
-            self.refuse_removed()?;
+            self.check_running()?;
         } else {
-            self.refuse_learner()?;
+            self.check_not_learner()?;
             self.submitter.read_index().await?;
         }
         let response = self.read_range(&range).await?;
-        self.meters.count_ranges(1);
-        Ok((self.header(response.answer.revision), response))
+        self.metrics.count_ranges(1);
+        Ok((self.header(response.response.revision), response))
     }
 
     /// Whole answer at once where it is small or sorted by the state machine; page by page at
     /// one revision where it is a long plain range.
     async fn read_range(&self, range: &Range) -> Result<Budgeted<RangeResponse>, Error> {
-        let plain = range.sort_order == 0 && range.sort_target == 0;
+        let unsorted = range.sort_order == 0 && range.sort_target == 0;
         let bounded = range.limit > 0 && range.limit <= RANGE_PAGE_KEYS as i64;
         let filtered = range.min_mod_revision != 0
             || range.max_mod_revision != 0
             || range.min_create_revision != 0
             || range.max_create_revision != 0;
         if range.range_end.is_empty() || range.count_only {
-            return Ok(self.read_whole(range)?.into());
+            return Ok(self.read_unpaged(range)?.into());
         }
         if bounded {
-            return Ok(self.answers.admit(self.read_whole(range)?).await);
+            return Ok(self.response_budget.admit(self.read_unpaged(range)?).await);
         }
-        if filtered || !plain {
-            let sample = self.read_whole(&budget::sample_of(range))?;
+        if filtered || !unsorted {
+            let sample = self.read_unpaged(&budget::sample_range(range))?;
             let bytes = budget::estimate(&sample, 0);
             drop(sample);
-            let share = self.answers.take_if_long(bytes).await;
-            return Ok(Budgeted { answer: self.read_whole(range)?, share });
+            let permit = self.response_budget.acquire_if_large(bytes).await;
+            return Ok(Budgeted { response: self.read_unpaged(range)?, permit });
         }
         let first = Range { limit: RANGE_PAGE_KEYS as i64, ..range.clone() };
-        let mut response = self.read_whole(&first)?;
+        let mut response = self.read_unpaged(&first)?;
         if !response.more {
-            return Ok(self.answers.admit(response).await);
+            return Ok(self.response_budget.admit(response).await);
         }
         let bytes = budget::estimate(&response, range.limit);
-        let mut share = self.answers.try_take(bytes);
-        if share.is_none() {
+        let mut permit = self.response_budget.try_acquire(bytes);
+        if permit.is_none() {
             // Whoever waits holds nothing.
             drop(response);
-            share = Some(self.answers.take(bytes).await);
-            response = self.read_whole(&first)?;
+            permit = Some(self.response_budget.acquire(bytes).await);
+            response = self.read_unpaged(&first)?;
         }
         let limit = usize::try_from(range.limit).unwrap_or_default();
-        let wanted = if limit > 0 { limit } else { usize::MAX };
+        let keys_max = if limit > 0 { limit } else { usize::MAX };
         let revision = if range.revision > 0 { range.revision } else { response.revision };
         let pinned = range.revision > 0;
-        while response.more && response.kvs.len() < wanted {
+        while response.more && response.kvs.len() < keys_max {
             tokio::task::yield_now().await;
             let Some(last) = response.kvs.last() else { break };
             let mut key = last.key.to_vec();
             key.push(0);
-            let left = wanted - response.kvs.len();
+            let remaining = keys_max - response.kvs.len();
             let page = Range {
                 key: key.into(),
-                limit: left.min(RANGE_PAGE_KEYS) as i64,
+                limit: remaining.min(RANGE_PAGE_KEYS) as i64,
                 revision,
                 ..range.clone()
             };
-            let page = match self.read_whole(&page) {
+            let page = match self.read_unpaged(&page) {
                 // Compacted between two pages: the newest state is as good an answer.
                 Err(Error::Rejected(Rejected::Compacted { .. })) if !pinned => {
-                    return Ok(Budgeted { answer: self.read_whole(range)?, share });
+                    return Ok(Budgeted { response: self.read_unpaged(range)?, permit });
                 }
                 page => page?,
             };
             response.more = page.more;
             response.kvs.extend(page.kvs);
         }
-        Ok(Budgeted { answer: response, share })
+        Ok(Budgeted { response, permit })
     }
 
-    fn read_whole(&self, range: &Range) -> Result<RangeResponse, Error> {
+    fn read_unpaged(&self, range: &Range) -> Result<RangeResponse, Error> {
         let read = {
-            let machine = self.node.state().read();
-            self.authorize(&machine, &Ask::Range(range))?;
-            machine.range(range)
+            let state = self.node.state().read();
+            self.authorize(&state, &AccessRequest::Range(range))?;
+            state.range(range)
         };
         match read {
-            Ok(answer) => Ok(answer?),
+            Ok(response) => Ok(response?),
             Err(error) => {
                 self.node.fail(&error);
                 Err(Error::Stopped)
@@ -388,7 +388,7 @@ impl Client {
     /// unknown lease, the availability errors without a quorum.
     ///
     /// Source: etcd `PutRequest`.
-    pub async fn put(&self, put: Put) -> Answered<PutResponse> {
+    pub async fn put(&self, put: Put) -> ClientResult<PutResponse> {
         validate::put(&put)?;
         self.check_size(put.key.len() + put.value.len())?;
         let (header, response) = self.propose(Command::Put(put)).await?;
@@ -405,11 +405,11 @@ impl Client {
     /// [`Error::Rejected`] for a revision that is compacted already or in the future.
     ///
     /// Source: etcd `CompactionRequest`.
-    pub async fn compact(&self, revision: Revision, physical: bool) -> Answered<()> {
+    pub async fn compact(&self, revision: Revision, physical: bool) -> ClientResult<()> {
         let command = Command::Compact(Compact { revision });
         let (header, _) = self.propose(command).await?;
         if physical {
-            self.node.compaction_done().await;
+            self.node.wait_compacted().await;
         }
         Ok((header, ()))
     }
@@ -420,28 +420,28 @@ impl Client {
             return Ok(());
         }
         // Who shows a bad token hears of that first.
-        self.permit(&Ask::Known)?;
+        self.check_permission(&AccessRequest::Authenticated)?;
         Err(Error::TooLarge)
     }
 
     /// Sends a command through the log; the answer comes after this member has applied it.
-    async fn propose(&self, command: Command) -> Answered<Response> {
-        self.refuse_learner()?;
-        let wanted = self.durability_now(&command)?;
+    async fn propose(&self, command: Command) -> ClientResult<Response> {
+        self.check_not_learner()?;
+        let requested = self.effective_durability(&command)?;
         let over_quota = self.is_over_quota(&command);
-        let command = self.signed(command).await?;
+        let command = self.attach_caller(command).await?;
         if over_quota {
             return Err(self.raise_no_space().await);
         }
-        let Answer { applied, term, index } = self.submitter.propose(command).await?;
+        let ProposeResponse { applied, term, index } = self.submitter.propose(command).await?;
         let header = self.header(applied.revision);
         let response = applied.outcome?;
-        let durability = self.reach_durability(wanted, index, header.revision).await?;
+        let durability = self.wait_for_durability(requested, index, header.revision).await?;
         Ok((Header { raft_term: term, durability, ..header }, response))
     }
 
     /// Refuses what needs space while there is none, and everything while the cluster is corrupt.
-    async fn refuse_under_alarm(&self, command: &Command) -> Result<(), Error> {
+    async fn check_alarms(&self, command: &Command) -> Result<(), Error> {
         if self.is_over_quota(command) {
             return Err(self.raise_no_space().await);
         }
@@ -469,30 +469,30 @@ impl Client {
         Rejected::NoSpace.into()
     }
 
-    fn refuse_learner(&self) -> Result<(), Error> {
-        if self.node.is_learner() && !self.is_own { Err(Error::Learner) } else { Ok(()) }
+    fn check_not_learner(&self) -> Result<(), Error> {
+        if self.node.is_learner() && !self.is_internal { Err(Error::Learner) } else { Ok(()) }
     }
 
-    fn refuse_removed(&self) -> Result<(), Error> {
+    fn check_running(&self) -> Result<(), Error> {
         if self.node.is_stopped() { Err(Error::Stopped) } else { Ok(()) }
     }
 }
 
 /// See [`Client::headers`].
 #[derive(Clone, Debug)]
-pub(crate) struct Headers {
-    node: Node,
+pub(crate) struct HeaderFactory {
+    node: RaftNode,
     identity: Arc<Identity>,
 }
 
-impl Headers {
+impl HeaderFactory {
     /// A header at `revision`, with the present term.
-    pub(crate) fn at(&self, revision: Revision) -> Header {
+    pub(crate) fn at_revision(&self, revision: Revision) -> Header {
         header(&self.node, &self.identity, revision)
     }
 }
 
-fn header(node: &Node, identity: &Identity, revision: Revision) -> Header {
+fn header(node: &RaftNode, identity: &Identity, revision: Revision) -> Header {
     let Identity { cluster_id, member_id, .. } = *identity;
     Header {
         cluster_id,
@@ -518,7 +518,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 
 /// The state machine answered another kind of command: it is broken, and the request's fate is
 /// unknown. What it answered may hold values, so the log gets its kind alone.
-fn unexpected<T>(response: &Response) -> Answered<T> {
+fn unexpected<T>(response: &Response) -> ClientResult<T> {
     let kind = std::mem::discriminant(response);
     tracing::error!(?kind, "the state machine answered another kind of command");
     Err(Error::Stopped)

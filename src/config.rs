@@ -367,13 +367,14 @@ impl Config {
             (&self.listen_peer_urls, &mut self.initial_advertise_peer_urls, DEFAULT_PEER_URL),
             (&self.listen_client_urls, &mut self.advertise_client_urls, DEFAULT_CLIENT_URL),
         ];
-        let is_open = |listen: &Urls| listen.first().filter(|url| url.host() == "0.0.0.0").cloned();
-        let open = pairs.into_iter().filter_map(|(listen, advertised, default)| {
-            Some((is_open(listen).filter(|_| advertised.to_string() == default)?, advertised))
+        let wildcard_url =
+            |listen: &Urls| listen.first().filter(|url| url.host() == "0.0.0.0").cloned();
+        let wildcards = pairs.into_iter().filter_map(|(listen, advertised, default)| {
+            Some((wildcard_url(listen).filter(|_| advertised.to_string() == default)?, advertised))
         });
-        let open: Vec<(Url, &mut Urls)> = open.collect();
-        let Some(host) = (!open.is_empty()).then(host).flatten() else { return };
-        for (listen, advertised) in open {
+        let wildcards: Vec<(Url, &mut Urls)> = wildcards.collect();
+        let Some(host) = (!wildcards.is_empty()).then(host).flatten() else { return };
+        for (listen, advertised) in wildcards {
             let scheme = if listen.scheme().is_secure() { "https" } else { "http" };
             let address = SocketAddr::new(host, listen.port());
             if let Ok(urls) = format!("{scheme}://{address}").parse() {
@@ -439,7 +440,7 @@ impl Config {
     }
 
     /// The same, or what Kubernetes' API needs where nobody has said anything.
-    pub fn compaction_beside_api(&self) -> Option<AutoCompaction> {
+    pub fn effective_auto_compaction(&self) -> Option<AutoCompaction> {
         if self.auto_compaction_retention.is_none() {
             return self.orchestrator.compaction();
         }

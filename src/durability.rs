@@ -33,7 +33,7 @@ pub enum WhenSiteLost {
 impl Durability {
     /// Reads `tripod-durability`, a header or metadata.
     #[must_use]
-    pub fn read(value: &[u8]) -> Self {
+    pub fn parse(value: &[u8]) -> Self {
         if value.eq_ignore_ascii_case(b"quorum") {
             Self::Quorum
         } else if value.eq_ignore_ascii_case(b"site") {

@@ -4,21 +4,21 @@ use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, th
 
 use tripod_control_plane::{
     registry::Registry,
-    runtime::controller::{Controller, NewController},
+    runtime::controller::{Controller, ControllerFactory},
 };
 
 use crate::{
     client::Client,
     config::{Config, TlsFiles, Urls},
-    server::{EngineKind, Equipment, Member, StartError},
+    server::{Dependencies, EngineKind, Member, StartError},
 };
 
 /// Starts a [`Tripod`]. Everything has a default but the place of the data.
 #[derive(Clone)]
 pub struct Builder {
     config: Config,
-    memory: bool,
-    controllers: Vec<NewController>,
+    in_memory: bool,
+    controllers: Vec<ControllerFactory>,
 }
 
 impl std::fmt::Debug for Builder {
@@ -37,9 +37,9 @@ pub struct Tripod {
     client: Client,
     registry: Option<Registry>,
     /// Carries the client's answers and events.
-    carrier: JoinHandle<()>,
+    client_thread: JoinHandle<()>,
     /// Of a store in memory.
-    scratch: Option<Scratch>,
+    temp_dir: Option<TempDir>,
 }
 
 impl Tripod {
@@ -53,7 +53,7 @@ impl Tripod {
             listen_peer_urls: Urls::default(),
             ..Config::default()
         };
-        Builder { config, memory: false, controllers: Vec::new() }
+        Builder { config, in_memory: false, controllers: Vec::new() }
     }
 
     /// A client of this member. Clone it freely.
@@ -91,15 +91,15 @@ impl Tripod {
     /// # Errors
     /// [`StartError::Io`] if the scratch directory of a store in memory cannot be removed.
     pub async fn shutdown(self) -> Result<(), StartError> {
-        self.member.hand_over().await;
+        self.member.transfer_leadership().await;
         self.member.shutdown().await;
-        let carrier = self.carrier;
-        if let Ok(Err(_)) = tokio::task::spawn_blocking(move || carrier.join()).await {
+        let client_thread = self.client_thread;
+        if let Ok(Err(_)) = tokio::task::spawn_blocking(move || client_thread.join()).await {
             tracing::error!("the thread of the clients inside the process did not end well");
         }
-        let Some(scratch) = self.scratch else { return Ok(()) };
-        fs::remove_dir_all(&scratch.0).map_err(|source| StartError::Io {
-            action: format!("remove {}", scratch.0.display()),
+        let Some(temp_dir) = self.temp_dir else { return Ok(()) };
+        fs::remove_dir_all(&temp_dir.0).map_err(|source| StartError::Io {
+            action: format!("remove {}", temp_dir.0.display()),
             source,
         })
     }
@@ -116,7 +116,7 @@ impl Builder {
     /// Keeps the data in memory; a log in a scratch directory goes at shutdown.
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.memory = true;
+        self.in_memory = true;
         self
     }
 
@@ -172,9 +172,9 @@ impl Builder {
     #[must_use]
     pub fn controller<C: Controller + 'static>(
         mut self,
-        new: impl Fn() -> C + Send + Sync + 'static,
+        factory: impl Fn() -> C + Send + Sync + 'static,
     ) -> Self {
-        self.controllers.push(Arc::new(move || Box::new(new())));
+        self.controllers.push(Arc::new(move || Box::new(factory())));
         self
     }
 
@@ -193,35 +193,36 @@ impl Builder {
     pub async fn start(mut self) -> Result<Tripod, StartError> {
         let kubernetes = self.config.orchestrator.listen.clone();
         if kubernetes.is_empty() && !self.controllers.is_empty() {
-            let why = "controllers run in the orchestrator: give it an address with Builder::orchestrator";
-            return Err(StartError::Unsupported(why));
+            let reason = "controllers run in the orchestrator: give it an address with Builder::orchestrator";
+            return Err(StartError::Unsupported(reason));
         }
-        let mut scratch = None;
-        if self.memory && self.config.data_dir.as_os_str().is_empty() {
-            let made = Scratch::make().map_err(|source| {
+        let mut temp_dir = None;
+        if self.in_memory && self.config.data_dir.as_os_str().is_empty() {
+            let dir = TempDir::create().map_err(|source| {
                 let action = format!("make a directory in {}", std::env::temp_dir().display());
                 StartError::Io { action, source }
             })?;
-            made.0.clone_into(&mut self.config.data_dir);
-            scratch = Some(made);
+            dir.0.clone_into(&mut self.config.data_dir);
+            temp_dir = Some(dir);
         }
         self.config.complete();
-        let engine = if self.memory { EngineKind::Memory } else { EngineKind::Disk };
-        let equipment = Equipment { engine, controllers: self.controllers, ..Equipment::default() };
-        let member = Member::start_with(self.config, equipment).await?;
+        let engine = if self.in_memory { EngineKind::Memory } else { EngineKind::Disk };
+        let dependencies =
+            Dependencies { engine, controllers: self.controllers, ..Dependencies::default() };
+        let member = Member::start_with(self.config, dependencies).await?;
         if !kubernetes.is_empty() && member.kubernetes_addr().is_none() {
             member.shutdown().await;
-            let why =
+            let reason =
                 format!("Kubernetes' API cannot be served on {kubernetes}: is the port taken?");
-            return Err(StartError::Failed(why));
+            return Err(StartError::Failed(reason));
         }
-        match member.client().on_own_thread() {
-            Ok((client, carrier)) => {
+        match member.client().spawn_thread() {
+            Ok((client, client_thread)) => {
                 let registry = member.registry(&client);
                 if let Some(registry) = &registry {
-                    registry.founded().await;
+                    registry.wait_for_bootstrap().await;
                 }
-                Ok(Tripod { member, client, registry, carrier, scratch })
+                Ok(Tripod { member, client, registry, client_thread, temp_dir })
             }
             Err(source) => {
                 member.shutdown().await;
@@ -233,10 +234,10 @@ impl Builder {
 
 /// A directory that no other store has ever used. It goes with this, whatever becomes of the start.
 #[derive(Debug)]
-struct Scratch(PathBuf);
+struct TempDir(PathBuf);
 
-impl Scratch {
-    fn make() -> io::Result<Self> {
+impl TempDir {
+    fn create() -> io::Result<Self> {
         use ring::rand::SecureRandom as _;
         let mut random = [0; 8];
         let random_failed = |_| io::Error::other("the system gives no random numbers");
@@ -248,7 +249,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // After a shutdown it is gone.
         let _ = fs::remove_dir_all(&self.0);
@@ -263,34 +264,34 @@ mod tests {
     };
 
     use tripod_control_plane::{
-        cache::{Change, snapshot::World},
+        cache::{Change, snapshot::Snapshot},
         object::Key,
         objects::json,
         resources::{deployments, replica_sets},
-        runtime::controller::{Now, Plan, own},
+        runtime::controller::{Now, Plan, key_if_kind},
     };
 
     use super::*;
     use crate::client::{
         Error,
-        watch::{WatchEnd, WatchRequest},
+        watch::{WatchError, WatchRequest},
     };
 
     #[tokio::test]
-    async fn an_embedded_member_has_its_data_when_it_starts_again() {
+    async fn persists_data_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         for start in 0..3 {
             let tripod = Tripod::builder().data_dir(dir.path()).start().await.unwrap();
-            let kept = tripod.client().get("starts").await.unwrap();
+            let stored = tripod.client().get("starts").await.unwrap();
             let expected = (start > 0).then(|| bytes::Bytes::from(start.to_string()));
-            assert_eq!(kept.map(|kv| kv.value), expected);
+            assert_eq!(stored.map(|kv| kv.value), expected);
             tripod.client().set("starts", (start + 1).to_string()).await.unwrap();
             tripod.shutdown().await.unwrap();
         }
     }
 
     #[tokio::test]
-    async fn a_member_ends_when_it_is_dropped_and_gives_its_directory_free_whoever_has_a_client() {
+    async fn drop_stops_member_and_unlocks_data_dir() {
         let dir = tempfile::tempdir().unwrap();
         let start = || Tripod::builder().data_dir(dir.path()).start();
         let tripod = start().await.unwrap();
@@ -299,49 +300,49 @@ mod tests {
         let mut watcher = client.watch(WatchRequest { key: "k".into(), ..WatchRequest::default() });
         let lease = client.lease_grant(0, 60).await.unwrap().1.0;
         client.lock(b"lock", lease).await.unwrap();
-        let waiting = client.clone();
-        let waiting = tokio::spawn(async move { waiting.lock(b"lock", 0).await });
+        let waiter = client.clone();
+        let waiter = tokio::spawn(async move { waiter.lock(b"lock", 0).await });
         while client.list("lock/").await.unwrap().kvs.len() < 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(tripod);
-        assert_eq!(watcher.next().await, Err(WatchEnd::Stopped));
-        assert_eq!(waiting.await.unwrap().unwrap_err(), Error::Stopped);
-        let again = start().await.unwrap();
-        assert!(again.client().get("k").await.unwrap().is_some());
-        again.shutdown().await.unwrap();
+        assert_eq!(watcher.next().await, Err(WatchError::Stopped));
+        assert_eq!(waiter.await.unwrap().unwrap_err(), Error::Stopped);
+        let restarted = start().await.unwrap();
+        assert!(restarted.client().get("k").await.unwrap().is_some());
+        restarted.shutdown().await.unwrap();
         assert_eq!(client.get("k").await, Err(Error::Stopped));
     }
 
     #[tokio::test]
-    async fn a_directory_for_a_store_in_memory_goes_with_it() {
+    async fn shutdown_removes_temp_dir() {
         let tripod = Tripod::builder().in_memory().start().await.unwrap();
-        let dir = tripod.scratch.as_ref().unwrap().0.clone();
+        let dir = tripod.temp_dir.as_ref().unwrap().0.clone();
         assert!(dir.is_dir());
         tripod.shutdown().await.unwrap();
         assert!(!dir.exists());
     }
 
     #[tokio::test]
-    async fn what_cannot_run_is_refused_at_the_start() {
+    async fn start_rejects_invalid_configuration() {
         struct Idle;
         impl Controller for Idle {
             fn name(&self) -> &'static str {
                 "idle"
             }
-            fn touched(&self, _: &Change, _: &World) -> Vec<Key> {
+            fn keys_to_reconcile(&self, _: &Change, _: &Snapshot) -> Vec<Key> {
                 Vec::new()
             }
-            fn reconcile(&self, _: &Key, _: &World, _: Now) -> Plan {
+            fn reconcile(&self, _: &Key, _: &Snapshot, _: Now) -> Plan {
                 Plan::default()
             }
         }
-        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let taken = taken.local_addr().unwrap().to_string();
+        let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let occupied = occupied.local_addr().unwrap().to_string();
         let builder = || Tripod::builder().in_memory();
-        for (builder, why) in [
+        for (builder, reason) in [
             (builder().controller(|| Idle), "Builder::orchestrator"),
-            (builder().orchestrator(taken), "is the port taken?"),
+            (builder().orchestrator(occupied), "the port may be in use"),
             (
                 builder().configure(|config| {
                     config.auto_compaction_retention = Some("one hour".to_owned());
@@ -349,33 +350,33 @@ mod tests {
                 "one hour",
             ),
         ] {
-            let refused = builder.start().await.unwrap_err().to_string();
-            assert!(refused.contains(why), "{refused}");
+            let error = builder.start().await.unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
     /// It fails at every Deployment.
-    struct Careless(Arc<AtomicU32>);
+    struct Panicking(Arc<AtomicU32>);
 
-    impl Controller for Careless {
+    impl Controller for Panicking {
         fn name(&self) -> &'static str {
             "careless"
         }
-        fn touched(&self, change: &Change, _: &World) -> Vec<Key> {
-            own(change, deployments()).into_iter().collect()
+        fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
+            key_if_kind(change, deployments()).into_iter().collect()
         }
-        fn reconcile(&self, _: &Key, _: &World, _: Now) -> Plan {
+        fn reconcile(&self, _: &Key, _: &Snapshot, _: Now) -> Plan {
             self.0.fetch_add(1, Ordering::SeqCst);
             panic!("as the test wants it")
         }
     }
 
     #[tokio::test]
-    async fn a_controller_that_panics_stops_no_other_and_is_asked_again() {
-        let asked = Arc::<AtomicU32>::default();
-        let of_controller = Arc::clone(&asked);
+    async fn controller_panic_is_isolated_and_retried() {
+        let calls = Arc::<AtomicU32>::default();
+        let controller_calls = Arc::clone(&calls);
         let builder = Tripod::builder().in_memory().orchestrator("127.0.0.1:0");
-        let builder = builder.controller(move || Careless(Arc::clone(&of_controller)));
+        let builder = builder.controller(move || Panicking(Arc::clone(&controller_calls)));
         let tripod = builder.start().await.unwrap();
         let registry = tripod.registry().unwrap();
         for count in 1..=2 {
@@ -387,19 +388,20 @@ mod tests {
                 } },
             });
             registry.create(deployments(), "default", deployment, false).await.unwrap();
-            let made = || registry.hub.objects(replica_sets(), "default").len();
-            let both = async {
-                while made() < count || (asked.load(Ordering::SeqCst) as usize) < count {
+            let replica_set_count = || registry.cache.objects(replica_sets(), "default").len();
+            let reconciled = async {
+                while replica_set_count() < count || (calls.load(Ordering::SeqCst) as usize) < count
+                {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
+            tokio::time::timeout(Duration::from_secs(30), reconciled).await.unwrap();
         }
         tripod.shutdown().await.unwrap();
     }
 
     #[tokio::test]
-    async fn an_embedded_member_serves_tls_and_refuses_half_a_setting() {
+    async fn serves_tls_and_rejects_incomplete_tls_config() {
         let urls: Urls = "https://127.0.0.1:0".parse().unwrap();
         let generated = TlsFiles { auto_tls: true, ..TlsFiles::default() };
         let dir = tempfile::tempdir().unwrap();
@@ -407,18 +409,18 @@ mod tests {
             let data = dir.path().join("data");
             Tripod::builder().in_memory().data_dir(data).client_urls(urls.clone()).client_tls(files)
         };
-        for (what, files) in [
+        for (case, files) in [
             ("no certificate", TlsFiles::default()),
             ("nobody to verify clients", TlsFiles { client_cert_auth: true, ..generated.clone() }),
         ] {
-            let refused = builder(files).start().await.unwrap_err();
-            assert!(matches!(refused, StartError::Config(_)), "{what}: {refused}");
+            let error = builder(files).start().await.unwrap_err();
+            assert!(matches!(error, StartError::Config(_)), "{case}: {error}");
         }
         let tripod = builder(generated).start().await.unwrap();
         let address = tripod.client_addrs()[0];
         let connector = crate::net::tls::Connector::new(
             crate::net::tls::Settings::default(),
-            crate::net::tls::Trust::Anyone,
+            crate::net::tls::Trust::Insecure,
         );
         let socket = tokio::net::TcpStream::connect(address).await.unwrap();
         connector.unwrap().connect(socket, "127.0.0.1").await.unwrap();

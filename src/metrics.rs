@@ -6,13 +6,13 @@
 //! something untrue is left out; `docs/metrics.md` lists all, and those that are missing.
 
 pub mod calls;
+mod components;
 mod families;
-mod parts;
 mod process;
 mod reports;
 mod text;
 
 pub use self::{
-    families::{HealthCounts, Source},
+    families::{HealthCounts, MetricsSource},
     text::CONTENT_TYPE,
 };

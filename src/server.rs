@@ -9,20 +9,20 @@ mod compactor;
 mod corruption;
 mod dirs;
 mod error;
-mod founders;
+mod guard;
 mod health;
 mod housekeeping;
 mod identity;
+mod initial_cluster;
 mod join;
-mod leaving;
+mod leadership;
 mod observe;
-mod opened;
 mod orchestrator;
 mod peers;
 mod publish;
 pub mod restore;
-mod running;
 mod security;
+mod startup;
 mod store;
 
 use std::{net::SocketAddr, rc::Rc, sync::Arc};
@@ -30,15 +30,15 @@ use std::{net::SocketAddr, rc::Rc, sync::Arc};
 use clients::bind_clients;
 pub use corruption::Mismatch;
 pub use error::StartError;
+use guard::RaftGuard;
 pub use join::JoinError;
-use opened::Opened;
-pub use orchestrator::kubeconfig_of;
+pub use orchestrator::kubeconfig_path;
 use publish::publish;
-use running::Running;
+use startup::StartingMember;
 use tokio::sync::watch;
-use tripod_control_plane::{registry::Registry, runtime::controller::NewController};
-use tripod_raft::Node;
-pub use tripod_raft::{Platform, ThisMachine};
+use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
+use tripod_raft::RaftNode;
+pub use tripod_raft::{Platform, SystemPlatform};
 
 use crate::{
     client::{Client, v2::V2Service},
@@ -72,33 +72,37 @@ pub enum EngineKind {
 }
 
 /// What a member is made with besides its settings.
-pub struct Equipment {
+pub struct Dependencies {
     /// Where the state goes behind the log.
     pub engine: EngineKind,
     /// Wall time, randomness and threads of consensus and clients; the files of log, received snapshots and identity. The
     /// data directory is found and locked on the real file system, where [`EngineKind::Disk`] has its store too.
     pub platform: Arc<dyn Platform>,
     /// They run beside the orchestrator's own.
-    pub controllers: Vec<NewController>,
+    pub controllers: Vec<ControllerFactory>,
 }
 
-impl Default for Equipment {
+impl Default for Dependencies {
     fn default() -> Self {
-        Self { engine: EngineKind::Disk, platform: Arc::new(ThisMachine), controllers: Vec::new() }
+        Self {
+            engine: EngineKind::Disk,
+            platform: Arc::new(SystemPlatform),
+            controllers: Vec::new(),
+        }
     }
 }
 
 /// A running member. Dropped, it begins to stop; [`Member::shutdown`] waits until it has.
 pub struct Member {
-    node: Running,
+    node: RaftGuard,
     client: Client,
     v2: Arc<V2Service>,
-    observing: observe::Observing,
+    diagnostics: observe::Diagnostics,
     /// All that is served, each API with its ports; the last one ends first.
     frontends: Vec<FrontendHandle>,
     client_addrs: Vec<SocketAddr>,
     metrics_addrs: Vec<SocketAddr>,
-    orchestrator: Option<orchestrator::Started>,
+    orchestrator: Option<orchestrator::OrchestratorHandle>,
     /// Centers that should lead.
     leader_preference: Vec<String>,
     failed: watch::Receiver<Option<String>>,
@@ -117,52 +121,65 @@ impl Member {
     /// # Errors
     /// [`StartError`]; nothing of the member is left running.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_with(config, Equipment::default()).await
+        Self::start_with(config, Dependencies::default()).await
     }
 
     /// As [`Member::start`], with other equipment. Without client URLs it serves only the program it is in.
     ///
     /// # Errors
     /// As [`Member::start`].
-    pub async fn start_with(mut config: Config, equipment: Equipment) -> Result<Self, StartError> {
-        let Equipment { engine, platform, controllers } = equipment;
+    pub async fn start_with(
+        mut config: Config,
+        dependencies: Dependencies,
+    ) -> Result<Self, StartError> {
+        let Dependencies { engine, platform, controllers } = dependencies;
         // A program that embeds a member may not have asked; half a setting must not serve.
         config.validate_tls()?;
         config.auto_compaction()?;
         let frontend = bind_clients(&config)?;
-        let tls = security::of_peers(&config)?;
+        let tls = security::peer_tls(&config)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
         if !config.discovery_srv.is_empty() {
-            config.initial_cluster = founders::ask_dns(&config).await?;
+            config.initial_cluster = initial_cluster::discover(&config).await?;
         }
         let member_dir = config.data_dir.join(MEMBER_DIR);
-        let (recovering, dir, on) = (config.clone(), member_dir.clone(), Arc::clone(&platform));
-        let recovered =
-            tokio::task::spawn_blocking(move || identity::recover(&recovering, &dir, on));
+        let (task_config, dir, task_platform) =
+            (config.clone(), member_dir.clone(), Arc::clone(&platform));
+        let recovered = tokio::task::spawn_blocking(move || {
+            identity::recover(&task_config, &dir, task_platform)
+        });
         recovered.await.map_err(|_| StartError::Stopped)??;
-        let joined = if identity::is_known(&member_dir) {
+        let joined = if identity::exists(&member_dir) {
             None
         } else {
-            dirs::refuse_etcds(&config, &member_dir)?;
+            dirs::reject_etcd_data(&config, &member_dir)?;
             join::first_start(&config, &*transport).await?
         };
         let monitor = observe::bind(&config)?;
         let io =
             |source| StartError::Io { action: format!("lock {}", member_dir.display()), source };
-        let dir = dirs::take(&member_dir).await.map_err(io)?;
-        let opening = config.clone();
+        let dir = dirs::lock(&member_dir).await.map_err(io)?;
+        let task_config = config.clone();
         let opened = tokio::task::spawn_blocking(move || {
-            Opened::open(&opening, engine, platform, joined, transport, tls.as_ref(), dir)
+            StartingMember::open(
+                &task_config,
+                engine,
+                platform,
+                joined,
+                transport,
+                tls.as_ref(),
+                dir,
+            )
         });
         let opened = opened.await;
         let opened = opened.map_err(|_| StartError::Stopped)??;
-        let mut member = opened.wire(&config).await?;
+        let mut member = opened.start_services(&config).await?;
         if let Some(bound) = monitor {
-            let serving = observe::serve(bound, member.client.clone(), member.observing.clone());
-            match serving {
-                Ok(serving) => {
-                    member.metrics_addrs = serving.addresses().to_vec();
-                    member.frontends.push(serving);
+            let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
+            match handle {
+                Ok(handle) => {
+                    member.metrics_addrs = handle.addresses().to_vec();
+                    member.frontends.push(handle);
                 }
                 Err(error) => {
                     member.shutdown().await;
@@ -171,7 +188,7 @@ impl Member {
             }
         }
         let joined = tokio::select! {
-            joined = member.join_in(&config) => joined,
+            joined = member.wait_ready(&config) => joined,
             reason = member.failed() => Err(StartError::Failed(reason)),
         };
         if let Err(error) = joined {
@@ -212,7 +229,7 @@ impl Member {
     /// All metrics in the Prometheus text format, as `/metrics` serves them. Blocks briefly.
     #[must_use]
     pub fn metrics(&self) -> String {
-        self.observing.source.render()
+        self.diagnostics.source.render()
     }
 
     /// Ends when the member stops by itself, with the reason.
@@ -236,7 +253,8 @@ impl Member {
 
     /// Stops the member: no more requests, everything acknowledged is on disk.
     pub async fn shutdown(mut self) {
-        let orchestrator = self.orchestrator.take().and_then(orchestrator::Started::stop_serving);
+        let orchestrator =
+            self.orchestrator.take().and_then(orchestrator::OrchestratorHandle::stop_serving);
         self.frontends.extend(orchestrator);
         while let Some(frontend) = self.frontends.pop() {
             let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
@@ -248,13 +266,13 @@ impl Member {
     }
 
     /// What comes between running and serving.
-    async fn join_in(&self, config: &Config) -> Result<(), StartError> {
+    async fn wait_ready(&self, config: &Config) -> Result<(), StartError> {
         if config.initial_corrupt_check {
             corruption::check_at_start(&self.node).await?;
         }
         publish(self, config).await?;
         // Whoever is told that this member is ready sends it everything.
-        self.node.joined().await;
+        self.node.wait_joined().await;
         // Beside an empty store a lost log would look like a first start, and what was acknowledged would be gone unnoticed.
         if !self.node.flush().await {
             return Err(StartError::Failed(self.failed().await));
@@ -268,51 +286,52 @@ impl Member {
         frontend: Option<frontend::BoundFrontend>,
     ) -> Result<Self, StartError> {
         let Some(frontend) = frontend else { return Ok(self) };
-        let holds_cluster = !config.orchestrator.listen.is_empty();
-        let base = self.client.reserving(holds_cluster);
+        let serves_kubernetes = !config.orchestrator.listen.is_empty();
+        let base = self.client.with_reserved_keys(serves_kubernetes);
         let progress = config.watch_progress_notify_interval;
         let request_bytes = config.max_request_bytes as usize;
         let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
         let (cors, hosts) = (config.cors.clone(), config.host_whitelist.clone());
-        let observing = self.observing.clone();
+        let diagnostics = self.diagnostics.clone();
         let (slow_request, grpc_gateway, ui) =
             (config.warning_unary_request_duration, config.enable_grpc_gateway, config.enable_ui);
         let factory = Arc::new(move || {
-            let client = client_of_this_thread(&base);
+            let client = thread_local_client(&base);
             let options = grpc::Options {
                 watch_progress_interval: progress,
                 watch_fragment_bytes: request_bytes + GRPC_OVERHEAD_BYTES,
                 slow_request,
             };
             let v2 = v2.clone().map(|service| V2::new(client.clone(), service, request_bytes));
-            let source = &observing.source;
+            let source = &diagnostics.source;
             let health = Rc::new(health::Health::new(client.clone(), source.health.clone()));
-            let services = Rc::new(Rpc::new(client, options).counted(source.calls.thread()));
+            let services =
+                Rc::new(Rpc::new(client, options).with_metrics(source.calls.register_thread()));
             let gateway = GatewayConfig {
                 max_request_bytes: request_bytes,
                 cors: cors.clone(),
                 host_whitelist: hosts.clone(),
                 grpc_gateway,
                 ui,
-                holds_cluster,
+                backs_kubernetes: serves_kubernetes,
                 ..GatewayConfig::default()
             };
-            let observer = Rc::new(observing.clone());
+            let observer = Rc::new(diagnostics.clone());
             let http = Gateway::new(services.clone(), health, gateway);
             let http = http.with_v2(v2).with_observer(observer);
             let connections = source.connections.clone();
             Handlers { services, http: Rc::new(http), connections }
         });
-        let serving = frontend.with_home(home(&self.node)).run(factory)?;
-        self.client_addrs = serving.addresses().to_vec();
-        self.frontends.push(serving);
+        let handle = frontend.with_home(consensus_executor(&self.node)).run(factory)?;
+        self.client_addrs = handle.addresses().to_vec();
+        self.frontends.push(handle);
         Ok(self)
     }
 }
 
 /// Runs some of the client connections on the consensus thread, so that a lone client pays for
 /// no change of thread.
-fn home(node: &Node) -> frontend::HomeExecutor {
+fn consensus_executor(node: &RaftNode) -> frontend::HomeExecutor {
     let node = node.clone();
     Arc::new(move |task: LocalTask| {
         if node.spawn_on_consensus(task).is_err() {
@@ -322,7 +341,7 @@ fn home(node: &Node) -> frontend::HomeExecutor {
 }
 
 /// A client whose answers arrive on this thread. Its submitter and watch dispatcher run here.
-fn client_of_this_thread(base: &Client) -> Client {
+fn thread_local_client(base: &Client) -> Client {
     let client = base.fork();
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());

@@ -12,18 +12,18 @@ pub(crate) fn run(choice: u8, text: &[u8]) {
     let message = messages[usize::from(choice) % messages.len()];
 
     let mut documents = Documents::new(DOCUMENT_BYTES_MAX);
-    for piece in text.chunks(7) {
-        documents.push(piece);
+    for chunk in text.chunks(7) {
+        documents.push(chunk);
         while let Ok(Some(document)) = documents.next_document() {
             drop(schema.decode(message, &document));
         }
     }
 
     let Ok(decoded) = schema.decode(message, text) else { return };
-    let mut printed = Vec::new();
-    schema.encode(message, &decoded.wire, &mut printed).expect("what was read prints");
-    let again = schema.decode(message, &printed).expect("what was printed reads");
-    let mut reprinted = Vec::new();
-    schema.encode(message, &again.wire, &mut reprinted).expect("what was read prints");
-    assert_eq!(printed, reprinted);
+    let mut encoded = Vec::new();
+    schema.encode(message, &decoded.wire, &mut encoded).expect("what was read prints");
+    let redecoded = schema.decode(message, &encoded).expect("what was printed reads");
+    let mut reencoded = Vec::new();
+    schema.encode(message, &redecoded.wire, &mut reencoded).expect("what was read prints");
+    assert_eq!(encoded, reencoded);
 }

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use tokio::time::Instant;
 use tripod_raft::{
-    Bootstrap, Config, Node, Peer, Submitter,
+    Bootstrap, Config, Peer, RaftNode, Submitter,
     testing::{TcpTransport, serve_tcp},
 };
 use tripod_storage::{
@@ -30,29 +30,31 @@ use tripod_storage::{
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 256;
 
-fn argument(at: usize, default: u64) -> u64 {
-    std::env::args().nth(at).and_then(|text| text.parse().ok()).unwrap_or(default)
+fn argument(index: usize, default: u64) -> u64 {
+    std::env::args().nth(index).and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 fn main() {
     let (members, clients, seconds) = (argument(1, 1), argument(2, 256), argument(3, 5));
     let in_flight = usize::try_from(argument(4, 2)).unwrap();
-    let on_consensus = std::env::args().nth(5).is_some_and(|word| word == "consensus");
+    let on_consensus = std::env::args().nth(5).is_some_and(|arg| arg == "consensus");
     let dir = std::env::temp_dir().join(format!("propose-cost-{}", std::process::id()));
     let listeners: Vec<_> =
         (0..members).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let peers: BTreeMap<u64, Peer> = (1..=members)
         .zip(&listeners)
-        .map(|(id, listener)| (id, Peer::at(format!("tcp://{}", listener.local_addr().unwrap()))))
+        .map(|(id, listener)| {
+            (id, Peer::from_url(format!("tcp://{}", listener.local_addr().unwrap())))
+        })
         .collect();
     let mut nodes = Vec::new();
     for (id, listener) in (1..=members).zip(listeners) {
-        let folder = dir.join(id.to_string());
-        let engine = DiskEngine::open(&folder.join("db")).unwrap();
-        let mut config = Config::new(id, 1, folder);
+        let dir = dir.join(id.to_string());
+        let engine = DiskEngine::open(&dir.join("db")).unwrap();
+        let mut config = Config::new(id, 1, dir);
         config.batches_in_flight = in_flight;
         config.state.quota_bytes = 0;
-        let node = Node::start(
+        let node = RaftNode::start(
             config,
             Bootstrap::New { members: peers.clone() },
             Arc::new(engine),
@@ -69,26 +71,26 @@ fn main() {
     let latencies = Arc::new(Mutex::new(Vec::new()));
     for round in 0..2 {
         latencies.lock().unwrap().clear();
-        let (before, begun) = (cpu_seconds(), Instant::now());
-        let span = Duration::from_secs(if round == 0 { 1 } else { seconds });
-        load(&runtime, &leader, clients, span, on_consensus, latencies.clone());
+        let (before, started) = (cpu_seconds(), Instant::now());
+        let duration = Duration::from_secs(if round == 0 { 1 } else { seconds });
+        load(&runtime, &leader, clients, duration, on_consensus, latencies.clone());
         if round == 0 {
             continue;
         }
-        let (wall, cpu) = (begun.elapsed().as_secs_f64(), cpu_seconds() - before);
-        let mut all = latencies.lock().unwrap();
-        all.sort_unstable();
+        let (wall, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds() - before);
+        let mut samples = latencies.lock().unwrap();
+        samples.sort_unstable();
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-        let count = all.len() as f64;
-        let at = |permille: usize| all[(all.len() - 1) * permille / 1000];
+        let count = samples.len() as f64;
+        let percentile = |permille: usize| samples[(samples.len() - 1) * permille / 1000];
         println!(
             "{members} members, {clients} clients, {in_flight} in flight{}: {:.0} puts/s, \
              {:.1} us CPU per put, p50 {} us, p99 {} us, {:.1} puts per batch",
             if on_consensus { ", on consensus thread" } else { "" },
             count / wall,
             cpu * 1e6 / count,
-            at(500),
-            at(990),
+            percentile(500),
+            percentile(990),
             {
                 let metrics = leader.metrics();
                 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
@@ -106,14 +108,14 @@ fn main() {
 /// Runs clients for `span` and collects their latencies in microseconds.
 fn load(
     runtime: &tokio::runtime::Runtime,
-    node: &Node,
+    node: &RaftNode,
     clients: u64,
-    span: Duration,
+    duration: Duration,
     on_consensus: bool,
     latencies: Arc<Mutex<Vec<u64>>>,
 ) {
     let submitter = node.submitter();
-    let work = clients_run(submitter, clients, span, latencies);
+    let work = run_clients(submitter, clients, duration, latencies);
     if on_consensus {
         let (done, wait) = tokio::sync::oneshot::channel();
         node.spawn_on_consensus(move || {
@@ -130,23 +132,23 @@ fn load(
     }
 }
 
-fn clients_run(
+fn run_clients(
     submitter: Submitter,
     clients: u64,
-    span: Duration,
+    duration: Duration,
     latencies: Arc<Mutex<Vec<u64>>>,
 ) -> impl FnOnce() -> futures_util::future::LocalBoxFuture<'static, ()> + Send {
     move || {
         Box::pin(async move {
             let driver = tokio::task::spawn_local(submitter.drive());
-            let until = Instant::now() + span;
+            let deadline = Instant::now() + duration;
             let seed = Rc::new(Cell::new(1_u64));
             let mut tasks = Vec::new();
             for _ in 0..clients {
                 let (submitter, seed) = (submitter.clone(), seed.clone());
                 tasks.push(tokio::task::spawn_local(async move {
-                    let mut mine = Vec::new();
-                    while Instant::now() < until {
+                    let mut samples = Vec::new();
+                    while Instant::now() < deadline {
                         let mut x = seed.get();
                         x ^= x << 13;
                         x ^= x >> 7;
@@ -157,16 +159,16 @@ fn clients_run(
                             value: Bytes::from(vec![b'v'; VALUE_BYTES]),
                             ..Put::default()
                         };
-                        let begun = Instant::now();
+                        let started = Instant::now();
                         submitter.propose(Command::Put(put)).await.unwrap();
-                        mine.push(u64::try_from(begun.elapsed().as_micros()).unwrap());
+                        samples.push(u64::try_from(started.elapsed().as_micros()).unwrap());
                     }
-                    mine
+                    samples
                 }));
             }
             for task in tasks {
-                let mine = task.await.unwrap();
-                latencies.lock().unwrap().extend(mine);
+                let samples = task.await.unwrap();
+                latencies.lock().unwrap().extend(samples);
             }
             driver.abort();
         })

@@ -18,14 +18,14 @@ use crate::types::{Membership, NodeId, Peer};
 pub(crate) struct Address {
     pub(crate) urls: Arc<[String]>,
     /// Where else it says that it is reached.
-    pub(crate) told: Option<Arc<[String]>>,
+    pub(crate) advertised: Option<Arc<[String]>>,
     /// Differs from that of every earlier address of the member.
-    pub(crate) edition: u64,
+    pub(crate) generation: u64,
 }
 
 /// The same URLs, in any order.
-pub(crate) fn is_same_place(one: &[String], other: &[String]) -> bool {
-    one.len() == other.len() && one.iter().all(|url| other.contains(url))
+pub(crate) fn same_urls(left: &[String], right: &[String]) -> bool {
+    left.len() == right.len() && left.iter().all(|url| right.contains(url))
 }
 
 /// See the module.
@@ -38,15 +38,15 @@ pub(crate) struct Addresses {
 struct Table {
     members: BTreeMap<NodeId, Address>,
     /// Editions given so far.
-    editions: u64,
+    last_generation: u64,
 }
 
 impl Table {
     fn set(&mut self, id: NodeId, urls: Arc<[String]>) {
-        self.editions += 1;
-        let told = self.members.get(&id).and_then(|address| address.told.clone());
-        let told = told.filter(|told| *told != urls);
-        self.members.insert(id, Address { urls, told, edition: self.editions });
+        self.last_generation += 1;
+        let advertised = self.members.get(&id).and_then(|address| address.advertised.clone());
+        let advertised = advertised.filter(|advertised| *advertised != urls);
+        self.members.insert(id, Address { urls, advertised, generation: self.last_generation });
     }
 }
 
@@ -70,7 +70,7 @@ impl Addresses {
     }
 
     /// Makes a member known that consensus calls before it has published the membership with it.
-    pub(crate) fn introduce(&self, id: NodeId, peer: &Peer) {
+    pub(crate) fn insert_if_absent(&self, id: NodeId, peer: &Peer) {
         let mut table = self.table.lock();
         if !table.members.contains_key(&id) {
             table.set(id, peer.peer_urls.clone().into());
@@ -78,7 +78,7 @@ impl Addresses {
     }
 
     /// Member `id` has called: whoever waits before dialing it need not.
-    pub(crate) fn called_by(&self, id: NodeId) {
+    pub(crate) fn reset_backoff(&self, id: NodeId) {
         let mut table = self.table.lock();
         if let Some(urls) = table.members.get(&id).map(|address| address.urls.clone()) {
             table.set(id, urls);
@@ -86,24 +86,24 @@ impl Addresses {
     }
 
     /// Member `id` says that it is reached at `urls`; true where that is news and not what the membership says.
-    pub(crate) fn told_by(&self, id: NodeId, urls: Vec<String>) -> bool {
+    pub(crate) fn set_advertised(&self, id: NodeId, urls: Vec<String>) -> bool {
         let mut table = self.table.lock();
         let Some(address) = table.members.get_mut(&id) else { return false };
-        if is_same_place(&address.urls, &urls) {
-            address.told = None;
+        if same_urls(&address.urls, &urls) {
+            address.advertised = None;
             return false;
         }
-        if address.told.as_deref() == Some(&*urls) {
+        if address.advertised.as_deref() == Some(&*urls) {
             return false;
         }
-        address.told = Some(urls.into());
+        address.advertised = Some(urls.into());
         let known = address.urls.clone();
         table.set(id, known);
         true
     }
 
     /// Where member `id` is reached, if it is one.
-    pub(crate) fn of(&self, id: NodeId) -> Option<Address> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<Address> {
         self.table.lock().members.get(&id).cloned()
     }
 }
@@ -114,41 +114,41 @@ mod tests {
 
     fn membership(urls: &[(NodeId, &str)]) -> Membership {
         let nodes: BTreeMap<NodeId, Peer> =
-            urls.iter().map(|(id, url)| (*id, Peer::at(*url))).collect();
+            urls.iter().map(|(id, url)| (*id, Peer::from_url(*url))).collect();
         Membership::from(nodes)
     }
 
     #[test]
-    fn the_membership_decides_and_every_change_has_an_edition_of_its_own() {
+    fn membership_takes_precedence_and_changes_bump_generation() {
         let addresses = Addresses::default();
-        addresses.introduce(2, &Peer::at("http://typo"));
-        let first = addresses.of(2).unwrap();
+        addresses.insert_if_absent(2, &Peer::from_url("http://typo"));
+        let first = addresses.get(2).unwrap();
         let moved = addresses.update(&membership(&[(1, "http://a"), (2, "http://b")]));
         assert_eq!(moved, [2]);
-        let second = addresses.of(2).unwrap();
+        let second = addresses.get(2).unwrap();
         assert_eq!(*second.urls, ["http://b"]);
-        assert_ne!(first.edition, second.edition);
+        assert_ne!(first.generation, second.generation);
         assert_eq!(addresses.update(&membership(&[(1, "http://a"), (2, "http://b")])), []);
-        assert_eq!(addresses.of(2), Some(second.clone()), "nothing changed");
-        addresses.introduce(2, &Peer::at("http://older"));
-        assert_eq!(addresses.of(2), Some(second.clone()), "it is known");
-        addresses.called_by(2);
-        let third = addresses.of(2).unwrap();
+        assert_eq!(addresses.get(2), Some(second.clone()), "nothing changed");
+        addresses.insert_if_absent(2, &Peer::from_url("http://older"));
+        assert_eq!(addresses.get(2), Some(second.clone()), "it is known");
+        addresses.reset_backoff(2);
+        let third = addresses.get(2).unwrap();
         assert_eq!(third.urls, second.urls);
-        assert_ne!(third.edition, second.edition);
-        assert!(!addresses.told_by(2, vec!["http://b".into()]), "as the membership says");
-        assert!(addresses.told_by(2, vec!["http://c".into()]));
-        assert!(!addresses.told_by(2, vec!["http://c".into()]), "no news");
-        let fourth = addresses.of(2).unwrap();
+        assert_ne!(third.generation, second.generation);
+        assert!(!addresses.set_advertised(2, vec!["http://b".into()]), "matches the membership");
+        assert!(addresses.set_advertised(2, vec!["http://c".into()]));
+        assert!(!addresses.set_advertised(2, vec!["http://c".into()]), "unchanged");
+        let fourth = addresses.get(2).unwrap();
         assert_eq!(
-            (&*fourth.urls, fourth.told.as_deref()),
+            (&*fourth.urls, fourth.advertised.as_deref()),
             (&["http://b".into()][..], Some(&["http://c".into()][..]))
         );
-        assert_ne!(third.edition, fourth.edition);
+        assert_ne!(third.generation, fourth.generation);
         addresses.update(&membership(&[(1, "http://a"), (2, "http://c")]));
-        assert_eq!(addresses.of(2).unwrap().told, None, "the membership says so now");
+        assert_eq!(addresses.get(2).unwrap().advertised, None, "the membership says so now");
         addresses.update(&membership(&[(1, "http://a")]));
-        addresses.called_by(2);
-        assert_eq!(addresses.of(2), None, "it has left");
+        addresses.reset_backoff(2);
+        assert_eq!(addresses.get(2), None, "it has left");
     }
 }

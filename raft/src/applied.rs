@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use tripod_storage::{apply::Mark, codec};
+use tripod_storage::{apply::LastApplied, codec};
 
 use crate::{
-    row::{self, ROW_HEADER_BYTES},
+    record::{self, RECORD_HEADER_BYTES},
     types::{Entry, LogId, Membership, NodeId, Payload, SnapshotMeta, StoredMembership},
 };
 
@@ -28,32 +28,35 @@ pub(crate) struct MalformedMark(String);
 
 impl AppliedState {
     /// The mark of a state to which nothing but `membership` was applied.
-    pub(crate) fn founding(founding: LogId, membership: Membership) -> Mark {
+    pub(crate) fn initial(initial: LogId, membership: Membership) -> LastApplied {
         let mut applied = Self::default();
-        applied.set_membership(StoredMembership::new(Some(founding), membership));
-        applied.mark(founding)
+        applied.set_membership(StoredMembership::new(Some(initial), membership));
+        applied.mark(initial)
     }
 
     /// What is known where the log was cut.
-    pub(crate) fn at_cut(log_id: Option<LogId>, membership: Membership) -> Self {
+    pub(crate) fn at_purge_point(log_id: Option<LogId>, membership: Membership) -> Self {
         let membership = StoredMembership::new(log_id, membership);
         Self { log_id, membership, ..Self::default() }
     }
 
     /// Reads a mark back.
-    pub(crate) fn from_mark(mark: Option<&Mark>) -> Result<Self, MalformedMark> {
-        let bad = |error: &dyn std::fmt::Display| MalformedMark(error.to_string());
+    pub(crate) fn from_mark(mark: Option<&LastApplied>) -> Result<Self, MalformedMark> {
+        let malformed = |error: &dyn std::fmt::Display| MalformedMark(error.to_string());
         let Some(mark) = mark else {
             let mut state = Self::default();
             state.encode();
             return Ok(state);
         };
-        let log_id = row::log_id_of(&mark.payload).map_err(|error| bad(&error))?;
+        let log_id = record::decode_log_id(&mark.payload).map_err(|error| malformed(&error))?;
         if log_id.index != mark.index {
-            return Err(bad(&format_args!("index {} in the mark of {}", log_id.index, mark.index)));
+            return Err(malformed(&format_args!(
+                "index {} in the mark of {}",
+                log_id.index, mark.index
+            )));
         }
-        let encoded = mark.payload.slice(ROW_HEADER_BYTES..);
-        let (membership, removed) = codec::decode(&encoded).map_err(|error| bad(&error))?;
+        let encoded = mark.payload.slice(RECORD_HEADER_BYTES..);
+        let (membership, removed) = codec::decode(&encoded).map_err(|error| malformed(&error))?;
         Ok(Self { log_id: Some(log_id), membership, removed, encoded })
     }
 
@@ -73,12 +76,12 @@ impl AppliedState {
     }
 
     /// The mark of `log_id` with the present membership.
-    pub(crate) fn mark(&self, log_id: LogId) -> Mark {
-        let header = row::encode(&Entry { log_id, payload: Payload::Blank }).header;
+    pub(crate) fn mark(&self, log_id: LogId) -> LastApplied {
+        let header = record::encode(&Entry { log_id, payload: Payload::Blank }).header;
         let mut payload = Vec::with_capacity(header.len() + self.encoded.len());
         payload.extend_from_slice(&header);
         payload.extend_from_slice(&self.encoded);
-        Mark { index: log_id.index, payload: payload.into() }
+        LastApplied { index: log_id.index, payload: payload.into() }
     }
 
     pub(crate) fn meta(&self) -> SnapshotMeta {

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use crate::{
     Error,
-    platform::{Platform, ThisMachine},
+    platform::{Platform, SystemPlatform},
     types::NodeId,
 };
 
@@ -77,10 +77,10 @@ pub struct Config {
 }
 
 /// Time from an answer to the next request within which a lone client is worth waiting for awake.
-const SPIN: Duration = Duration::from_micros(200);
+const DEFAULT_SPIN: Duration = Duration::from_micros(200);
 
 /// A lone client has another processor than the consensus thread.
-fn has_spare_processor() -> bool {
+fn has_multiple_cpus() -> bool {
     std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 1)
 }
 
@@ -128,8 +128,8 @@ impl Config {
             slow_apply: Duration::from_millis(100),
             learners_max: 16,
             strict_reconfiguration: true,
-            spin: if has_spare_processor() { SPIN } else { Duration::ZERO },
-            platform: Arc::new(ThisMachine),
+            spin: if has_multiple_cpus() { DEFAULT_SPIN } else { Duration::ZERO },
+            platform: Arc::new(SystemPlatform),
         }
     }
 
@@ -138,32 +138,32 @@ impl Config {
     /// # Errors
     /// [`Error::Config`] with the values.
     pub fn validate(&self) -> Result<(), Error> {
-        let refuse = |text: String| Err(Error::Config(text));
+        let reject = |message: String| Err(Error::Config(message));
         if self.node_id == 0 {
-            return refuse("member id 0 is reserved".into());
+            return reject("member id 0 is reserved".into());
         }
         if self.heartbeat_interval_ms == 0 {
-            return refuse("--heartbeat-interval must be >0 (set to 0ms)".into());
+            return reject("--heartbeat-interval must be >0 (set to 0ms)".into());
         }
         if self.election_timeout_ms < HEARTBEATS_PER_ELECTION_MIN * self.heartbeat_interval_ms {
-            return refuse(format!(
+            return reject(format!(
                 "--election-timeout[{}ms] should be at least as 5 times as \
                  --heartbeat-interval[{}ms]",
                 self.election_timeout_ms, self.heartbeat_interval_ms
             ));
         }
         if self.election_timeout_ms > ELECTION_TIMEOUT_MS_MAX {
-            return refuse(format!(
+            return reject(format!(
                 "--election-timeout[{}ms] is too long, and should be set less than {}ms",
                 self.election_timeout_ms, ELECTION_TIMEOUT_MS_MAX
             ));
         }
         if self.batches_in_flight == 0 || self.request_bytes_max == 0 {
-            return refuse("batches in flight and request bytes must be above 0".into());
+            return reject("batches in flight and request bytes must be above 0".into());
         }
         if self.request_bytes_max > crate::types::BATCH_BYTES_LIMIT / 4 {
-            return refuse(format!(
-                "request limit of {} bytes is over {}",
+            return reject(format!(
+                "request limit of {} bytes exceeds {}",
                 self.request_bytes_max,
                 crate::types::BATCH_BYTES_LIMIT / 4
             ));
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn election_timeout_is_at_least_five_heartbeats_as_in_etcd() {
+    fn election_timeout_must_be_at_least_five_heartbeats() {
         let cases = [
             (100, 1000, true),
             (100, 500, true),

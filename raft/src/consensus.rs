@@ -1,6 +1,6 @@
 //! The consensus thread: builds a member's parts, runs its tasks, ends them in order.
 
-mod stored;
+mod preflight;
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +19,14 @@ use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use crate::{
     Config, Error,
-    addresses::{Addresses, is_same_place},
+    addresses::{Addresses, same_urls},
     fatal::Fatal,
     flusher::{FlushSettings, Flusher},
     heartbeats,
     idle::release_idle_memory,
-    lifecycle::{Bootstrap, Job, Raft, Stop},
+    lifecycle::{Bootstrap, Job, Raft, StopMode},
     link::Dialer,
-    log_store::{Durable, LogStore},
+    log_store::{DurableIndex, LogStore},
     members::{self, Members},
     network::Network,
     probe,
@@ -55,7 +55,7 @@ pub(crate) struct Started {
     pub(crate) server: Arc<PeerServer>,
     pub(crate) members: Members,
     pub(crate) jobs: mpsc::Sender<Job>,
-    pub(crate) stop: oneshot::Sender<Stop>,
+    pub(crate) stop: oneshot::Sender<StopMode>,
     pub(crate) thread: JoinHandle<()>,
 }
 
@@ -77,7 +77,7 @@ struct Parts {
     network: Network,
     fatal: Fatal,
     jobs: mpsc::Receiver<Job>,
-    stop: oneshot::Receiver<Stop>,
+    stop: oneshot::Receiver<StopMode>,
 }
 
 /// What the thread gives back once consensus runs.
@@ -98,17 +98,17 @@ pub(crate) fn start(
 ) -> Result<Started, Error> {
     // First: what an earlier run received in part may hold the space that the log needs.
     let snapshots = SnapshotDir::open(config)?;
-    let durable = Durable::default();
+    let durable = DurableIndex::default();
     let log = LogStore::open(config, durable.clone(), fatal.clone())?;
-    let needs_log = matches!(bootstrap, Bootstrap::Existing | Bootstrap::Alone);
+    let needs_log = matches!(bootstrap, Bootstrap::Existing | Bootstrap::ForceNewCluster);
     if needs_log && log.is_pristine() {
         return Err(Error::Bootstrap(format!("{} holds no log", config.wal_dir().display())));
     }
     log.claim(config.cluster_id, config.node_id)?;
-    snapshots.recover(&engine).map_err(Error::of_state)?;
-    let state =
-        StateMachine::open(engine.clone(), config.state.clone()).map_err(Error::of_state)?;
-    stored::check(config, &bootstrap, &log, state.mark())?;
+    snapshots.recover(&engine).map_err(Error::from_state_error)?;
+    let state = StateMachine::open(engine.clone(), config.state.clone())
+        .map_err(Error::from_state_error)?;
+    preflight::check(config, &bootstrap, &log, state.last_applied())?;
     let state = Arc::new(RwLock::new(state));
     let settings = FlushSettings {
         bytes: config.flush_bytes,
@@ -118,9 +118,9 @@ pub(crate) fn start(
         compact_pause: config.compact_pause,
         stall_max: STORE_STALL_MAX,
     };
-    let machine = &*config.platform;
+    let platform = &*config.platform;
     let flusher =
-        Flusher::start(state.clone(), engine.clone(), settings, durable, fatal.clone(), machine)?;
+        Flusher::start(state.clone(), engine.clone(), settings, durable, fatal.clone(), platform)?;
     let queues = Arc::new(Queues::new(config.request_bytes_max));
     let progress = Arc::new(Progress::new(config.node_id, config.platform.random(), queues));
     let store = StateStore::new(
@@ -143,7 +143,7 @@ pub(crate) fn start(
         fatal: fatal.clone(),
     };
     let append_timeout = (2 * config.election_timeout()).max(Duration::from_secs(2));
-    let network = Network::new(dialer, append_timeout, log.end());
+    let network = Network::new(dialer, append_timeout, log.last_index_handle());
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
     let (stop, stopped) = oneshot::channel();
     let parts = Parts {
@@ -159,12 +159,12 @@ pub(crate) fn start(
         jobs: job_queue,
         stop: stopped,
     };
-    let (ready, starting) = std::sync::mpsc::channel();
+    let (ready, ready_rx) = std::sync::mpsc::channel();
     let thread = config
         .platform
         .spawn("tripod-consensus", Box::new(move || run(parts, &ready)))
         .map_err(|source| Error::Io { action: "start the consensus thread".into(), source })?;
-    let running = starting.recv().unwrap_or_else(|_| Err(Error::Stopped("at start".into())));
+    let running = ready_rx.recv().unwrap_or_else(|_| Err(Error::Stopped("at start".into())));
     match running {
         Ok(Running { raft, routes, server, members }) => Ok(Started {
             raft,
@@ -205,23 +205,23 @@ fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
         }
     };
     let (progress, fatal) = (parts.progress.clone(), parts.fatal.clone());
-    let end = EndOfThread { progress, fatal };
+    let guard = ExitGuard { progress, fatal };
     runtime.block_on(consensus(parts, ready));
     // Connections and tasks that are left end here.
     runtime.shutdown_background();
-    drop(end);
+    drop(guard);
 }
 
 /// Tells everybody who waits, also after a panic.
-struct EndOfThread {
+struct ExitGuard {
     progress: Arc<Progress>,
     fatal: Fatal,
 }
 
-impl Drop for EndOfThread {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.fatal.report_text("the consensus thread panicked");
+            self.fatal.report_message("the consensus thread panicked");
         }
         self.progress.stop();
     }
@@ -249,7 +249,7 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
         }
     };
     // Also after a restart: whoever lost its data is started again and again.
-    let is_new = matches!(bootstrap, Bootstrap::New { .. }) && log.is_only_founded();
+    let is_new = matches!(bootstrap, Bootstrap::New { .. }) && log.has_only_initial_entry();
     tokio::spawn(log.clone().run_deferred_sync());
     tokio::spawn(release_idle_memory());
     let raft = match Raft::new(config.node_id, settings, network.clone(), log.clone(), store).await
@@ -260,37 +260,46 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
             return;
         }
     };
-    recovered(&raft).await;
-    say_if_moved(&config, &raft);
+    wait_for_recovery(&raft).await;
+    warn_if_moved(&config, &raft);
     progress.set_running();
-    let founders = match &bootstrap {
+    let initial_peer_urls = match &bootstrap {
         Bootstrap::New { members } => {
             members.values().flat_map(|peer| peer.peer_urls.iter().cloned()).collect()
         }
-        Bootstrap::Join | Bootstrap::Existing | Bootstrap::Alone => Vec::new(),
+        Bootstrap::Join | Bootstrap::Existing | Bootstrap::ForceNewCluster => Vec::new(),
     };
     let (routes, server, members) = spawn_tasks(
-        &config, founders, is_new, &raft, &progress, &log, &network, snapshots, &state, &fatal,
+        &config,
+        initial_peer_urls,
+        is_new,
+        &raft,
+        &progress,
+        &log,
+        &network,
+        snapshots,
+        &state,
+        &fatal,
     );
     tokio::spawn(initialize(config.clone(), bootstrap, raft.clone()));
     let running = Running { raft: raft.clone(), routes, server, members };
     if ready.send(Ok(running)).is_err() {
         return;
     }
-    let how = loop {
+    let mode = loop {
         tokio::select! {
             biased;
-            how = &mut stop => break how.unwrap_or(Stop::Graceful),
+            mode = &mut stop => break mode.unwrap_or(StopMode::Graceful),
             job = jobs.recv() => match job {
                 Some(job) => {
                     tokio::task::spawn_local(job());
                 }
-                None => break Stop::Graceful,
+                None => break StopMode::Graceful,
             }
         }
     };
-    tracing::info!(node_id = config.node_id, ?how, "member stops");
-    if how == Stop::Kill {
+    tracing::info!(node_id = config.node_id, ?mode, "member stops");
+    if mode == StopMode::Kill {
         return;
     }
     progress.stop();
@@ -305,7 +314,7 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
 #[expect(clippy::too_many_arguments, reason = "called once, where the parts are made")]
 fn spawn_tasks(
     config: &Config,
-    founders: Vec<String>,
+    initial_peer_urls: Vec<String>,
     is_new: bool,
     raft: &Raft,
     progress: &Arc<Progress>,
@@ -316,7 +325,7 @@ fn spawn_tasks(
     fatal: &Fatal,
 ) -> (Routes, Arc<PeerServer>, Members) {
     let (route, routes) = watch::channel(Route::None);
-    let hold = Arc::new(AtomicBool::new(false));
+    let paused = Arc::new(AtomicBool::new(false));
     let sole_voter = Arc::new(SoleVoter::new(progress.queues.clone(), log.clone()));
     let (members, changes) = Members::new(routes.clone());
     let proposer = Proposer {
@@ -325,12 +334,12 @@ fn spawn_tasks(
         network: network.clone(),
         routes: routes.clone(),
         timeout: config.request_timeout(),
-        succession: config.election_timeout() / 5,
+        failover_grace: config.election_timeout() / 5,
         in_flight_max: config.batches_in_flight,
-        frozen: config.election_timeout(),
+        stall_threshold: config.election_timeout(),
         spin: config.spin,
         fatal: fatal.clone(),
-        hold: hold.clone(),
+        paused: paused.clone(),
     };
     tokio::spawn(proposer.run());
     let reads = Reads {
@@ -363,9 +372,9 @@ fn spawn_tasks(
             timeout: config.request_timeout(),
             strict: config.strict_reconfiguration,
         },
-        hold: hold.clone(),
-        suspended: parking_lot::Mutex::default(),
-        stepped_aside: parking_lot::Mutex::default(),
+        paused: paused.clone(),
+        last_demotion: parking_lot::Mutex::default(),
+        last_step_down: parking_lot::Mutex::default(),
     };
     tokio::spawn(worker.run(changes));
     let server = Arc::new(PeerServer::new(
@@ -375,15 +384,15 @@ fn spawn_tasks(
         progress.clone(),
         routes.clone(),
         members.clone(),
-        hold,
+        paused,
         network.clone(),
         is_new,
         fatal.clone(),
-        founders,
+        initial_peer_urls,
         snapshots,
         state.clone(),
     ));
-    let watcher = Watcher {
+    let watcher = StateWatcher {
         node_id: config.node_id,
         raft: raft.clone(),
         progress: progress.clone(),
@@ -395,24 +404,24 @@ fn spawn_tasks(
         leader: None,
     };
     // At once: requests may come as soon as this returns.
-    watcher.note_vote(raft.metrics().borrow_watched().membership_config.membership());
+    watcher.update_voter_status(raft.metrics().borrow_watched().membership_config.membership());
     tokio::spawn(watcher.run());
     (routes, server, members)
 }
 
 /// Tells a member that it is not where its cluster has it: others find it for now.
-fn say_if_moved(config: &Config, raft: &Raft) {
+fn warn_if_moved(config: &Config, raft: &Raft) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    let Some(known) = metrics.membership_config.membership().get_node(&config.node_id) else {
+    let Some(peer) = metrics.membership_config.membership().get_node(&config.node_id) else {
         return;
     };
-    if !config.peer_urls.is_empty() && !is_same_place(&known.peer_urls, &config.peer_urls) {
-        let (known, own) = (known.peer_urls.join(","), config.peer_urls.join(","));
+    if !config.peer_urls.is_empty() && !same_urls(&peer.peer_urls, &config.peer_urls) {
+        let (registered, advertised) = (peer.peer_urls.join(","), config.peer_urls.join(","));
         tracing::warn!(
-            known,
-            own,
-            "this member has moved: run 'member update {:x} --peer-urls={own}' once it serves",
+            registered,
+            advertised,
+            "this member has moved: run 'member update {:x} --peer-urls={advertised}' once it serves",
             config.node_id
         );
     }
@@ -420,7 +429,7 @@ fn say_if_moved(config: &Config, raft: &Raft) {
 
 /// Waits until openraft has published the membership it recovered. Until then a member that starts
 /// again would seem to be alone, and what asks the others would ask nobody.
-async fn recovered(raft: &Raft) {
+async fn wait_for_recovery(raft: &Raft) {
     if !matches!(raft.is_initialized().await, Ok(true)) {
         return;
     }
@@ -452,7 +461,7 @@ async fn initialize(config: Config, bootstrap: Bootstrap, raft: Raft) {
 }
 
 /// Follows what consensus says about leader and membership.
-struct Watcher {
+struct StateWatcher {
     node_id: NodeId,
     raft: Raft,
     progress: Arc<Progress>,
@@ -464,57 +473,57 @@ struct Watcher {
     leader: Option<NodeId>,
 }
 
-impl Watcher {
+impl StateWatcher {
     async fn run(mut self) {
         let mut metrics = self.raft.server_metrics();
         loop {
-            let seen = metrics.borrow_and_update().clone();
-            let membership = seen.membership_config.membership();
+            let current = metrics.borrow_and_update().clone();
+            let membership = current.membership_config.membership();
             let moved = self.addresses.update(membership);
             if !moved.is_empty() {
                 // Consensus waits before it sends anew, too. It ends with the loop below.
                 let _ = self.raft.trigger().reset_backoff(moved).await;
             }
-            self.note_vote(membership);
-            let leads =
-                seen.state == ServerState::Leader && seen.current_leader == Some(self.node_id);
-            let route = match seen.current_leader {
-                _ if leads => Route::Here,
+            self.update_voter_status(membership);
+            let is_leader = current.state == ServerState::Leader
+                && current.current_leader == Some(self.node_id);
+            let route = match current.current_leader {
+                _ if is_leader => Route::Local,
                 Some(id) if id != self.node_id && membership.get_node(&id).is_some() => {
-                    Route::There(id)
+                    Route::Remote(id)
                 }
                 _ => Route::None,
             };
-            self.note_leader(&route, &seen.vote.to_string());
+            self.update_leader(&route, &current.vote.to_string());
             // A leader puts entries on the wire before it syncs them; a follower applies and answers
             // what was committed before.
             self.log.set_deferred(membership.nodes().count() > 1);
-            if !leads {
-                self.sole_voter.withdraw();
+            if !is_leader {
+                self.sole_voter.disable();
             }
             self.route.send_if_modified(|old| {
                 let changed = *old != route;
                 *old = route;
                 changed
             });
-            if leads && !self.sole_voter.is_given() {
+            if is_leader && !self.sole_voter.is_enabled() {
                 let (sole_voter, raft, progress) =
                     (self.sole_voter.clone(), self.raft.clone(), self.progress.clone());
                 let node_id = self.node_id;
-                tokio::spawn(async move { sole_voter.renew(node_id, &raft, &progress).await });
+                tokio::spawn(async move { sole_voter.try_enable(node_id, &raft, &progress).await });
             }
             if metrics.changed().await.is_err() {
                 break;
             }
         }
         self.route.send_replace(Route::None);
-        self.sole_voter.withdraw();
+        self.sole_voter.disable();
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         match state {
             Err(openraft::errors::Fatal::Stopped) => {}
             // It was not stopped, and has no last word: its task panicked.
             Ok(()) if !self.progress.queues.is_closed() => {
-                self.fatal.report_text("consensus ended by itself");
+                self.fatal.report_message("consensus ended by itself");
             }
             Ok(()) => {}
             Err(error) => {
@@ -524,17 +533,17 @@ impl Watcher {
     }
 
     /// Notes whether this member votes.
-    fn note_vote(&self, membership: &Membership) {
-        let votes = membership.get_joint_config().iter().any(|ids| ids.contains(&self.node_id));
+    fn update_voter_status(&self, membership: &Membership) {
+        let is_voter = membership.get_joint_config().iter().any(|ids| ids.contains(&self.node_id));
         let will_vote = membership.get_node(&self.node_id).is_some_and(|peer| peer.promote);
-        self.progress.set_vote(votes, will_vote);
+        self.progress.set_voter_status(is_voter, will_vote);
     }
 
-    fn note_leader(&mut self, route: &Route, vote: &str) {
+    fn update_leader(&mut self, route: &Route, vote: &str) {
         let leader = match route {
             Route::None => None,
-            Route::Here => Some(self.node_id),
-            Route::There(id) => Some(*id),
+            Route::Local => Some(self.node_id),
+            Route::Remote(id) => Some(*id),
         };
         if leader == self.leader {
             return;

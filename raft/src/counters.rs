@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
-use crate::measures::{Histogram, Peers};
+use crate::metrics::{Histogram, Peers};
 
 /// See the module.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct Counters {
     pub(crate) snapshots_received: AtomicU64,
     pub(crate) peer_bytes_sent: AtomicU64,
     pub(crate) peer_bytes_received: AtomicU64,
-    pub(crate) peers_refused: AtomicU64,
+    pub(crate) peers_rejected: AtomicU64,
     pub(crate) apply: Histogram,
     pub(crate) slow_applies: AtomicU64,
     pub(crate) batch_commands: Histogram,
@@ -39,8 +39,8 @@ impl Default for Counters {
             snapshots_received: ZERO,
             peer_bytes_sent: ZERO,
             peer_bytes_received: ZERO,
-            peers_refused: ZERO,
-            apply: Histogram::of_time(Duration::from_micros(10), 20),
+            peers_rejected: ZERO,
+            apply: Histogram::for_durations(Duration::from_micros(10), 20),
             slow_applies: ZERO,
             batch_commands: Histogram::new(1, 13),
             slow_reads: ZERO,

@@ -12,12 +12,12 @@ pub enum Error {
     #[error(transparent)]
     Storage(#[from] tripod_storage::Error),
     /// The applied state is damaged, or lacks what the log was cut for. The log is whole: a peer's
-    /// state can take the place of this one ([`crate::fetch_state`]).
+    /// state can take the place of this one ([`crate::fetch_snapshot`]).
     #[error("{0}")]
-    DamagedState(String),
+    CorruptState(String),
     /// There is no other member that could have this one's state.
     #[error("no other member is known")]
-    Alone,
+    NoPeers,
     /// The log is another member's: the ids that this one was started with are wrong.
     #[error(
         "the log is of member {:x} of cluster {:x}, not of {:x} of {:x}",
@@ -51,8 +51,8 @@ pub enum Error {
 
 impl Error {
     /// Tells a state that a peer can replace from a disk that refuses.
-    pub(crate) fn of_state(error: tripod_storage::Error) -> Self {
-        if error.is_damage() { Self::DamagedState(error.to_string()) } else { error.into() }
+    pub(crate) fn from_state_error(error: tripod_storage::Error) -> Self {
+        if error.is_corruption() { Self::CorruptState(error.to_string()) } else { error.into() }
     }
 }
 

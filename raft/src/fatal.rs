@@ -32,22 +32,22 @@ impl Fatal {
     /// Reports `error` unless something was reported before; gives it back as the I/O error that
     /// openraft's storage traits ask for.
     pub(crate) fn report(&self, error: &(dyn std::error::Error + 'static)) -> std::io::Error {
-        let mut text = error.to_string();
+        let mut message = error.to_string();
         let mut cause = error.source();
         while let Some(inner) = cause {
-            text.push_str(": ");
-            text.push_str(&inner.to_string());
+            message.push_str(": ");
+            message.push_str(&inner.to_string());
             cause = inner.source();
         }
-        self.report_text(&text);
-        std::io::Error::other(text)
+        self.report_message(&message);
+        std::io::Error::other(message)
     }
 
     /// As [`Fatal::report`], for what is no error value.
-    pub(crate) fn report_text(&self, text: &str) {
+    pub(crate) fn report_message(&self, message: &str) {
         if !self.inner.1.swap(true, Ordering::SeqCst) {
-            tracing::error!(error = text, "this member must stop");
-            (self.inner.0)(text);
+            tracing::error!(error = message, "this member must stop");
+            (self.inner.0)(message);
         }
     }
 

@@ -18,19 +18,19 @@ use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
 };
-use tripod_allocator::{Rest, give_back};
+use tripod_allocator::{IdleTracker, release_memory};
 use tripod_storage::{
-    apply::{Mark, StateMachine},
+    apply::{LastApplied, StateMachine},
     engine::Engine,
 };
 
-use crate::{Error, Platform, fatal::Fatal, log_store::Durable, measures::Histogram};
+use crate::{Error, Platform, fatal::Fatal, log_store::DurableIndex, metrics::Histogram};
 
 /// Bytes written to the engine without a sync after which one is made. Few: a sync of the write-ahead
 /// log, which clients wait for, queues behind this one on the same disk.
 const SYNC_BYTES: u64 = 1 << 20;
 /// Bytes written in one turn from which on the thread has worked.
-const WORK_BYTES: u64 = 64 << 10;
+const BUSY_BYTES: u64 = 64 << 10;
 
 /// When to flush and sync.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ struct Requests {
     /// Pending bytes went over the threshold.
     flush: bool,
     /// Answered once everything applied before is synced.
-    sync: Vec<oneshot::Sender<Option<Mark>>>,
+    sync: Vec<oneshot::Sender<Option<LastApplied>>>,
     stop: bool,
 }
 
@@ -60,8 +60,8 @@ struct Shared {
     state: Arc<RwLock<StateMachine>>,
     engine: Arc<dyn Engine>,
     settings: FlushSettings,
-    durable: Durable,
-    durable_mark: Mutex<Option<Mark>>,
+    durable: DurableIndex,
+    durable_mark: Mutex<Option<LastApplied>>,
     fatal: Fatal,
     requests: Mutex<Requests>,
     wake: Condvar,
@@ -72,12 +72,12 @@ struct Shared {
     /// Told after each pruning step that left nothing to prune.
     pruned: Notify,
     abandoned: AtomicBool,
-    measures: FlushMeasures,
+    metrics: FlushMetrics,
 }
 
 /// What the thread measures.
 #[derive(Debug)]
-pub(crate) struct FlushMeasures {
+pub(crate) struct FlushMetrics {
     /// A batch for the engine, its sync included where one was made.
     pub(crate) commit: Histogram,
     pub(crate) sync: Histogram,
@@ -96,11 +96,11 @@ impl Flusher {
         state: Arc<RwLock<StateMachine>>,
         engine: Arc<dyn Engine>,
         settings: FlushSettings,
-        durable: Durable,
+        durable: DurableIndex,
         fatal: Fatal,
         platform: &dyn Platform,
     ) -> Result<Self, Error> {
-        let mark = state.read().mark().cloned();
+        let mark = state.read().last_applied().cloned();
         if let Some(mark) = &mark {
             durable.advance(mark.index + 1);
         }
@@ -118,21 +118,21 @@ impl Flusher {
             flushed: Notify::new(),
             pruned: Notify::new(),
             abandoned: AtomicBool::new(false),
-            measures: FlushMeasures {
+            metrics: FlushMetrics {
                 // etcd's bounds.
-                commit: Histogram::of_time(Duration::from_millis(1), 14),
-                sync: Histogram::of_time(Duration::from_millis(1), 14),
+                commit: Histogram::for_durations(Duration::from_millis(1), 14),
+                sync: Histogram::for_durations(Duration::from_millis(1), 14),
             },
         });
-        let of_thread = shared.clone();
+        let thread_shared = shared.clone();
         let thread = platform
-            .spawn("tripod-flush", Box::new(move || of_thread.run()))
+            .spawn("tripod-flush", Box::new(move || thread_shared.run()))
             .map_err(|source| Error::Io { action: "start the flush thread".into(), source })?;
         Ok(Self { shared, thread: Arc::new(Mutex::new(Some(thread))) })
     }
 
     /// Notes how much is pending after an apply.
-    pub(crate) fn note_pending(&self, bytes: u64) {
+    pub(crate) fn set_pending(&self, bytes: u64) {
         self.shared.pending.store(bytes, Ordering::Relaxed);
         if bytes >= self.shared.settings.bytes {
             let mut requests = self.shared.requests.lock();
@@ -144,8 +144,8 @@ impl Flusher {
     }
 
     /// What was measured since the start.
-    pub(crate) fn measures(&self) -> &FlushMeasures {
-        &self.shared.measures
+    pub(crate) fn metrics(&self) -> &FlushMetrics {
+        &self.shared.metrics
     }
 
     /// Bytes applied and not in the engine, about.
@@ -155,9 +155,9 @@ impl Flusher {
 
     /// Waits while more than `bytes_max` is pending, and calls `flushed_some` before and whenever it is less. An engine that takes nothing for too long stops the
     /// member: sled's threads may wait for ever after an error of the disk.
-    pub(crate) async fn wait_below(&self, bytes_max: u64, flushed_some: impl Fn()) {
+    pub(crate) async fn wait_below(&self, bytes_max: u64, on_progress: impl Fn()) {
         loop {
-            flushed_some();
+            on_progress();
             let flushed = self.shared.flushed.notified();
             if self.shared.pending.load(Ordering::Relaxed) < bytes_max
                 || self.shared.fatal.tripped()
@@ -165,8 +165,8 @@ impl Flusher {
                 return;
             }
             if tokio::time::timeout(self.shared.settings.stall_max, flushed).await.is_err() {
-                let text = "the store takes nothing any more: its disk hangs or has failed";
-                self.shared.fatal.report_text(text);
+                let message = "the store takes nothing any more: its disk hangs or has failed";
+                self.shared.fatal.report_message(message);
                 return;
             }
         }
@@ -174,7 +174,7 @@ impl Flusher {
 
     /// Makes everything applied so far durable in the engine and returns the mark it reached;
     /// `None` if nothing was ever applied or the thread has stopped.
-    pub(crate) async fn sync(&self) -> Option<Mark> {
+    pub(crate) async fn sync(&self) -> Option<LastApplied> {
         let (sender, receiver) = oneshot::channel();
         {
             let mut requests = self.shared.requests.lock();
@@ -188,7 +188,7 @@ impl Flusher {
     }
 
     /// Waits for a pruning step that begins from now on and leaves nothing to prune.
-    pub(crate) async fn pruned(&self) {
+    pub(crate) async fn wait_pruned(&self) {
         let pruned = self.shared.pruned.notified();
         {
             let mut requests = self.shared.requests.lock();
@@ -202,7 +202,7 @@ impl Flusher {
     }
 
     /// The last mark known to be durable.
-    pub(crate) fn durable_mark(&self) -> Option<Mark> {
+    pub(crate) fn durable_mark(&self) -> Option<LastApplied> {
         self.shared.durable_mark.lock().clone()
     }
 
@@ -210,7 +210,7 @@ impl Flusher {
     /// engine synced at the mark it returns.
     pub(crate) fn exclusive<E>(
         &self,
-        replace: impl FnOnce() -> Result<Option<Mark>, E>,
+        replace: impl FnOnce() -> Result<Option<LastApplied>, E>,
     ) -> Result<(), E> {
         let _busy = self.shared.busy.lock();
         let mark = replace()?;
@@ -244,12 +244,12 @@ impl Flusher {
 
 impl Shared {
     fn run(&self) {
-        match std::panic::catch_unwind(AssertUnwindSafe(|| self.work())) {
+        match std::panic::catch_unwind(AssertUnwindSafe(|| self.flush_loop())) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 self.fatal.report(&error);
             }
-            Err(_) => self.fatal.report_text("the flush thread panicked"),
+            Err(_) => self.fatal.report_message("the flush thread panicked"),
         }
         // Whoever waits is told, also after an error.
         let mut requests = self.requests.lock();
@@ -259,10 +259,10 @@ impl Shared {
         self.pruned.notify_waiters();
     }
 
-    fn work(&self) -> Result<(), tripod_storage::Error> {
+    fn flush_loop(&self) -> Result<(), tripod_storage::Error> {
         let mut last_sync = Instant::now();
         let mut unsynced = 0;
-        let mut rest = Rest::default();
+        let mut idle = IdleTracker::default();
         let (mut more_to_prune, mut more_to_remove) = (false, false);
         let mut compacted = self.state.read().compact_revision();
         loop {
@@ -271,15 +271,15 @@ impl Shared {
                 return Ok(());
             }
             let busy = self.busy.lock();
-            let began = Instant::now();
+            let started = Instant::now();
             let (written, mark) = self.flush()?;
             unsynced += written;
             let due = last_sync.elapsed() >= self.settings.sync_interval || unsynced >= SYNC_BYTES;
             if stop || !syncs.is_empty() || (due && unsynced > 0) {
-                let sync_began = Instant::now();
+                let sync_started = Instant::now();
                 self.engine.sync()?;
                 last_sync = Instant::now();
-                self.measures.sync.observe_time(last_sync - sync_began);
+                self.metrics.sync.observe_time(last_sync - sync_started);
                 unsynced = 0;
                 if let Some(mark) = &mark {
                     self.durable.advance(mark.index + 1);
@@ -291,7 +291,7 @@ impl Shared {
                 }
             }
             if written > 0 {
-                self.measures.commit.observe_time(began.elapsed());
+                self.metrics.commit.observe_time(started.elapsed());
             }
             if stop {
                 return Ok(());
@@ -305,16 +305,16 @@ impl Shared {
                     tracing::info!(compact_revision = revision, "finished scheduled compaction");
                 }
             }
-            more_to_remove = self.state.read().maintenance_left() > 0;
+            more_to_remove = self.state.read().pending_maintenance() > 0;
             drop(busy);
-            if rest.is_due(written >= WORK_BYTES || more_to_prune) {
-                give_back();
+            if idle.should_release(written >= BUSY_BYTES || more_to_prune) {
+                release_memory();
             }
         }
     }
 
     /// Waits for a request or the interval.
-    fn wait(&self, has_more: bool) -> (Vec<oneshot::Sender<Option<Mark>>>, bool) {
+    fn wait(&self, has_more: bool) -> (Vec<oneshot::Sender<Option<LastApplied>>>, bool) {
         let settings = &self.settings;
         let interval = if has_more { settings.compact_pause } else { settings.interval };
         let deadline = Instant::now() + interval;
@@ -330,11 +330,11 @@ impl Shared {
 
     /// Writes what is pending; returns about how many bytes, and the mark that is then in the
     /// engine.
-    fn flush(&self) -> Result<(u64, Option<Mark>), tripod_storage::Error> {
+    fn flush(&self) -> Result<(u64, Option<LastApplied>), tripod_storage::Error> {
         let (flush, mark, bytes) = {
             let mut state = self.state.write();
             let bytes = state.pending_bytes();
-            (state.begin_flush(), state.mark().cloned(), bytes)
+            (state.begin_flush(), state.last_applied().cloned(), bytes)
         };
         let Some(flush) = flush else {
             // Whoever waits may have noted more than there still is.
@@ -367,9 +367,9 @@ mod tests {
 
     /// A disk that hangs at the first write, until the test is over.
     #[derive(Debug)]
-    struct Hangs(MemoryEngine, Mutex<mpsc::Receiver<()>>);
+    struct HangingEngine(MemoryEngine, Mutex<mpsc::Receiver<()>>);
 
-    impl Engine for Hangs {
+    impl Engine for HangingEngine {
         fn get(&self, key: &[u8]) -> Result<Option<bytes::Bytes>, tripod_storage::Error> {
             self.0.get(key)
         }
@@ -403,7 +403,7 @@ mod tests {
     }
 
     /// A flusher with one put of `value_bytes` to write, and no sync that is due by the clock.
-    fn flushing(engine: Arc<dyn Engine>, value_bytes: usize, fatal: Fatal) -> Flusher {
+    fn start_flusher(engine: Arc<dyn Engine>, value_bytes: usize, fatal: Fatal) -> Flusher {
         let state = StateMachine::open(engine.clone(), Default::default()).unwrap();
         let state = Arc::new(RwLock::new(state));
         let settings = FlushSettings {
@@ -414,35 +414,40 @@ mod tests {
             compact_pause: Duration::from_millis(1),
             stall_max: Duration::from_millis(50),
         };
-        let (durable, machine) = (Durable::default(), &crate::ThisMachine);
+        let (durable, platform) = (DurableIndex::default(), &crate::SystemPlatform);
         let flusher =
-            Flusher::start(state.clone(), engine, settings, durable, fatal, machine).unwrap();
+            Flusher::start(state.clone(), engine, settings, durable, fatal, platform).unwrap();
         let put = Put { key: "k".into(), value: vec![7; value_bytes].into(), ..Put::default() };
         let mut state = state.write();
-        state.apply(Mark { index: 1, payload: "mark".into() }, vec![Command::Put(put)]).unwrap();
-        flusher.note_pending(state.pending_bytes());
+        state
+            .apply(LastApplied { index: 1, payload: "mark".into() }, vec![Command::Put(put)])
+            .unwrap();
+        flusher.set_pending(state.pending_bytes());
         flusher
     }
 
     #[tokio::test]
-    async fn a_store_that_takes_nothing_stops_the_member_instead_of_holding_it_up_for_ever() {
-        let (hold, held) = mpsc::channel();
+    async fn stalled_store_is_fatal() {
+        let (unblock, blocked) = mpsc::channel();
         let fatal = Fatal::new(Arc::new(|_: &str| {}));
-        let flusher =
-            flushing(Arc::new(Hangs(MemoryEngine::new(), Mutex::new(held))), 1, fatal.clone());
+        let flusher = start_flusher(
+            Arc::new(HangingEngine(MemoryEngine::new(), Mutex::new(blocked))),
+            1,
+            fatal.clone(),
+        );
         flusher.wait_below(1, || {}).await;
         assert!(fatal.tripped());
-        drop(hold);
+        drop(unblock);
         flusher.stop();
     }
 
     #[tokio::test]
-    async fn a_mebibyte_is_synced_at_once_and_a_little_is_not() {
+    async fn syncs_only_above_byte_threshold() {
         for (value_bytes, is_synced) in [(1 << 20, true), (1 << 10, false)] {
             let fatal = Fatal::new(Arc::new(|_: &str| {}));
-            let flusher = flushing(Arc::new(MemoryEngine::new()), value_bytes, fatal);
+            let flusher = start_flusher(Arc::new(MemoryEngine::new()), value_bytes, fatal);
             // Pruning ends a turn of the thread.
-            flusher.pruned().await;
+            flusher.wait_pruned().await;
             assert_eq!(flusher.pending_bytes(), 0);
             assert_eq!(flusher.durable_mark().is_some(), is_synced, "{value_bytes} bytes");
             flusher.stop();

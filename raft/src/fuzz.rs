@@ -29,7 +29,7 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
         Command::LeaseGrant { id: 7, ttl_s: 60 },
         Command::Noop,
     ];
-    let batch = Batch::of(commands);
+    let batch = Batch::from_commands(commands);
     let append = AppendRequest {
         vote,
         prev_log_id: Some(log_id(1, 4)),
@@ -39,17 +39,17 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
             Entry { log_id: log_id(2, 6), payload: Payload::Normal(batch.clone()) },
         ],
     };
-    let asked = VoteRequest::<TypeConfig>::new(vote, Some(log_id(1, 9)));
+    let vote_request = VoteRequest::<TypeConfig>::new(vote, Some(log_id(1, 9)));
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, 2, Some(log_id(1, 9)));
     let begin = snapshot::Begin { vote, meta: SnapshotMeta::default() };
     let bodies = [
-        (kind::VOTE, codec::encode(&asked)),
+        (kind::VOTE, codec::encode(&vote_request)),
         (kind::TRANSFER, codec::encode(&transfer)),
         (kind::SNAPSHOT_BEGIN, codec::encode(&begin)),
         (kind::REPLY, codec::encode(&snapshot::Reply::Done(vote))),
         (kind::REPLY, codec::encode(&ForwardReply::Applied(5))),
         (kind::REPLY, codec::encode(&ReadIndexReply::Index(9))),
-        (kind::REPLY, codec::encode(&CallReply::Answer(Bytes::from_static(b"answer")))),
+        (kind::REPLY, codec::encode(&CallReply::Response(Bytes::from_static(b"answer")))),
         (kind::REPLY, codec::encode(&ClusterInfo::default())),
     ];
     let hello = Hello { version: WIRE_VERSION, lane: Lane::Append, cluster_id: 9, from: 1, to: 2 };
@@ -104,14 +104,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_sample_body_is_what_its_decoder_takes() {
+    fn sample_bodies_decode() {
         let samples = sample_frames();
         // Two greetings, two of each body, one batch.
         assert_eq!(samples.len(), 2 + 2 * 9 + 1);
-        let body = |at: usize| Bytes::copy_from_slice(&samples[2 + 2 * at]);
+        let body = |index: usize| Bytes::copy_from_slice(&samples[2 + 2 * index]);
         assert!(wire::decode_vote(&body(0)).is_ok());
         assert!(wire::decode_transfer(&body(1)).is_ok());
         assert!(codec::decode::<snapshot::Begin>(&body(2)).is_ok());
-        assert_eq!(wire::decode_append(body(8)).map(|read| read.entries.len()).ok(), Some(2));
+        assert_eq!(wire::decode_append(body(8)).map(|request| request.entries.len()).ok(), Some(2));
     }
 }

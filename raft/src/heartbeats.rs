@@ -10,12 +10,12 @@ use crate::{
 };
 
 /// Runs until the member stops.
-pub(crate) async fn run(raft: Raft, routes: Routes, every: Duration) {
-    let mut beats = interval(every);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+pub(crate) async fn run(raft: Raft, routes: Routes, period: Duration) {
+    let mut ticker = interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        beats.tick().await;
-        if *routes.borrow() == Route::Here && raft.trigger().heartbeat().await.is_err() {
+        ticker.tick().await;
+        if *routes.borrow() == Route::Local && raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }

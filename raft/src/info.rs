@@ -45,23 +45,23 @@ pub struct ClusterMember {
 }
 
 /// Greets a member, and returns once it has accepted.
-pub(crate) async fn greet(stream: &mut Box<dyn PeerStream>, hello: &Hello) -> io::Result<()> {
+pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -> io::Result<()> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
     let mut welcome = [0; WELCOME_BYTES];
-    stream.read_exact(&mut welcome).await.map_err(hung_up)?;
+    stream.read_exact(&mut welcome).await.map_err(explain_eof)?;
     let (status, id) = wire::decode_welcome(&welcome)?;
-    if status == Status::Accepted { Ok(()) } else { Err(wire::refusal(status, id)) }
+    if status == Status::Accepted { Ok(()) } else { Err(wire::rejection_error(status, id)) }
 }
 
 /// A member that does not believe whoever asks says nothing at all.
-fn hung_up(error: io::Error) -> io::Error {
+fn explain_eof(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::UnexpectedEof {
         return error;
     }
-    let text = "it hung up without an answer: this member's certificate is not for a host of the \
+    let message = "it hung up without an answer: this member's certificate is not for a host of the \
                 cluster's peer URLs, or what listens there is no member";
-    io::Error::new(error.kind(), text)
+    io::Error::new(error.kind(), message)
 }
 
 impl ClusterInfo {
@@ -69,21 +69,21 @@ impl ClusterInfo {
     ///
     /// # Errors
     /// Nobody answers there, or no member does.
-    pub async fn ask(transport: &dyn PeerTransport, urls: &[String]) -> io::Result<Self> {
-        let asked = async {
+    pub async fn fetch(transport: &dyn PeerTransport, urls: &[String]) -> io::Result<Self> {
+        let request = async {
             let mut stream = transport.connect(urls, Lane::Info).await?;
             let hello =
                 Hello { version: WIRE_VERSION, lane: Lane::Info, cluster_id: 0, from: 0, to: 0 };
-            greet(&mut stream, &hello).await?;
-            let answer = FrameReader::new(stream).next().await?;
-            let answer = answer.ok_or(io::ErrorKind::UnexpectedEof)?;
-            if answer.kind != kind::REPLY {
+            handshake(&mut stream, &hello).await?;
+            let response = FrameReader::new(stream).next().await?;
+            let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
+            if response.kind != kind::REPLY {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected answer"));
             }
-            codec::decode(&answer.body)
+            codec::decode(&response.body)
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
         };
-        tokio::time::timeout(TIMEOUT, asked)
+        tokio::time::timeout(TIMEOUT, request)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }

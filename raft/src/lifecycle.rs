@@ -17,7 +17,7 @@ pub(crate) type Job = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
 /// How a member ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
+pub(crate) enum StopMode {
     Graceful,
     Kill,
 }
@@ -37,5 +37,5 @@ pub enum Bootstrap {
     Existing,
     /// The log exists, and this member goes on alone: everybody else is removed. For a cluster
     /// that lost its quorum for good; never start two survivors so.
-    Alone,
+    ForceNewCluster,
 }

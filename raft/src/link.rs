@@ -28,7 +28,7 @@ use crate::{
     addresses::{Address, Addresses},
     counters::Counters,
     fatal::{Fatal, REMOVED},
-    measures::Counted,
+    metrics::MeteredStream,
     transport::{Lane, PeerStream, PeerTransport},
     types::{NodeId, TypeConfig},
     wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, WIRE_VERSION},
@@ -55,7 +55,7 @@ pub(crate) enum LinkError {
     NotSent(String),
     /// The connection broke or the deadline passed after it was sent.
     #[error("no answer from peer: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 /// What every connection of this member says about itself.
@@ -74,7 +74,7 @@ impl From<LinkError> for RPCError<TypeConfig> {
     fn from(error: LinkError) -> Self {
         match error {
             LinkError::NotSent(_) => Self::Unreachable(Unreachable::new(&error)),
-            LinkError::NoAnswer(_) => Self::Network(NetworkError::new(&error)),
+            LinkError::NoResponse(_) => Self::Network(NetworkError::new(&error)),
         }
     }
 }
@@ -90,8 +90,8 @@ type Halves = (Frames, WriteHalf<Box<dyn PeerStream>>);
 
 impl Dialer {
     /// Counts a request to `target` that was not answered.
-    fn failed(&self, target: NodeId) {
-        self.counters.peers.of(target).send_failures.fetch_add(1, Ordering::Relaxed);
+    fn record_failure(&self, target: NodeId) {
+        self.counters.peers.get(target).send_failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Connects to `target` where it is reached now, unless `backoff` says to wait.
@@ -101,17 +101,17 @@ impl Dialer {
         lane: Lane,
         backoff: &mut Backoff,
     ) -> Result<Halves, LinkError> {
-        let Some(address) = self.addresses.of(target) else {
+        let Some(address) = self.addresses.get(target) else {
             return Err(LinkError::NotSent("it is no member".into()));
         };
-        backoff.begin(&address)?;
-        let urls = match &address.told {
-            Some(told) if backoff.attempts.is_multiple_of(2) => told,
+        backoff.start_attempt(&address)?;
+        let urls = match &address.advertised {
+            Some(advertised) if backoff.attempts.is_multiple_of(2) => advertised,
             _ => &address.urls,
         };
-        match self.greet(target, urls, lane).await {
+        match self.connect(target, urls, lane).await {
             Ok(halves) => {
-                backoff.succeeded();
+                backoff.reset();
                 Ok(halves)
             }
             Err(error) => {
@@ -122,17 +122,17 @@ impl Dialer {
     }
 
     /// Connects to `target` once, to hear what it has to say.
-    pub(crate) async fn listen_to(&self, target: NodeId, lane: Lane) -> io::Result<Frames> {
-        let address = self.addresses.of(target);
+    pub(crate) async fn open_stream(&self, target: NodeId, lane: Lane) -> io::Result<Frames> {
+        let address = self.addresses.get(target);
         let address = address.ok_or_else(|| io::Error::other("it is no member"))?;
-        Ok(self.greet(target, &address.urls, lane).await?.0)
+        Ok(self.connect(target, &address.urls, lane).await?.0)
     }
 
     /// Connects to `target` and greets it.
-    async fn greet(&self, target: NodeId, urls: &[String], lane: Lane) -> io::Result<Halves> {
+    async fn connect(&self, target: NodeId, urls: &[String], lane: Lane) -> io::Result<Halves> {
         let attempt = async {
             let stream = self.transport.connect(urls, lane).await?;
-            let mut stream = Counted::wrap(stream, self.counters.peers.of(target));
+            let mut stream = MeteredStream::wrap(stream, self.counters.peers.get(target));
             let hello = Hello {
                 version: WIRE_VERSION,
                 lane,
@@ -147,10 +147,10 @@ impl Dialer {
                 (Status::Accepted, id) if id == target => Ok(stream),
                 (Status::Removed, id) if id == target => {
                     // A removal is for ever, and only members that applied it say so.
-                    self.fatal.report_text(REMOVED);
+                    self.fatal.report_message(REMOVED);
                     Err(io::Error::new(io::ErrorKind::ConnectionRefused, REMOVED))
                 }
-                (status, id) => Err(wire::refusal(status, id)),
+                (status, id) => Err(wire::rejection_error(status, id)),
             }
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, attempt)
@@ -164,10 +164,10 @@ impl Dialer {
 /// Doubling pauses between attempts at one address. An attempt that is given up counts as failed.
 #[derive(Debug, Default)]
 struct Backoff {
-    pause: Duration,
-    until: Option<Instant>,
+    delay: Duration,
+    retry_at: Option<Instant>,
     /// Edition of the address that was tried.
-    edition: u64,
+    generation: u64,
     /// Attempts at it in a row.
     attempts: u32,
     /// Why the last one failed.
@@ -176,24 +176,24 @@ struct Backoff {
 
 impl Backoff {
     /// Allows an attempt now, or says why not.
-    fn begin(&mut self, address: &Address) -> Result<(), LinkError> {
-        if self.edition != address.edition {
-            *self = Self { edition: address.edition, ..Self::default() };
+    fn start_attempt(&mut self, address: &Address) -> Result<(), LinkError> {
+        if self.generation != address.generation {
+            *self = Self { generation: address.generation, ..Self::default() };
         }
         let now = Instant::now();
-        if self.until.is_some_and(|until| now < until) {
+        if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             let reason =
                 if self.reason.is_empty() { "an attempt is under way" } else { &self.reason };
             return Err(LinkError::NotSent(format!("{reason} (another attempt follows)")));
         }
-        self.pause = (self.pause * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        self.until = Some(now + self.pause);
+        self.delay = (self.delay * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        self.retry_at = Some(now + self.delay);
         self.attempts = self.attempts.wrapping_add(1);
         Ok(())
     }
 
-    fn succeeded(&mut self) {
-        *self = Self { edition: self.edition, ..Self::default() };
+    fn reset(&mut self) {
+        *self = Self { generation: self.generation, ..Self::default() };
     }
 }
 
@@ -222,27 +222,27 @@ impl Exclusive {
     ) -> Result<Bytes, LinkError> {
         let mut pipeline = self.pipeline();
         pipeline.send(encode, deadline).await?;
-        match timeout_at(deadline, pipeline.answer()).await {
-            Ok(answer) => answer,
-            Err(_) => Err(pipeline.broken("deadline passed")),
+        match timeout_at(deadline, pipeline.recv()).await {
+            Ok(response) => response,
+            Err(_) => Err(pipeline.abort("deadline passed")),
         }
     }
 
     /// For several requests at a time, answered in their order.
     pub(crate) fn pipeline(&mut self) -> Pipeline<'_> {
-        Pipeline { link: self, halves: None, under_way: VecDeque::new() }
+        Pipeline { link: self, halves: None, in_flight: VecDeque::new() }
     }
 
     /// Takes the connection out, making one first where there is none.
-    async fn connected(&mut self, deadline: Instant) -> Result<Halves, LinkError> {
-        if let Some((halves, used)) = self.connection.take()
-            && used.elapsed() < IDLE_MAX
+    async fn take_connection(&mut self, deadline: Instant) -> Result<Halves, LinkError> {
+        if let Some((halves, last_used)) = self.connection.take()
+            && last_used.elapsed() < IDLE_MAX
         {
             return Ok(halves);
         }
         let dial = self.dialer.dial(self.target, self.lane, &mut self.backoff);
-        let late = |_| LinkError::NotSent("deadline passed".into());
-        timeout_at(deadline, dial).await.map_err(late)?
+        let timed_out = |_| LinkError::NotSent("deadline passed".into());
+        timeout_at(deadline, dial).await.map_err(timed_out)?
     }
 }
 
@@ -253,7 +253,7 @@ pub(crate) struct Pipeline<'a> {
     /// While requests are under way.
     halves: Option<Halves>,
     /// Ids of requests without an answer.
-    under_way: VecDeque<u64>,
+    in_flight: VecDeque<u64>,
 }
 
 impl Pipeline<'_> {
@@ -266,8 +266,8 @@ impl Pipeline<'_> {
         let (reader, mut writer) = match self.halves.take() {
             Some(halves) => halves,
             None => {
-                let connected = self.link.connected(deadline).await;
-                connected.inspect_err(|_| self.link.dialer.failed(self.link.target))?
+                let connected = self.link.take_connection(deadline).await;
+                connected.inspect_err(|_| self.link.dialer.record_failure(self.link.target))?
             }
         };
         self.link.next_id += 1;
@@ -279,43 +279,43 @@ impl Pipeline<'_> {
         };
         match timeout_at(deadline, sending).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(self.broken(&error.to_string())),
-            Err(_) => return Err(self.broken("deadline passed")),
+            Ok(Err(error)) => return Err(self.abort(&error.to_string())),
+            Err(_) => return Err(self.abort("deadline passed")),
         }
         self.halves = Some((reader, writer));
-        self.under_way.push_back(id);
+        self.in_flight.push_back(id);
         let sent = &self.link.dialer.counters.peer_bytes_sent;
         sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 
     /// The answer to the oldest request. Cancel safe.
-    pub(crate) async fn answer(&mut self) -> Result<Bytes, LinkError> {
+    pub(crate) async fn recv(&mut self) -> Result<Bytes, LinkError> {
         let Some((reader, _)) = &mut self.halves else {
-            return Err(self.broken("nothing was asked"));
+            return Err(self.abort("nothing was asked"));
         };
         let reply = match reader.next().await {
             Ok(Some(reply)) => reply,
-            Ok(None) => return Err(self.broken("the peer closed the connection")),
-            Err(error) => return Err(self.broken(&error.to_string())),
+            Ok(None) => return Err(self.abort("the peer closed the connection")),
+            Err(error) => return Err(self.abort(&error.to_string())),
         };
-        if reply.kind != wire::kind::REPLY || self.under_way.pop_front() != Some(reply.id) {
-            return Err(self.broken("unexpected answer"));
+        if reply.kind != wire::kind::REPLY || self.in_flight.pop_front() != Some(reply.id) {
+            return Err(self.abort("unexpected answer"));
         }
         let received = &self.link.dialer.counters.peer_bytes_received;
         received.fetch_add(reply.body.len() as u64, Ordering::Relaxed);
-        if self.under_way.is_empty() {
+        if self.in_flight.is_empty() {
             self.link.connection = self.halves.take().map(|halves| (halves, Instant::now()));
         }
         Ok(reply.body)
     }
 
     /// Ends the connection, and with it all that is under way.
-    pub(crate) fn broken(&mut self, why: &str) -> LinkError {
+    pub(crate) fn abort(&mut self, reason: &str) -> LinkError {
         self.halves = None;
-        self.under_way.clear();
-        self.link.dialer.failed(self.link.target);
-        LinkError::NoAnswer(why.to_owned())
+        self.in_flight.clear();
+        self.link.dialer.record_failure(self.link.target);
+        LinkError::NoResponse(reason.to_owned())
     }
 }
 
@@ -336,29 +336,29 @@ struct SharedInner {
 
 #[derive(Default)]
 struct Connection {
-    open: Option<Open>,
+    open: Option<OpenConnection>,
     backoff: Backoff,
 }
 
 #[derive(Clone)]
-struct Open {
+struct OpenConnection {
     frames: mpsc::Sender<BytesMut>,
     requests: Arc<Requests>,
 }
 
 #[derive(Default)]
 struct Requests {
-    waiting: Mutex<BTreeMap<u64, oneshot::Sender<Frame>>>,
+    pending: Mutex<BTreeMap<u64, oneshot::Sender<Frame>>>,
     /// Answers that came, also those that nobody waited for any more.
-    answered: AtomicU64,
+    response_count: AtomicU64,
     broken: AtomicBool,
 }
 
 impl Requests {
     /// No answer will come any more.
-    fn break_off(&self) {
+    fn fail_all(&self) {
         self.broken.store(true, Ordering::SeqCst);
-        self.waiting.lock().clear();
+        self.pending.lock().clear();
     }
 }
 
@@ -380,8 +380,8 @@ impl Shared {
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
         deadline: Instant,
     ) -> Result<Bytes, LinkError> {
-        let answer = self.attempt(encode, deadline).await;
-        answer.inspect_err(|_| self.inner.dialer.failed(self.inner.target))
+        let response = self.attempt(encode, deadline).await;
+        response.inspect_err(|_| self.inner.dialer.record_failure(self.inner.target))
     }
 
     async fn attempt(
@@ -389,7 +389,7 @@ impl Shared {
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
         deadline: Instant,
     ) -> Result<Bytes, LinkError> {
-        let open = match timeout_at(deadline, self.connected()).await {
+        let open = match timeout_at(deadline, self.ensure_connected()).await {
             Ok(open) => open?,
             Err(_) => return Err(LinkError::NotSent("deadline passed".into())),
         };
@@ -398,12 +398,12 @@ impl Shared {
         let sent = frame.len() as u64;
         let (sender, receiver) = oneshot::channel();
         let _guard = {
-            let mut waiting = open.requests.waiting.lock();
-            if waiting.len() >= REQUESTS_MAX {
+            let mut pending = open.requests.pending.lock();
+            if pending.len() >= REQUESTS_MAX {
                 return Err(LinkError::NotSent("too many requests under way".into()));
             }
-            waiting.insert(id, sender);
-            Forget { requests: &open.requests, id }
+            pending.insert(id, sender);
+            RequestGuard { requests: &open.requests, id }
         };
         if open.requests.broken.load(Ordering::SeqCst) {
             return Err(LinkError::NotSent("connection broke".into()));
@@ -415,8 +415,8 @@ impl Shared {
         }
         let reply = match timeout_at(deadline, receiver).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => return Err(LinkError::NoAnswer("connection broke".into())),
-            Err(_) => return Err(LinkError::NoAnswer("deadline passed".into())),
+            Ok(Err(_)) => return Err(LinkError::NoResponse("connection broke".into())),
+            Err(_) => return Err(LinkError::NoResponse("deadline passed".into())),
         };
         let counters = &self.inner.dialer.counters;
         counters.peer_bytes_sent.fetch_add(sent, Ordering::Relaxed);
@@ -426,23 +426,23 @@ impl Shared {
 
     /// Whether a request would be sent without dialing first.
     pub(crate) fn is_open(&self) -> bool {
-        self.answered().is_some()
+        self.response_count().is_some()
     }
 
     /// Number of answers that came over the connection; `None` where a request would dial first.
-    pub(crate) fn answered(&self) -> Option<u64> {
+    pub(crate) fn response_count(&self) -> Option<u64> {
         let connection = self.inner.connection.try_lock().ok()?;
         let requests = &connection.open.as_ref()?.requests;
         let is_broken = requests.broken.load(Ordering::SeqCst);
-        (!is_broken).then(|| requests.answered.load(Ordering::Relaxed))
+        (!is_broken).then(|| requests.response_count.load(Ordering::Relaxed))
     }
 
     /// Dials where that is needed. Sends nothing.
     pub(crate) async fn open(&self) -> Result<(), LinkError> {
-        self.connected().await.map(drop)
+        self.ensure_connected().await.map(drop)
     }
 
-    async fn connected(&self) -> Result<Open, LinkError> {
+    async fn ensure_connected(&self) -> Result<OpenConnection, LinkError> {
         let mut connection = self.inner.connection.clone().lock_owned().await;
         if let Some(open) = &connection.open
             && !open.requests.broken.load(Ordering::SeqCst)
@@ -455,7 +455,7 @@ impl Shared {
         let dialing = tokio::spawn(async move {
             let dial = inner.dialer.dial(inner.target, inner.lane, &mut connection.backoff);
             let (reader, writer) = dial.await?;
-            let open = start(reader, writer);
+            let open = spawn_connection(reader, writer);
             connection.open = Some(open.clone());
             Ok::<_, LinkError>(open)
         });
@@ -464,23 +464,23 @@ impl Shared {
 }
 
 /// Takes a request off the list when its asker is gone.
-struct Forget<'a> {
+struct RequestGuard<'a> {
     requests: &'a Requests,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.requests.waiting.lock().remove(&self.id);
+        self.requests.pending.lock().remove(&self.id);
     }
 }
 
 /// Spawns the two tasks of a shared connection. They end when every handle is gone or the
 /// stream breaks.
-fn start(
+fn spawn_connection(
     mut reader: FrameReader<ReadHalf<Box<dyn PeerStream>>>,
     mut writer: WriteHalf<Box<dyn PeerStream>>,
-) -> Open {
+) -> OpenConnection {
     let (frames, mut queue) = mpsc::channel::<BytesMut>(REQUESTS_MAX);
     let requests = Arc::<Requests>::default();
     let writing = async move {
@@ -490,27 +490,27 @@ fn start(
             }
         }
     };
-    let of_reader = requests.clone();
+    let reader_requests = requests.clone();
     let reading = async move {
         while let Ok(Some(frame)) = reader.next().await {
-            of_reader.answered.fetch_add(1, Ordering::Relaxed);
-            let asker = of_reader.waiting.lock().remove(&frame.id);
-            if let Some(asker) = asker {
+            reader_requests.response_count.fetch_add(1, Ordering::Relaxed);
+            let waiter = reader_requests.pending.lock().remove(&frame.id);
+            if let Some(waiter) = waiter {
                 // An asker that is gone needs no answer.
-                let _ = asker.send(frame);
+                let _ = waiter.send(frame);
             }
         }
     };
-    let of_both = requests.clone();
+    let task_requests = requests.clone();
     tokio::spawn(async move {
         // Whichever ends first takes the other with it, and with it the stream.
         tokio::select! {
             () = writing => {}
             () = reading => {}
         }
-        of_both.break_off();
+        task_requests.fail_all();
     });
-    Open { frames, requests }
+    OpenConnection { frames, requests }
 }
 
 #[cfg(test)]
@@ -518,12 +518,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_between_attempts_ends_when_the_address_changes() {
-        let address = |edition| Address { urls: Arc::default(), told: None, edition };
-        let until = Some(Instant::now() + Duration::from_secs(3_600));
-        let mut backoff = Backoff { until, pause: BACKOFF_MAX, edition: 1, ..Backoff::default() };
-        backoff.begin(&address(1)).unwrap_err();
-        backoff.begin(&address(2)).unwrap();
-        assert_eq!(backoff.pause, BACKOFF_MIN);
+    fn address_change_resets_backoff() {
+        let address = |generation| Address { urls: Arc::default(), advertised: None, generation };
+        let retry_at = Some(Instant::now() + Duration::from_secs(3_600));
+        let mut backoff =
+            Backoff { retry_at, delay: BACKOFF_MAX, generation: 1, ..Backoff::default() };
+        backoff.start_attempt(&address(1)).unwrap_err();
+        backoff.start_attempt(&address(2)).unwrap();
+        assert_eq!(backoff.delay, BACKOFF_MIN);
     }
 }

@@ -4,7 +4,7 @@
 //! - `IOFlushed` is called only after one `Wal::sync` that covers the entries, except by a member that
 //!   is alone, whose state machine makes that sync before it applies any of them;
 //! - votes are synced before `save_vote` returns;
-//! - a row leaves the log only when the engine's synced state covers it ([`Durable`]), whatever
+//! - a row leaves the log only when the engine's synced state covers it ([`DurableIndex`]), whatever
 //!   openraft asks for;
 //! - any storage error is reported as fatal and nothing is acknowledged after it.
 //!
@@ -17,8 +17,8 @@
 //! and [`LogStore::settle`] syncs them when they are to be applied: what consensus does in between, it
 //! does while the disk writes. As long as it is not certain to be alone it syncs inside `append`.
 
-mod growth;
-mod rows;
+mod lag;
+mod records;
 
 use std::{
     collections::BTreeMap,
@@ -43,18 +43,18 @@ use tripod_storage::{
     log::{Wal, WalOptions},
 };
 
-pub use self::growth::Lack;
+pub use self::lag::ReplicationLag;
 use self::{
-    growth::Growth,
-    rows::{Cache, Rows, log_id_record},
+    lag::LagTracker,
+    records::{Cache, LogRecords, log_id_record},
 };
 use crate::{
     applied::AppliedState,
     config::Config,
     fatal::Fatal,
-    measures::LogMeasures,
+    metrics::LogMetrics,
     platform::open_disk,
-    row,
+    record,
     types::{Entry, LogId, Membership, NodeId, Peer, TypeConfig, Vote, log_id},
 };
 
@@ -73,9 +73,9 @@ pub(crate) const REPLICATION_BYTES_MAX: usize = 2 << 20;
 
 /// Upper end of the log that the engine's synced state covers; set by the write-behind thread.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Durable(Arc<AtomicU64>);
+pub(crate) struct DurableIndex(Arc<AtomicU64>);
 
-impl Durable {
+impl DurableIndex {
     /// Marks every index below `next` as durable in the engine.
     pub(crate) fn advance(&self, next: u64) {
         self.0.fetch_max(next, Ordering::SeqCst);
@@ -95,25 +95,25 @@ pub(crate) struct LogStore {
 
 #[derive(Debug)]
 struct Shared {
-    inner: Mutex<Rows>,
+    inner: Mutex<LogRecords>,
     /// Sync after what else is ready has run, instead of inside `append`.
     deferred: AtomicBool,
     /// Nobody else learns of entries: they may be reported before they are synced.
-    alone: AtomicBool,
+    single_member: AtomicBool,
     wake: Notify,
-    durable: Durable,
+    durable: DurableIndex,
     fatal: Fatal,
     syncs: AtomicU64,
     /// See [`LogStore::end`].
-    end: Arc<AtomicU64>,
-    measures: LogMeasures,
+    last_index: Arc<AtomicU64>,
+    metrics: LogMetrics,
 }
 
 impl LogStore {
     /// Opens the log of the member that `config` describes.
     pub(crate) fn open(
         config: &Config,
-        durable: Durable,
+        durable: DurableIndex,
         fatal: Fatal,
     ) -> Result<Self, tripod_storage::Error> {
         let options =
@@ -121,7 +121,7 @@ impl LogStore {
         let disk = open_disk(&*config.platform, &config.wal_dir())?;
         let wal = Wal::open_in(disk, options)?;
         let corrupt = |what: &str, detail: String| tripod_storage::Error::Corrupt {
-            what: what.to_string(),
+            subject: what.to_string(),
             detail,
         };
         let vote = match wal.meta(META_VOTE) {
@@ -132,49 +132,53 @@ impl LogStore {
         };
         let committed = match wal.meta(META_COMMITTED) {
             None => None,
-            Some(bytes) => {
-                Some(row::log_id_of(&bytes).map_err(|error| corrupt("commit", error.to_string()))?)
-            }
+            Some(bytes) => Some(
+                record::decode_log_id(&bytes)
+                    .map_err(|error| corrupt("commit", error.to_string()))?,
+            ),
         };
         let purged = match wal.purged() {
             None => None,
             Some((_, bytes)) => Some(
-                row::log_id_of(&bytes).map_err(|error| corrupt("purge mark", error.to_string()))?,
+                record::decode_log_id(&bytes)
+                    .map_err(|error| corrupt("purge mark", error.to_string()))?,
             ),
         };
         let last = match wal.bounds() {
             None => purged,
             Some((_, last)) => {
-                let rows = wal.read(last, last + 1, 1)?;
-                let row = rows.first().ok_or_else(|| corrupt("log", format!("no row {last}")))?;
+                let records = wal.read(last, last + 1, 1)?;
+                let record = records
+                    .first()
+                    .ok_or_else(|| corrupt("log", format!("missing record {last}")))?;
                 Some(
-                    row::log_id_of(&row.payload)
-                        .map_err(|error| corrupt("log row", error.to_string()))?,
+                    record::decode_log_id(&record.payload)
+                        .map_err(|error| corrupt("log record", error.to_string()))?,
                 )
             }
         };
         let cache = Cache::new(config.log_cache_bytes);
-        let inner = Rows {
+        let inner = LogRecords {
             wal: Some(wal),
             cache,
             vote,
             committed,
             last,
             purged,
-            waiting: Vec::new(),
-            owes_sync: false,
-            growth: Growth::default(),
+            callbacks: Vec::new(),
+            needs_sync: false,
+            lag_tracker: LagTracker::default(),
         };
         let shared = Shared {
             inner: Mutex::new(inner),
             deferred: AtomicBool::new(false),
-            alone: AtomicBool::new(false),
+            single_member: AtomicBool::new(false),
             wake: Notify::new(),
             durable,
             fatal,
             syncs: AtomicU64::new(0),
-            end: Arc::default(),
-            measures: LogMeasures::default(),
+            last_index: Arc::default(),
+            metrics: LogMetrics::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -188,14 +192,14 @@ impl LogStore {
 
     /// Tells whether this member leads a cluster of itself, without any learner, for as long as nobody
     /// says otherwise. To be taken back *before* a member is added.
-    pub(crate) fn set_alone(&self, alone: bool) {
-        self.shared.alone.store(alone, Ordering::SeqCst);
+    pub(crate) fn set_single_member(&self, single_member: bool) {
+        self.shared.single_member.store(single_member, Ordering::SeqCst);
     }
 
     /// Syncs what was reported as flushed before it was. No entry may be applied before this.
-    pub(crate) fn settle(&self) -> io::Result<()> {
-        let owes_sync = self.shared.inner.lock().owes_sync;
-        if owes_sync { self.sync_now() } else { Ok(()) }
+    pub(crate) fn sync_pending(&self) -> io::Result<()> {
+        let needs_sync = self.shared.inner.lock().needs_sync;
+        if needs_sync { self.sync_now() } else { Ok(()) }
     }
 
     /// Syncs and acknowledges what deferred appends wrote. Runs until dropped.
@@ -213,17 +217,17 @@ impl LogStore {
 
     /// One sync for all that was written, then every waiting callback.
     pub(crate) fn sync_now(&self) -> io::Result<()> {
-        let (result, waiting) = {
+        let (result, callbacks) = {
             let mut inner = self.shared.inner.lock();
-            let began = Instant::now();
+            let started = Instant::now();
             let result = inner.wal().and_then(Wal::sync);
-            self.shared.measures.sync.observe_time(began.elapsed());
-            inner.owes_sync &= result.is_err();
-            (result, std::mem::take(&mut inner.waiting))
+            self.shared.metrics.sync.observe_time(started.elapsed());
+            inner.needs_sync &= result.is_err();
+            (result, std::mem::take(&mut inner.callbacks))
         };
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         let result = result.map_err(|error| self.shared.fatal.report(&error));
-        for callback in waiting {
+        for callback in callbacks {
             callback.io_completed(match &result {
                 Ok(()) => Ok(()),
                 Err(error) => Err(io::Error::other(error.to_string())),
@@ -235,15 +239,15 @@ impl LogStore {
     /// Syncs everything and notes that, so that later damage is told from a torn end.
     pub(crate) fn finish(&self) -> io::Result<()> {
         self.sync_now()?;
-        let noted = self.shared.inner.lock().wal().and_then(Wal::note_synced);
-        noted.map_err(|error| self.report(&error))
+        let result = self.shared.inner.lock().wal().and_then(Wal::write_sync_marker);
+        result.map_err(|error| self.report(&error))
     }
 
     /// Lets go of the files. Nothing works after.
     pub(crate) fn close(&self) {
         let mut inner = self.shared.inner.lock();
         inner.wal = None;
-        inner.waiting.clear();
+        inner.callbacks.clear();
     }
 
     /// Syncs done since the start.
@@ -252,8 +256,8 @@ impl LogStore {
     }
 
     /// What was measured since the start.
-    pub(crate) fn measures(&self) -> &LogMeasures {
-        &self.shared.measures
+    pub(crate) fn metrics(&self) -> &LogMetrics {
+        &self.shared.metrics
     }
 
     /// First index that is not durable in the engine.
@@ -262,8 +266,8 @@ impl LogStore {
     }
 
     /// What whoever has the log up to `from` lacks of the entries up to `to`.
-    pub(crate) fn lack(&self, from: u64, to: u64) -> Lack {
-        self.shared.inner.lock().growth.lack(from, to, Instant::now())
+    pub(crate) fn lag(&self, from: u64, to: u64) -> ReplicationLag {
+        self.shared.inner.lock().lag_tracker.lag(from, to, Instant::now())
     }
 
     /// Bytes of the log on disk.
@@ -276,9 +280,9 @@ impl LogStore {
         let mut inner = self.shared.inner.lock();
         let owner = codec::encode(&(cluster_id, node_id));
         match inner.wal()?.meta(META_OWNER) {
-            Some(found) if found == owner => Ok(()),
-            Some(found) => {
-                let (cluster, node) = codec::decode::<(u64, NodeId)>(&found).unwrap_or_default();
+            Some(stored) if stored == owner => Ok(()),
+            Some(stored) => {
+                let (cluster, node) = codec::decode::<(u64, NodeId)>(&stored).unwrap_or_default();
                 Err(crate::Error::ForeignLog {
                     log: (cluster, node),
                     identity: (cluster_id, node_id),
@@ -305,33 +309,36 @@ impl LogStore {
     }
 
     /// Nothing follows the entry that founds a cluster, behind which a restored log begins.
-    pub(crate) fn is_only_founded(&self) -> bool {
+    pub(crate) fn has_only_initial_entry(&self) -> bool {
         self.shared.inner.lock().last.is_none_or(|last| last.index == 0)
     }
 
     /// Index of the last entry that was appended since the start, for whoever sends entries.
-    pub(crate) fn end(&self) -> Arc<AtomicU64> {
-        self.shared.end.clone()
+    pub(crate) fn last_index_handle(&self) -> Arc<AtomicU64> {
+        self.shared.last_index.clone()
     }
 
     /// Notes who the members are before the entries that say so may be cut.
-    pub(crate) fn note_members(&self, members: &Membership) -> Result<(), tripod_storage::Error> {
+    pub(crate) fn save_membership(
+        &self,
+        members: &Membership,
+    ) -> Result<(), tripod_storage::Error> {
         self.shared.inner.lock().wal()?.set_meta(META_MEMBERS, &codec::encode(members))
     }
 
     /// The members as far as the log alone knows them.
     pub(crate) fn known_members(&self) -> Result<BTreeMap<NodeId, Peer>, crate::Error> {
-        let unreadable = |error: &dyn std::fmt::Display| {
+        let read_error = |error: &dyn std::fmt::Display| {
             crate::Error::Bootstrap(format!("cannot read the log's members: {error}"))
         };
         let mut inner = self.shared.inner.lock();
-        let noted = inner.wal()?.meta(META_MEMBERS);
-        let noted = noted.map(|bytes| codec::decode::<Membership>(&bytes)).transpose();
-        let noted = noted.map_err(|error| unreadable(&error))?.unwrap_or_default();
+        let saved = inner.wal()?.meta(META_MEMBERS);
+        let saved = saved.map(|bytes| codec::decode::<Membership>(&bytes)).transpose();
+        let saved = saved.map_err(|error| read_error(&error))?.unwrap_or_default();
         let purged = inner.purged;
-        let newest = inner.last_membership(&AppliedState::at_cut(purged, noted));
-        let newest = newest.map_err(|error| unreadable(&error))?;
-        Ok(newest.nodes().map(|(id, peer)| (*id, peer.clone())).collect())
+        let latest = inner.last_membership(&AppliedState::at_purge_point(purged, saved));
+        let latest = latest.map_err(|error| read_error(&error))?;
+        Ok(latest.nodes().map(|(id, peer)| (*id, peer.clone())).collect())
     }
 
     /// What the log was cut behind.
@@ -340,80 +347,82 @@ impl LogStore {
     }
 
     /// Cuts the log behind `applied`, whose state comes from elsewhere. Durable.
-    pub(crate) fn go_on_behind(&self, applied: LogId) -> Result<(), crate::Error> {
+    pub(crate) fn purge_to_applied(&self, applied: LogId) -> Result<(), crate::Error> {
         let mut inner = self.shared.inner.lock();
-        let own = inner.entries(applied.index, applied.index + 1, 1);
-        let own = own.map_err(|error| crate::Error::Bootstrap(error.to_string()))?.pop();
-        let is_current = own.is_none_or(|own| own.log_id == applied);
-        if !is_current {
+        let local = inner.entries(applied.index, applied.index + 1, 1);
+        let local = local.map_err(|error| crate::Error::Bootstrap(error.to_string()))?.pop();
+        let is_consistent = local.is_none_or(|local| local.log_id == applied);
+        if !is_consistent {
             inner.wal()?.truncate_after(applied.index.checked_sub(1))?;
         }
         inner.wal()?.purge_to(applied.index, &log_id_record(applied))?;
         inner.wal()?.sync()?;
         inner.purged = Some(applied);
         inner.last =
-            inner.last.filter(|last| is_current && last.index > applied.index).or(Some(applied));
+            inner.last.filter(|last| is_consistent && last.index > applied.index).or(Some(applied));
         Ok(())
     }
 
     /// Where the log has another entry at `applied` than the one that was applied there, or ends before it, it goes on behind
     /// that: the power went after the state was on the disk, and before what took the place of entries of an earlier leader was.
-    pub(crate) fn follow(&self, applied: LogId) -> Result<(), crate::Error> {
-        let (own, last) = {
+    pub(crate) fn reconcile_with_applied(&self, applied: LogId) -> Result<(), crate::Error> {
+        let (local, last) = {
             let inner = self.shared.inner.lock();
             (inner.entries(applied.index, applied.index + 1, 1), inner.last)
         };
-        let own = own.map_err(|error| crate::Error::Bootstrap(error.to_string()))?.pop();
+        let local = local.map_err(|error| crate::Error::Bootstrap(error.to_string()))?.pop();
         let is_short = last.is_some_and(|last| last.index < applied.index);
-        if is_short || own.is_some_and(|own| own.log_id != applied) {
+        if is_short || local.is_some_and(|local| local.log_id != applied) {
             tracing::warn!(%applied, "the log lacks what was applied last, and begins behind it");
-            self.go_on_behind(applied)?;
+            self.purge_to_applied(applied)?;
         }
         Ok(())
     }
 
     /// Makes a fresh log one that was cut behind `founding`: whoever lacks what came before needs
     /// the whole state. Durable.
-    pub(crate) fn begin_behind(&self, founding: LogId) -> Result<(), crate::Error> {
+    pub(crate) fn start_after(&self, initial: LogId) -> Result<(), crate::Error> {
         let mut inner = self.shared.inner.lock();
         if inner.last.is_some() {
             return Err(crate::Error::Bootstrap("the log is not empty".into()));
         }
-        inner.wal()?.purge_to(founding.index, &log_id_record(founding))?;
+        inner.wal()?.purge_to(initial.index, &log_id_record(initial))?;
         inner.wal()?.sync()?;
-        (inner.purged, inner.last) = (Some(founding), Some(founding));
+        (inner.purged, inner.last) = (Some(initial), Some(initial));
         Ok(())
     }
 
     /// Ends the log with a membership of `node_id` alone, in a term of its own. What was not
     /// committed before it is committed with it: nobody is left who could know better.
-    pub(crate) fn force_alone(
+    pub(crate) fn force_new_cluster(
         &self,
         node_id: NodeId,
         applied: &AppliedState,
     ) -> Result<(), crate::Error> {
-        let refuse = |text: &str| Err(crate::Error::Bootstrap(text.into()));
+        let reject = |message: &str| Err(crate::Error::Bootstrap(message.into()));
         let mut inner = self.shared.inner.lock();
-        let Some(last) = inner.last else { return refuse("the log holds no entry") };
+        let Some(last) = inner.last else { return reject("the log holds no entry") };
         let membership = inner.last_membership(applied).map_err(|error| {
             crate::Error::Bootstrap(format!("cannot read the log's memberships: {error}"))
         })?;
         let Some(peer) = membership.get_node(&node_id).cloned() else {
-            return refuse("this member is not one of the cluster its log knows");
+            return reject("this member is not one of the cluster its log knows");
         };
         let mut voters = membership.voter_ids();
         if !voters.any(|id| id == node_id) {
-            return refuse("a learner may lack acknowledged data: force a voter's data instead");
+            return reject("a learner may lack acknowledged data: force a voter's data instead");
         }
         if membership.nodes().count() == 1 {
             return Ok(());
         }
         let term = last.leader_id.term.max(inner.vote.map_or(0, |vote| vote.leader_id.term)) + 1;
         let nodes = BTreeMap::from([(node_id, Peer { promote: false, ..peer })]);
-        let alone = Membership::new(vec![[node_id].into()], nodes)
+        let single_member = Membership::new(vec![[node_id].into()], nodes)
             .map_err(|error| crate::Error::Bootstrap(error.to_string()))?;
-        let entry =
-            Entry::new(log_id(term, last.index + 1), crate::types::Payload::Membership(alone));
+        let entry = Entry::new(
+            log_id(term, last.index + 1),
+            crate::types::Payload::Membership(single_member),
+        );
         let vote = Vote::new(term, node_id);
         inner.wal()?.set_meta(META_VOTE, &codec::encode(&vote))?;
         inner.append([entry])?;
@@ -434,15 +443,15 @@ impl LogStore {
 }
 
 /// Start and exclusive end of a range of indexes.
-fn limits(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
-        Bound::Included(&at) => at,
-        Bound::Excluded(&at) => at.saturating_add(1),
+        Bound::Included(&index) => index,
+        Bound::Excluded(&index) => index.saturating_add(1),
         Bound::Unbounded => 0,
     };
     let to = match range.end_bound() {
-        Bound::Included(&at) => at.saturating_add(1),
-        Bound::Excluded(&at) => at,
+        Bound::Included(&index) => index.saturating_add(1),
+        Bound::Excluded(&index) => index,
         Bound::Unbounded => u64::MAX,
     };
     (from, to)
@@ -453,7 +462,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let (from, to) = limits(&range);
+        let (from, to) = index_bounds(&range);
         let result = self.shared.inner.lock().entries(from, to, usize::MAX);
         result.map_err(|error| self.report(&error))
     }
@@ -482,7 +491,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // Whoever votes may follow another from now on.
-        self.set_alone(false);
+        self.set_single_member(false);
         {
             let mut inner = self.shared.inner.lock();
             let result = inner.wal().and_then(|wal| wal.set_meta(META_VOTE, &codec::encode(vote)));
@@ -517,22 +526,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut inner = self.shared.inner.lock();
             (inner.append(entries), inner.last)
         };
-        self.shared.end.store(last.map_or(0, |last| last.index), Ordering::Relaxed);
+        self.shared.last_index.store(last.map_or(0, |last| last.index), Ordering::Relaxed);
         let written = written.map_err(|error| self.report(&error))?;
-        self.shared.measures.bytes.fetch_add(written.bytes, Ordering::Relaxed);
-        let is_alone = self.shared.alone.load(Ordering::SeqCst) && !written.changes_members;
-        let owed_sync = {
+        self.shared.metrics.bytes.fetch_add(written.bytes, Ordering::Relaxed);
+        let is_single_member =
+            self.shared.single_member.load(Ordering::SeqCst) && !written.changes_membership;
+        let needed_sync = {
             let mut inner = self.shared.inner.lock();
-            if is_alone {
-                inner.owes_sync = true;
+            if is_single_member {
+                inner.needs_sync = true;
                 drop(inner);
                 callback.io_completed(Ok(()));
                 return Ok(());
             }
-            inner.waiting.push(callback);
-            inner.owes_sync
+            inner.callbacks.push(callback);
+            inner.needs_sync
         };
-        if self.shared.deferred.load(Ordering::Relaxed) && !owed_sync {
+        if self.shared.deferred.load(Ordering::Relaxed) && !needed_sync {
             self.shared.wake.notify_one();
             Ok(())
         } else {

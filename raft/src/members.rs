@@ -32,7 +32,7 @@ use tokio::{
 };
 use tripod_storage::{apply::StateMachine, codec, log::META_BYTES_MAX};
 
-use self::rules::{Standing, Voter};
+use self::rules::{Voter, VoterHealth};
 use crate::{
     config::LEARNER_LAG_MAX,
     error::MemberError,
@@ -44,10 +44,10 @@ use crate::{
 };
 
 /// Changes that wait for their turn.
-const WAITING_MAX: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// Time between two attempts to give leadership away because of a store that hangs.
-const STEP_ASIDE_PAUSE: Duration = Duration::from_secs(30);
+const STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// How often the leader looks for joint configurations left behind and learners that are ready.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,9 +62,9 @@ pub(crate) enum Change {
     UpdateUrls(NodeId, Vec<String>),
     Transfer(NodeId),
     /// Center and site of a member.
-    Place(NodeId, String, String),
+    SetLocation(NodeId, String, String),
     /// Voters that are lost for now: they vote again once they have caught up.
-    Suspend(BTreeSet<NodeId>),
+    Demote(BTreeSet<NodeId>),
 }
 
 type Job = (Change, oneshot::Sender<Result<(), MemberError>>);
@@ -79,15 +79,15 @@ pub(crate) struct Members {
 impl Members {
     /// The handle and the queue for [`Worker::run`].
     pub(crate) fn new(routes: Routes) -> (Self, mpsc::Receiver<Job>) {
-        let (jobs, queue) = mpsc::channel(WAITING_MAX);
+        let (jobs, queue) = mpsc::channel(QUEUE_CAPACITY);
         (Self { jobs, routes }, queue)
     }
 
     /// Makes a change, if this member leads.
-    pub(crate) async fn change_here(&self, change: Change) -> Result<(), MemberError> {
+    pub(crate) async fn change_locally(&self, change: Change) -> Result<(), MemberError> {
         let leader = match &*self.routes.borrow() {
-            Route::Here => None,
-            Route::There(id) => Some(Some(*id)),
+            Route::Local => None,
+            Route::Remote(id) => Some(Some(*id)),
             Route::None => Some(None),
         };
         if let Some(leader) = leader {
@@ -124,17 +124,17 @@ pub(crate) struct Worker {
     pub(crate) state: Arc<RwLock<StateMachine>>,
     pub(crate) limits: Limits,
     /// Proposals wait while this is set, so that a transfer's target can catch up.
-    pub(crate) hold: Arc<AtomicBool>,
+    pub(crate) paused: Arc<AtomicBool>,
     /// When votes were suspended last.
-    pub(crate) suspended: Mutex<Option<Instant>>,
+    pub(crate) last_demotion: Mutex<Option<Instant>>,
     /// When this member gave up leading last because its store hung.
-    pub(crate) stepped_aside: Mutex<Option<Instant>>,
+    pub(crate) last_step_down: Mutex<Option<Instant>>,
 }
 
 /// Clears the hold whatever happens.
-struct Held<'a>(&'a AtomicBool);
+struct PauseGuard<'a>(&'a AtomicBool);
 
-impl Drop for Held<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::SeqCst);
     }
@@ -148,14 +148,14 @@ impl Worker {
         loop {
             tokio::select! {
                 job = queue.recv() => {
-                    let Some((change, answer)) = job else { return };
+                    let Some((change, reply)) = job else { return };
                     tracing::info!(?change, "membership change");
                     let result = self.apply(change).await;
                     if let Err(error) = &result {
                         tracing::info!(%error, "membership change failed");
                     }
                     // Whoever asked may be gone.
-                    let _ = answer.send(result);
+                    let _ = reply.send(result);
                 }
                 _ = tick.tick() => self.maintain().await,
             }
@@ -172,8 +172,8 @@ impl Worker {
             Change::Remove(id) => self.remove(id).await,
             Change::UpdateUrls(id, urls) => self.update_urls(id, urls).await,
             Change::Transfer(to) => self.transfer(to).await,
-            Change::Place(id, center, site) => self.place(id, center, site).await,
-            Change::Suspend(ids) => self.suspend(ids).await,
+            Change::SetLocation(id, center, site) => self.set_location(id, center, site).await,
+            Change::Demote(ids) => self.demote(ids).await,
         }
     }
 
@@ -194,15 +194,15 @@ impl Worker {
         if has_url(membership.nodes(), None, &peer.peer_urls) {
             return Err(MemberError::PeerUrlExists);
         }
-        check_length(membership, &peer)?;
+        check_size(membership, &peer)?;
         let is_learner = !peer.promote;
-        let is_for_good = |id: &NodeId| membership.get_node(id).is_some_and(|peer| !peer.promote);
-        let learners = membership.learner_ids().filter(is_for_good).count();
+        let is_permanent = |id: &NodeId| membership.get_node(id).is_some_and(|peer| !peer.promote);
+        let learners = membership.learner_ids().filter(is_permanent).count();
         if is_learner && learners >= self.limits.learners_max {
             return Err(MemberError::TooManyLearners);
         }
         if self.limits.strict {
-            self.standing(membership).await.may_add(is_learner)?;
+            self.voter_health(membership).await.check_add(is_learner)?;
         }
         self.change(ChangeMembers::AddNodes([(id, peer)].into())).await
     }
@@ -213,15 +213,15 @@ impl Worker {
         if membership.get_node(&id).is_none() {
             return Err(MemberError::NotFound);
         }
-        let promotes_itself = membership.get_node(&id).is_some_and(|peer| peer.promote);
-        if promotes_itself || voters(membership).contains(&id) {
+        let auto_promotes = membership.get_node(&id).is_some_and(|peer| peer.promote);
+        if auto_promotes || voters(membership).contains(&id) {
             return Err(MemberError::NotLearner);
         }
         if !self.in_sync(id) {
             return Err(MemberError::LearnerNotReady);
         }
         if self.limits.strict {
-            self.standing(membership).await.may_promote()?;
+            self.voter_health(membership).await.check_promote()?;
         }
         self.change(ChangeMembers::AddVoterIds([id].into())).await
     }
@@ -230,19 +230,22 @@ impl Worker {
     fn in_sync(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|by_member| by_member.get(&id).copied().flatten());
         let Some(matched) = matched else { return false };
         let last = metrics.last_log_index.unwrap_or(0);
-        matched.index + LEARNER_LAG_MAX >= last && self.is_fresh(id)
+        matched.index + LEARNER_LAG_MAX >= last && self.is_active(id)
     }
 
     /// The follower acknowledged a heartbeat within an election timeout.
-    fn is_fresh(&self, id: NodeId) -> bool {
-        self.silent_for(id).is_some_and(|silence| silence < self.limits.election_timeout)
+    fn is_active(&self, id: NodeId) -> bool {
+        self.time_since_ack(id).is_some_and(|elapsed| elapsed < self.limits.election_timeout)
     }
 
     /// How long ago the follower answered last.
-    fn silent_for(&self, id: NodeId) -> Option<Duration> {
+    fn time_since_ack(&self, id: NodeId) -> Option<Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let acked = metrics.heartbeat.as_ref()?.get(&id).copied().flatten()?;
@@ -250,45 +253,52 @@ impl Worker {
     }
 
     /// Its last answer came after `moment`: one from before says nothing of a member that was lost then.
-    fn has_answered_since(&self, id: NodeId, moment: Option<Instant>) -> bool {
-        let is_newer =
-            |moment: Instant| self.silent_for(id).is_some_and(|silence| silence < moment.elapsed());
-        moment.is_none_or(is_newer)
+    fn has_acked_since(&self, id: NodeId, instant: Option<Instant>) -> bool {
+        let is_newer = |instant: Instant| {
+            self.time_since_ack(id).is_some_and(|elapsed| elapsed < instant.elapsed())
+        };
+        instant.is_none_or(is_newer)
     }
 
     /// The voters and those on their way to a vote. Whoever answers from now on within half an
     /// election timeout is active: an older answer may come from a member that has died since.
-    async fn standing(&self, membership: &Membership) -> Standing {
-        let asked = Instant::now();
+    async fn voter_health(&self, membership: &Membership) -> VoterHealth {
+        let started = Instant::now();
         let limit = self.limits.election_timeout / 2;
         loop {
-            let standing = self.standing_since(membership, asked);
-            if standing.all_well() || asked.elapsed() >= limit {
-                return standing;
+            let health = self.voter_health_since(membership, started);
+            if health.all_healthy() || started.elapsed() >= limit {
+                return health;
             }
             tokio::time::sleep(self.limits.heartbeat_interval / 4).await;
         }
     }
 
-    fn standing_since(&self, membership: &Membership, asked: Instant) -> Standing {
+    fn voter_health_since(&self, membership: &Membership, since: Instant) -> VoterHealth {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let state = self.state.read();
         let voters = voters(membership);
         let last = metrics.last_log_index.unwrap_or(0);
-        let votes = |(id, peer): &(&NodeId, &Peer)| peer.promote || voters.contains(id);
+        let is_voter = |(id, peer): &(&NodeId, &Peer)| peer.promote || voters.contains(id);
         let voter = |(id, _): (&NodeId, &Peer)| {
-            let named = state.member_attributes(*id).is_some_and(|found| !found.name.is_empty());
+            let named =
+                state.member_attributes(*id).is_some_and(|attributes| !attributes.name.is_empty());
             let is_self = *id == self.node_id;
-            let acked = metrics.heartbeat.as_ref().and_then(|all| all.get(id).copied().flatten());
-            let answered = acked.is_some_and(|acked| acked.elapsed() < asked.elapsed());
-            let matched =
-                metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten());
-            let near = matched.is_some_and(|matched| matched.index + LEARNER_LAG_MAX >= last);
-            let (started, active) = (named || is_self, is_self || answered);
-            (*id, Voter { started, active, in_sync: is_self || near })
+            let acked = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|by_member| by_member.get(id).copied().flatten());
+            let responded = acked.is_some_and(|acked| acked.elapsed() < since.elapsed());
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|by_member| by_member.get(id).copied().flatten());
+            let caught_up = matched.is_some_and(|matched| matched.index + LEARNER_LAG_MAX >= last);
+            let (started, active) = (named || is_self, is_self || responded);
+            (*id, Voter { started, active, in_sync: is_self || caught_up })
         };
-        Standing::new(membership.nodes().filter(votes).map(voter).collect())
+        VoterHealth::new(membership.nodes().filter(is_voter).map(voter).collect())
     }
 
     async fn remove(&self, id: NodeId) -> Result<(), MemberError> {
@@ -305,9 +315,9 @@ impl Worker {
             return Err(MemberError::NotEnoughStarted);
         }
         if self.limits.strict {
-            self.standing(membership).await.may_remove(id)?;
+            self.voter_health(membership).await.check_remove(id)?;
         }
-        self.take_votes(membership, [id].into(), false).await
+        self.remove_voters(membership, [id].into(), false).await
     }
 
     async fn update_urls(&self, id: NodeId, urls: Vec<String>) -> Result<(), MemberError> {
@@ -318,58 +328,62 @@ impl Worker {
             return Err(MemberError::PeerUrlExists);
         }
         let peer = Peer { peer_urls: urls, ..peer.clone() };
-        check_length(membership, &peer)?;
+        check_size(membership, &peer)?;
         self.change(ChangeMembers::SetNodes([(id, peer)].into())).await
     }
 
-    async fn place(&self, id: NodeId, center: String, site: String) -> Result<(), MemberError> {
+    async fn set_location(
+        &self,
+        id: NodeId,
+        center: String,
+        site: String,
+    ) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
         let Some(peer) = membership.get_node(&id) else { return Err(MemberError::NotFound) };
         let peer = Peer { center, site, ..peer.clone() };
-        check_length(membership, &peer)?;
+        check_size(membership, &peer)?;
         self.change(ChangeMembers::SetNodes([(id, peer)].into())).await
     }
 
     /// Makes voters learners that are promoted as soon as they are in sync again, as [`Worker::maintain`] does.
-    async fn suspend(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
+    async fn demote(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
         if !ids.is_subset(&voters(membership)) || ids.contains(&self.node_id) {
             return Err(MemberError::NotFound);
         }
-        *self.suspended.lock() = Some(Instant::now());
-        self.take_votes(membership, ids, true).await
+        *self.last_demotion.lock() = Some(Instant::now());
+        self.remove_voters(membership, ids, true).await
     }
 
     /// Takes two steps, and `promote` says with the first one what shall become of them: whoever has to make the second
     /// one knows ([`Worker::complete_joint`]).
-    async fn take_votes(
+    async fn remove_voters(
         &self,
         membership: &Membership,
         ids: BTreeSet<NodeId>,
-        are_to_return: bool,
+        retain: bool,
     ) -> Result<(), MemberError> {
-        let marked =
-            |(id, peer): (&NodeId, &Peer)| (*id, Peer { promote: are_to_return, ..peer.clone() });
+        let marked = |(id, peer): (&NodeId, &Peer)| (*id, Peer { promote: retain, ..peer.clone() });
         let marked = membership.nodes().filter(|(id, _)| ids.contains(id)).map(marked).collect();
         let changes = vec![ChangeMembers::SetNodes(marked), ChangeMembers::RemoveVoters(ids)];
-        self.change_keeping(ChangeMembers::Batch(changes), are_to_return).await
+        self.change_membership(ChangeMembers::Batch(changes), retain).await
     }
 
     /// Proposes one change and waits until it is committed. Voters that are removed leave the cluster.
     async fn change(&self, change: ChangeMembers<NodeId, Peer>) -> Result<(), MemberError> {
-        self.change_keeping(change, false).await
+        self.change_membership(change, false).await
     }
 
     /// The same, where removed voters may stay as learners.
-    async fn change_keeping(
+    async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, Peer>,
-        keeps: bool,
+        retain: bool,
     ) -> Result<(), MemberError> {
         let guard = self.sole_voter.begin_change();
-        let changing = self.raft.change_membership(change, keeps);
+        let changing = self.raft.change_membership(change, retain);
         let result = tokio::time::timeout(self.limits.timeout, changing).await;
         drop(guard);
         match result {
@@ -381,24 +395,28 @@ impl Worker {
 
     /// Completes what a dead leader left half done, and promotes learners that are ready.
     async fn maintain(&self) {
-        if *self.routes.borrow() != Route::Here {
+        if *self.routes.borrow() != Route::Local {
             return;
         }
-        if self.progress.stalled_for().is_some_and(|long| long > 2 * self.limits.election_timeout) {
-            return self.step_aside().await;
+        if self
+            .progress
+            .stalled_for()
+            .is_some_and(|duration| duration > 2 * self.limits.election_timeout)
+        {
+            return self.step_down().await;
         }
         if self.complete_joint().await.is_err() {
             return;
         }
         let membership = self.membership();
         let membership = membership.membership();
-        if !self.sole_voter.is_given() && membership.voter_ids().eq([self.node_id]) {
-            self.sole_voter.renew(self.node_id, &self.raft, &self.progress).await;
+        if !self.sole_voter.is_enabled() && membership.voter_ids().eq([self.node_id]) {
+            self.sole_voter.try_enable(self.node_id, &self.raft, &self.progress).await;
         }
         let ready = membership.learner_ids().find(|id| {
             membership.get_node(id).is_some_and(|peer| peer.promote)
                 && self.in_sync(*id)
-                && self.has_answered_since(*id, *self.suspended.lock())
+                && self.has_acked_since(*id, *self.last_demotion.lock())
         });
         if let Some(id) = ready {
             let result = self.change(ChangeMembers::AddVoterIds([id].into())).await;
@@ -407,15 +425,15 @@ impl Worker {
     }
 
     /// This member commits and cannot apply, for its store's disk hangs: all that others forwarded waits for it.
-    async fn step_aside(&self) {
+    async fn step_down(&self) {
         let membership = self.membership();
         let mut voters = voters(membership.membership());
         voters.remove(&self.node_id);
         let Some(to) = voters.into_iter().find(|id| self.in_sync(*id)) else { return };
         // Where all disks are slow, leadership must not go round.
-        let last = self.stepped_aside.lock().replace(Instant::now());
-        if last.is_some_and(|last| last.elapsed() < STEP_ASIDE_PAUSE) {
-            *self.stepped_aside.lock() = last;
+        let last = self.last_step_down.lock().replace(Instant::now());
+        if last.is_some_and(|last| last.elapsed() < STEP_DOWN_COOLDOWN) {
+            *self.last_step_down.lock() = last;
             return;
         }
         tracing::warn!(to, "the store's disk hangs: another member is to lead");
@@ -429,10 +447,9 @@ impl Worker {
         let membership = membership.membership();
         let [_, .., next] = &membership.get_joint_config()[..] else { return Ok(()) };
         let mut leaving = membership.voter_ids().filter(|id| !next.contains(id));
-        let are_to_return =
-            leaving.all(|id| membership.get_node(&id).is_some_and(|peer| peer.promote));
-        let rest = ChangeMembers::AddVoterIds([].into());
-        let result = self.change_keeping(rest, are_to_return).await;
+        let retain = leaving.all(|id| membership.get_node(&id).is_some_and(|peer| peer.promote));
+        let noop = ChangeMembers::AddVoterIds([].into());
+        let result = self.change_membership(noop, retain).await;
         tracing::info!(?result, "completed a joint configuration left behind");
         result
     }
@@ -457,49 +474,52 @@ impl Worker {
         if !self.in_sync(to) {
             return Err(MemberError::TransfereeNotReady("it does not answer or is behind".into()));
         }
-        self.hold.store(true, Ordering::SeqCst);
-        let _held = Held(&self.hold);
+        self.paused.store(true, Ordering::SeqCst);
+        let _paused = PauseGuard(&self.paused);
         let deadline = Instant::now() + self.limits.election_timeout;
-        let mut agreed = 0;
+        let mut confirmations = 0;
         // Twice in a row: the metrics may be one turn of the core behind.
-        while agreed < 2 {
+        while confirmations < 2 {
             if Instant::now() >= deadline {
                 return Err(MemberError::TransfereeNotReady("it does not catch up".into()));
             }
             tokio::time::sleep(self.limits.heartbeat_interval / 20).await;
-            agreed = if self.has_whole_log(to) { agreed + 1 } else { 0 };
+            confirmations = if self.is_caught_up(to) { confirmations + 1 } else { 0 };
         }
         let guard = self.sole_voter.begin_change();
-        let asked = self.raft.trigger().transfer_leader(to).await;
+        let result = self.raft.trigger().transfer_leader(to).await;
         drop(guard);
-        asked.map_err(|_| MemberError::Stopped)?;
+        result.map_err(|_| MemberError::Stopped)?;
         let mut metrics = self.raft.server_metrics();
-        let moved = async {
+        let transferred = async {
             while metrics.borrow_watched().current_leader != Some(to) {
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
-        match tokio::time::timeout(2 * self.limits.election_timeout, moved).await {
+        match tokio::time::timeout(2 * self.limits.election_timeout, transferred).await {
             Ok(()) => Ok(()),
             Err(_) => Err(MemberError::TransferTimeout),
         }
     }
 
     /// Nothing is under way here and the target has the end of the log.
-    fn has_whole_log(&self, to: NodeId) -> bool {
+    fn is_caught_up(&self, to: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref().and_then(|all| all.get(&to).copied().flatten());
-        self.progress.batches_waiting() == 0
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|by_member| by_member.get(&to).copied().flatten());
+        self.progress.pending_batches() == 0
             && metrics.last_log_index.is_some()
             && metrics.last_log_index == matched.map(|log_id| log_id.index)
     }
 }
 
 /// The log keeps who the members are in one record. One that did not fit would stop all of them.
-fn check_length(membership: &Membership, next: &Peer) -> Result<(), MemberError> {
+fn check_size(membership: &Membership, next: &Peer) -> Result<(), MemberError> {
     let bytes = codec::encode(membership).len() + codec::encode(next).len();
     if bytes < META_BYTES_MAX / 2 { Ok(()) } else { Err(MemberError::TooLong) }
 }

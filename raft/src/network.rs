@@ -28,10 +28,10 @@ use tripod_storage::codec;
 
 use crate::{
     addresses::Addresses,
-    appending::{Appended, Appending},
+    append_stream::{AppendResponses, AppendStream},
     info::ClusterInfo,
     link::{Dialer, Exclusive, Shared, malformed},
-    snapshot::{Begin, Broken, Outgoing, Reply},
+    snapshot::{Begin, ExportError, Outgoing, Reply},
     state_machine::SnapshotData,
     transport::Lane,
     types::{NodeId, Peer, TypeConfig, Vote},
@@ -46,7 +46,7 @@ pub(crate) struct Network {
     /// How long an AppendEntries with entries may take: the follower syncs its disk in it.
     append_timeout: Duration,
     /// Index of the last entry that the log has.
-    log_end: Arc<AtomicU64>,
+    last_log_index: Arc<AtomicU64>,
 }
 
 /// Longest time for one chunk of a snapshot, and for installing it at the end.
@@ -54,8 +54,12 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Network {
-    pub(crate) fn new(dialer: Dialer, append_timeout: Duration, log_end: Arc<AtomicU64>) -> Self {
-        Self { dialer, shared: Arc::default(), append_timeout, log_end }
+    pub(crate) fn new(
+        dialer: Dialer,
+        append_timeout: Duration,
+        last_log_index: Arc<AtomicU64>,
+    ) -> Self {
+        Self { dialer, shared: Arc::default(), append_timeout, last_log_index }
     }
 
     /// What opens connections.
@@ -69,9 +73,9 @@ impl Network {
     }
 
     /// The cluster as member `id` sees it.
-    pub(crate) async fn ask_info(&self, id: NodeId) -> io::Result<ClusterInfo> {
-        let address = self.dialer.addresses.of(id).ok_or(io::ErrorKind::NotFound)?;
-        ClusterInfo::ask(&*self.dialer.transport, &address.urls).await
+    pub(crate) async fn fetch_info(&self, id: NodeId) -> io::Result<ClusterInfo> {
+        let address = self.dialer.addresses.get(id).ok_or(io::ErrorKind::NotFound)?;
+        ClusterInfo::fetch(&*self.dialer.transport, &address.urls).await
     }
 
     /// The shared connection to `target` on `lane`.
@@ -89,9 +93,9 @@ impl Network {
             Purpose::Replicate | Purpose::Heartbeat => Lane::Append,
         };
         // Only until the membership says where it is.
-        self.dialer.addresses.introduce(target, peer);
+        self.dialer.addresses.insert_if_absent(target, peer);
         let exclusive = Exclusive::new(self.dialer.clone(), target, lane);
-        Client { network: self.clone(), target, purpose, exclusive, unanswered: None }
+        Client { network: self.clone(), target, purpose, exclusive, pending_heartbeat: None }
     }
 }
 
@@ -125,20 +129,20 @@ pub(crate) struct Client {
     purpose: Purpose,
     exclusive: Exclusive,
     /// The last heartbeat, while it has no answer.
-    unanswered: Option<Unanswered>,
+    pending_heartbeat: Option<PendingHeartbeat>,
 }
 
 /// A heartbeat on its way.
 #[derive(Clone, Copy)]
-struct Unanswered {
+struct PendingHeartbeat {
     sent: Instant,
     /// Answers that had come over its connection before.
-    answered: u64,
+    response_count: u64,
 }
 
 impl Client {
     /// A small request on the control lane.
-    async fn ask<Q: Serialize, A: DeserializeOwned>(
+    async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: u8,
         request: &Q,
@@ -161,27 +165,30 @@ impl Client {
         begin: Begin,
         mut outgoing: Box<Outgoing>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let head = codec::encode(&begin);
+        let header = codec::encode(&begin);
         // The receiver may have the state from somebody who is nearer to it.
-        let begun = self.snapshot_message(kind::SNAPSHOT_BEGIN, head, INSTALL_TIMEOUT).await?;
-        if let Some(done) = begun {
+        let response =
+            self.send_snapshot_message(kind::SNAPSHOT_BEGIN, header, INSTALL_TIMEOUT).await?;
+        if let Some(done) = response {
             return Ok(done);
         }
         tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sends a snapshot");
-        let transfer = outgoing.accepted();
+        let transfer = outgoing.start_transfer();
         loop {
-            let (rest, chunk) = outgoing.next().await.map_err(broken)?;
-            outgoing = rest;
+            let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
+            outgoing = remaining;
             let Some(chunk) = chunk else { break };
-            let sent = self.snapshot_message(kind::SNAPSHOT_CHUNK, chunk, CHUNK_TIMEOUT).await?;
+            let sent =
+                self.send_snapshot_message(kind::SNAPSHOT_CHUNK, chunk, CHUNK_TIMEOUT).await?;
             if let Some(done) = sent {
                 return Ok(done);
             }
         }
         drop(outgoing);
-        let end = self.snapshot_message(kind::SNAPSHOT_END, Vec::new(), INSTALL_TIMEOUT).await?;
+        let end =
+            self.send_snapshot_message(kind::SNAPSHOT_END, Vec::new(), INSTALL_TIMEOUT).await?;
         let done = end.ok_or_else(|| network_error("the snapshot's end was not understood"))?;
-        transfer.arrived(Instant::now());
+        transfer.complete(Instant::now());
         let counters = &self.network.dialer.counters;
         counters.snapshots_sent.fetch_add(1, Ordering::Relaxed);
         tracing::info!(target = self.target, "sent database snapshot");
@@ -189,7 +196,7 @@ impl Client {
     }
 
     /// Sends one message of a transfer; `Some` when the transfer is over.
-    async fn snapshot_message(
+    async fn send_snapshot_message(
         &mut self,
         kind: u8,
         body: Vec<u8>,
@@ -203,7 +210,7 @@ impl Client {
             Ok(Reply::Done(vote) | Reply::HigherVote(vote)) => {
                 Ok(Some(SnapshotResponse::new(vote)))
             }
-            Ok(Reply::Refused(reason)) => {
+            Ok(Reply::Rejected(reason)) => {
                 // Unreachable makes openraft wait before it tries again.
                 Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
             }
@@ -212,12 +219,12 @@ impl Client {
     }
 }
 
-fn network_error(text: &str) -> StreamingError<TypeConfig> {
-    StreamingError::Network(NetworkError::from_string(text))
+fn network_error(message: &str) -> StreamingError<TypeConfig> {
+    StreamingError::Network(NetworkError::from_string(message))
 }
 
-fn broken(error: Broken) -> StreamingError<TypeConfig> {
-    if matches!(error, Broken::Replaced) {
+fn export_error(error: ExportError) -> StreamingError<TypeConfig> {
+    if matches!(error, ExportError::Replaced) {
         return network_error(&error.to_string());
     }
     // Reading the own state failed: openraft stops the member.
@@ -237,19 +244,21 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let control = self.network.shared(self.target, Lane::Control);
         // The next one on the same connection cannot overtake the last. Where that arrived, but no answer comes back, it
         // would only keep the others from electing a leader that hears them.
-        if let Some(last) = self.unanswered
+        if let Some(last) = self.pending_heartbeat
             && last.sent.elapsed() < self.network.append_timeout
-            && control.answered() == Some(last.answered)
+            && control.response_count() == Some(last.response_count)
         {
-            let why = "the last heartbeat is not answered";
-            return Err(RPCError::Network(NetworkError::from_string(why)));
+            let reason = "the last heartbeat is not answered";
+            return Err(RPCError::Network(NetworkError::from_string(reason)));
         }
         let sent = Instant::now();
         // Whoever waits for an answer may give up before it is late.
-        self.unanswered = control.answered().map(|answered| Unanswered { sent, answered });
+        self.pending_heartbeat = control
+            .response_count()
+            .map(|response_count| PendingHeartbeat { sent, response_count });
         let encode = |id| wire::encode_append(id, &request);
         let reply = control.request(encode, sent + option.hard_ttl()).await?;
-        self.unanswered = None;
+        self.pending_heartbeat = None;
         codec::decode(&reply).map_err(|error| malformed(&error))
     }
 
@@ -257,18 +266,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         if self.purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
-        let measured = self.network.dialer.counters.peers.of(self.target);
+        let metrics = self.network.dialer.counters.peers.get(self.target);
         let (pipeline, timeout) = (self.exclusive.pipeline(), self.network.append_timeout);
-        let log_end = self.network.log_end.clone();
-        let answers = Appending::new(pipeline, measured, input, timeout, log_end).answers();
-        Box::pin(std::future::ready(Ok(answers)))
+        let last_log_index = self.network.last_log_index.clone();
+        let responses =
+            AppendStream::new(pipeline, metrics, input, timeout, last_log_index).into_responses();
+        Box::pin(std::future::ready(Ok(responses)))
     }
 
     async fn vote(
@@ -276,7 +286,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::VOTE, &request, option.hard_ttl()).await
+        self.call(kind::VOTE, &request, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -284,7 +294,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::PRE_VOTE, &request, option.hard_ttl()).await
+        self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await
     }
 
     async fn transfer_leader(
@@ -292,7 +302,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::TRANSFER, &request, option.hard_ttl()).await
+        self.call(kind::TRANSFER, &request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

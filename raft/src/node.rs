@@ -4,8 +4,8 @@
 //! applying and every peer connection; `tripod-flush` moves applied changes into the engine.
 
 mod calls;
-mod measured;
-mod standing;
+mod monitoring;
+mod topology;
 
 use std::{
     fmt,
@@ -21,20 +21,20 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tripod_storage::{apply::StateMachine, command::Command, engine::Engine};
 
-pub use standing::SiteLoss;
+pub use topology::SiteLoss;
 
 use crate::{
     Config, Error,
-    answers::Answer,
     consensus::{self, Started},
     error::{MemberError, ProposeError, ReadError},
     fatal::{Fatal, FatalHook},
     flusher::Flusher,
-    lifecycle::{Bootstrap, Job, Raft, Stop},
+    lifecycle::{Bootstrap, Job, Raft, StopMode},
     log_store::LogStore,
     members::{Change, Members},
     network::Network,
     progress::Progress,
+    responses::ProposeResponse,
     route::{Route, Routes},
     server::{CallHandler, PeerServer},
     status::{MemberStatus, Metrics, Status},
@@ -45,20 +45,20 @@ use crate::{
 
 /// One member of the cluster. Clones share it.
 #[derive(Clone)]
-pub struct Node {
+pub struct RaftNode {
     inner: Arc<Inner>,
 }
 
 /// A handle that keeps no member alive, for what the member itself owns.
 #[derive(Clone)]
-pub struct WeakNode {
+pub struct WeakRaftNode {
     inner: Weak<Inner>,
 }
 
-impl WeakNode {
+impl WeakRaftNode {
     /// The member, if anybody else still holds it.
-    pub fn upgrade(&self) -> Option<Node> {
-        Some(Node { inner: self.inner.upgrade()? })
+    pub fn upgrade(&self) -> Option<RaftNode> {
+        Some(RaftNode { inner: self.inner.upgrade()? })
     }
 }
 
@@ -75,12 +75,12 @@ struct Inner {
     members: Members,
     jobs: mpsc::Sender<Job>,
     submitter: Submitter,
-    stop: Mutex<Option<oneshot::Sender<Stop>>>,
+    stop: Mutex<Option<oneshot::Sender<StopMode>>>,
     fatal: Fatal,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Node {
+impl RaftNode {
     /// Opens log and state and starts the member. Blocks for the recovery: the log behind the
     /// engine's last state is replayed.
     ///
@@ -137,8 +137,8 @@ impl Node {
     }
 
     /// A handle that does not keep the member alive.
-    pub fn downgrade(&self) -> WeakNode {
-        WeakNode { inner: Arc::downgrade(&self.inner) }
+    pub fn downgrade(&self) -> WeakRaftNode {
+        WeakRaftNode { inner: Arc::downgrade(&self.inner) }
     }
 
     /// A new submitter; have one for each front-end thread.
@@ -153,11 +153,11 @@ impl Node {
     pub fn propose(
         &self,
         command: Command,
-    ) -> impl Future<Output = Result<Answer, ProposeError>> + Send + 'static {
+    ) -> impl Future<Output = Result<ProposeResponse, ProposeError>> + Send + 'static {
         self.inner.submitter.propose(command)
     }
 
-    /// Makes reading [`Node::state`] linearizable. For occasional callers.
+    /// Makes reading [`RaftNode::state`] linearizable. For occasional callers.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -170,7 +170,7 @@ impl Node {
         &self.inner.state
     }
 
-    /// A snapshot from the leader is replacing the state: [`Node::state`] may be locked for as
+    /// A snapshot from the leader is replacing the state: [`RaftNode::state`] may be locked for as
     /// long as that takes. Refuse reads rather than wait on a front-end thread.
     pub fn is_installing_snapshot(&self) -> bool {
         self.inner.progress.is_installing()
@@ -187,8 +187,8 @@ impl Node {
     }
 
     /// Time since the beginning of 1970.
-    pub fn since_1970(&self) -> Duration {
-        self.inner.config.platform.since_1970()
+    pub fn unix_time(&self) -> Duration {
+        self.inner.config.platform.unix_time()
     }
 
     /// This member's settings.
@@ -203,15 +203,15 @@ impl Node {
 
     /// This member leads, as far as it knows.
     pub fn is_leader(&self) -> bool {
-        *self.inner.routes.borrow() == Route::Here
+        *self.inner.routes.borrow() == Route::Local
     }
 
     /// The leader, as far as this member knows.
     pub fn leader(&self) -> Option<NodeId> {
         match &*self.inner.routes.borrow() {
             Route::None => None,
-            Route::Here => Some(self.inner.config.node_id),
-            Route::There(id) => Some(*id),
+            Route::Local => Some(self.inner.config.node_id),
+            Route::Remote(id) => Some(*id),
         }
     }
 
@@ -222,8 +222,12 @@ impl Node {
         let membership = metrics.membership_config.membership();
         let voters = voters(membership);
         let member = |(id, peer): (&NodeId, &Peer)| {
-            let matched = metrics.replication.as_ref().and_then(|all| all.get(id).copied());
-            let acked = metrics.heartbeat.as_ref().and_then(|all| all.get(id).copied().flatten());
+            let matched =
+                metrics.replication.as_ref().and_then(|by_member| by_member.get(id).copied());
+            let acked = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|by_member| by_member.get(id).copied().flatten());
             let status = MemberStatus {
                 peer: peer.clone(),
                 is_learner: !voters.contains(id),
@@ -257,8 +261,8 @@ impl Node {
 
     /// Waits until this member votes, if it was added as a voter: until then it serves no more than a
     /// learner.
-    pub async fn joined(&self) {
-        self.inner.progress.joined().await;
+    pub async fn wait_joined(&self) {
+        self.inner.progress.wait_joined().await;
     }
 
     /// This member was stopped, or must not go on.
@@ -280,14 +284,14 @@ impl Node {
     }
 
     /// Waits until compacted history is gone from memory and engine.
-    pub async fn compaction_done(&self) {
-        self.inner.flusher.pruned().await;
+    pub async fn wait_compacted(&self) {
+        self.inner.flusher.wait_pruned().await;
     }
 
     /// Counters since the start.
     pub fn metrics(&self) -> Metrics {
         let counters = &self.inner.progress.counters;
-        let (proposals, reads) = self.inner.progress.queues.taken();
+        let (proposals, reads) = self.inner.progress.queues.totals();
         let get = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
         Metrics {
             proposals,
@@ -302,7 +306,7 @@ impl Node {
             snapshots_received: get(&counters.snapshots_received),
             peer_bytes_sent: get(&counters.peer_bytes_sent),
             peer_bytes_received: get(&counters.peer_bytes_received),
-            peers_refused: get(&counters.peers_refused),
+            peers_rejected: get(&counters.peers_rejected),
         }
     }
 
@@ -315,7 +319,7 @@ impl Node {
     }
 
     /// Serves a connection that a peer opened. Returns when it ends; may be called on any
-    /// thread, best on the consensus thread ([`Node::spawn_on_consensus`]).
+    /// thread, best on the consensus thread ([`RaftNode::spawn_on_consensus`]).
     pub async fn serve_peer(&self, stream: Box<dyn PeerStream>, identity: PeerIdentity) {
         self.inner.server.clone().serve(stream, identity).await;
     }
@@ -327,9 +331,9 @@ impl Node {
     /// [`Error::Stopped`] if the member has stopped, or begins none of the many tasks that wait.
     pub fn spawn_on_consensus(
         &self,
-        make: impl FnOnce() -> LocalBoxFuture<'static, ()> + Send + 'static,
+        create_task: impl FnOnce() -> LocalBoxFuture<'static, ()> + Send + 'static,
     ) -> Result<(), Error> {
-        let sent = self.inner.jobs.try_send(Box::new(make));
+        let sent = self.inner.jobs.try_send(Box::new(create_task));
         sent.map_err(|error| Error::Stopped(error.to_string()))
     }
 
@@ -406,7 +410,7 @@ impl Node {
 
     /// Stops the member: what waits is told, the log is synced, the state flushed.
     pub async fn shutdown(&self) {
-        self.end(Stop::Graceful).await;
+        self.stop(StopMode::Graceful).await;
     }
 
     /// Ends the member as a crash of the process would: nothing more is written, and whoever
@@ -414,14 +418,14 @@ impl Node {
     #[doc(hidden)]
     pub async fn kill(&self) {
         self.inner.flusher.abandon();
-        self.end(Stop::Kill).await;
+        self.stop(StopMode::Kill).await;
     }
 
-    async fn end(&self, how: Stop) {
+    async fn stop(&self, mode: StopMode) {
         let stop = self.inner.stop.lock().take();
         if let Some(stop) = stop {
             // A thread that has ended needs no signal.
-            let _ = stop.send(how);
+            let _ = stop.send(mode);
         }
         let thread = self.inner.thread.lock().take();
         let Some(thread) = thread else { return };
@@ -443,14 +447,16 @@ impl Node {
     }
 }
 
-impl fmt::Debug for WeakNode {
+impl fmt::Debug for WeakRaftNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WeakNode").finish_non_exhaustive()
+        f.debug_struct("WeakRaftNode").finish_non_exhaustive()
     }
 }
 
-impl fmt::Debug for Node {
+impl fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("node_id", &self.inner.config.node_id).finish_non_exhaustive()
+        f.debug_struct("RaftNode")
+            .field("node_id", &self.inner.config.node_id)
+            .finish_non_exhaustive()
     }
 }

@@ -13,7 +13,7 @@ use tripod_storage::{
 /// See the module.
 pub trait Platform: Debug + Send + Sync + 'static {
     /// Time since the beginning of 1970.
-    fn since_1970(&self) -> Duration;
+    fn unix_time(&self) -> Duration;
 
     /// A number that is hard to meet twice.
     fn random(&self) -> u64;
@@ -36,10 +36,10 @@ pub trait Platform: Debug + Send + Sync + 'static {
 
 /// The machine itself.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ThisMachine;
+pub struct SystemPlatform;
 
-impl Platform for ThisMachine {
-    fn since_1970(&self) -> Duration {
+impl Platform for SystemPlatform {
+    fn unix_time(&self) -> Duration {
         std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
     }
 
@@ -61,7 +61,7 @@ pub(crate) fn open_disk(platform: &dyn Platform, path: &Path) -> Result<Arc<dyn 
 }
 
 /// Runs what may take long away from the calling thread, where `disk` allows threads.
-pub(crate) async fn aside<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {

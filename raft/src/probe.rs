@@ -30,24 +30,30 @@ pub(crate) async fn run(
     progress: std::sync::Arc<Progress>,
     raft: Raft,
     network: Network,
-    own_urls: Vec<String>,
+    advertised_urls: Vec<String>,
 ) {
-    let own_urls: Bytes = codec::encode(&own_urls).into();
+    let advertised_urls: Bytes = codec::encode(&advertised_urls).into();
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let others: Vec<(u64, Peer)> = {
+        let peers: Vec<(u64, Peer)> = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
             nodes
                 .filter(|(id, _)| **id != progress.node_id)
-                .map(|(id, p)| (*id, p.clone()))
+                .map(|(id, peer)| (*id, peer.clone()))
                 .collect()
         };
-        for (id, peer) in others {
-            tokio::spawn(probe(progress.clone(), network.clone(), id, peer, own_urls.clone()));
+        for (id, peer) in peers {
+            tokio::spawn(probe(
+                progress.clone(),
+                network.clone(),
+                id,
+                peer,
+                advertised_urls.clone(),
+            ));
         }
     }
 }
@@ -57,17 +63,17 @@ async fn probe(
     network: Network,
     id: u64,
     peer: Peer,
-    own_urls: Bytes,
+    advertised_urls: Bytes,
 ) {
     let sent = Instant::now();
     let link = network.shared(id, Lane::Control);
-    let encode = |request| wire::encode_frame(kind::PROBE, request, &[&own_urls]);
-    let answer = link.request(encode, sent + TIMEOUT).await;
-    if !progress.counters.peers.of(id).probed(answer.is_ok().then(|| sent.elapsed())) {
+    let encode = |request| wire::encode_frame(kind::PROBE, request, &[&advertised_urls]);
+    let response = link.request(encode, sent + TIMEOUT).await;
+    if !progress.counters.peers.get(id).record_probe(response.is_ok().then(|| sent.elapsed())) {
         return;
     }
     let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));
-    match answer {
+    match response {
         Ok(_) => tracing::info!(member_id, urls, "a member answers again"),
         Err(error) => tracing::warn!(member_id, urls, %error, "a member does not answer"),
     }

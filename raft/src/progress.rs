@@ -15,34 +15,34 @@ use tokio::{sync::watch, time::Instant};
 use tripod_storage::command::Applied;
 
 use crate::{
-    answers::{Answer, Delivery, Dest, Outcome},
     counters::Counters,
     error::{ProposeError, ReadError},
     queue::Queues,
+    responses::{Delivery, Dest, Outcome, ProposeResponse},
     types::{BatchId, LogId, NodeId},
 };
 
 /// Callers of one batch under way.
 #[derive(Debug)]
-struct Waiting {
+struct PendingBatch {
     dests: Vec<Dest>,
     deadline: Instant,
     /// Where the leader has applied it, once that is known.
-    applied_there: Option<u64>,
+    leader_index: Option<u64>,
     /// The leader it was given to has lost its place.
     leader_lost: bool,
 }
 
-impl Waiting {
+impl PendingBatch {
     /// Why it has no answer at its deadline.
-    fn late(&self) -> ProposeError {
+    fn timeout_error(&self) -> ProposeError {
         if self.leader_lost { ProposeError::LeaderLost } else { ProposeError::Timeout }
     }
 }
 
 /// Reads confirmed at an index that is not applied yet.
 #[derive(Debug)]
-struct WaitingReads {
+struct PendingReads {
     index: u64,
     dests: Vec<Dest>,
     deadline: Instant,
@@ -55,8 +55,8 @@ pub(crate) struct Progress {
     pub(crate) incarnation: u64,
     pub(crate) queues: Arc<Queues>,
     pub(crate) counters: Arc<Counters>,
-    batches: Mutex<BTreeMap<u64, Waiting>>,
-    reads: Mutex<Vec<WaitingReads>>,
+    batches: Mutex<BTreeMap<u64, PendingBatch>>,
+    reads: Mutex<Vec<PendingReads>>,
     /// One above the last applied index.
     applied_next: AtomicU64,
     applied: watch::Sender<u64>,
@@ -118,13 +118,13 @@ impl Progress {
     }
 
     /// Notes whether this member votes, and whether it is to as soon as it has caught up.
-    pub(crate) fn set_vote(&self, votes: bool, will_vote: bool) {
-        self.queues.set_learner(!votes);
-        self.joining.send_replace(will_vote && !votes);
+    pub(crate) fn set_voter_status(&self, is_voter: bool, will_vote: bool) {
+        self.queues.set_learner(!is_voter);
+        self.joining.send_replace(will_vote && !is_voter);
     }
 
     /// Waits until this member votes, if it is to. Returns when the member stops, too.
-    pub(crate) async fn joined(&self) {
+    pub(crate) async fn wait_joined(&self) {
         let _ = self.joining.subscribe().wait_for(|joining| !joining).await;
     }
 
@@ -153,105 +153,104 @@ impl Progress {
     }
 
     /// Remembers who waits for the batch `sequence` of this incarnation.
-    pub(crate) fn expect_batch(&self, sequence: u64, dests: Vec<Dest>, deadline: Instant) {
-        let waiting = Waiting { dests, deadline, applied_there: None, leader_lost: false };
-        self.batches.lock().insert(sequence, waiting);
+    pub(crate) fn register_batch(&self, sequence: u64, dests: Vec<Dest>, deadline: Instant) {
+        let pending = PendingBatch { dests, deadline, leader_index: None, leader_lost: false };
+        self.batches.lock().insert(sequence, pending);
     }
 
     /// Another member leads now. What it has of the batches that the one before was given, it commits at
     /// once; the callers of the others hear by `until` that nobody knows. `is_held` tells which batches
     /// were given to nobody.
-    pub(crate) fn leader_lost(&self, until: Instant, is_held: impl Fn(u64) -> bool) {
-        for (&sequence, waiting) in &mut *self.batches.lock() {
-            if waiting.applied_there.is_none() && !is_held(sequence) {
-                waiting.leader_lost = true;
-                waiting.deadline = waiting.deadline.min(until);
+    pub(crate) fn on_leader_change(&self, until: Instant, is_unsent: impl Fn(u64) -> bool) {
+        for (&sequence, pending) in &mut *self.batches.lock() {
+            if pending.leader_index.is_none() && !is_unsent(sequence) {
+                pending.leader_lost = true;
+                pending.deadline = pending.deadline.min(until);
             }
         }
     }
 
     /// The batch `sequence` was certainly not appended and may wait until `deadline` for another try;
     /// false if its callers wait no more.
-    pub(crate) fn keep_waiting(&self, sequence: u64, deadline: Instant) -> bool {
+    pub(crate) fn reset_deadline(&self, sequence: u64, deadline: Instant) -> bool {
         let mut batches = self.batches.lock();
-        let Some(waiting) = batches.get_mut(&sequence) else { return false };
-        (waiting.deadline, waiting.leader_lost) = (deadline, false);
+        let Some(pending) = batches.get_mut(&sequence) else { return false };
+        (pending.deadline, pending.leader_lost) = (deadline, false);
         true
     }
 
     /// The callers of a batch that will not be applied; `None` if they were answered meanwhile.
-    pub(crate) fn withdraw_batch(&self, sequence: u64) -> Option<Vec<Dest>> {
+    pub(crate) fn remove_batch(&self, sequence: u64) -> Option<Vec<Dest>> {
         Some(self.batches.lock().remove(&sequence)?.dests)
     }
 
     /// The leader has applied the batch `sequence` at `index`. Its answers come when this member
     /// applies it too.
-    pub(crate) fn applied_there(&self, sequence: u64, index: u64) {
-        if let Some(waiting) = self.batches.lock().get_mut(&sequence) {
-            waiting.applied_there = Some(index);
+    pub(crate) fn set_leader_index(&self, sequence: u64, index: u64) {
+        if let Some(pending) = self.batches.lock().get_mut(&sequence) {
+            pending.leader_index = Some(index);
         }
-        self.fail_passed_over();
+        self.fail_skipped_batches();
     }
 
     /// Fails batches whose entries came inside a snapshot: they are done, but their answers are known to
     /// nobody. To be called when a snapshot is installed; entries are answered as they are applied.
-    pub(crate) fn fail_passed_over(&self) {
+    pub(crate) fn fail_skipped_batches(&self) {
         let applied_next = self.applied_next.load(Ordering::Acquire);
-        let is_passed = |index: u64| index < applied_next;
+        let is_skipped = |index: u64| index < applied_next;
         let mut delivery = Delivery::default();
-        for waiting in self.take_batches(|waiting| waiting.applied_there.is_some_and(is_passed)) {
-            self.fail(waiting.dests, &ProposeError::Timeout, &mut delivery);
+        for pending in self.take_batches(|pending| pending.leader_index.is_some_and(is_skipped)) {
+            self.fail(pending.dests, &ProposeError::Timeout, &mut delivery);
         }
         delivery.wake();
     }
 
-    fn take_batches(&self, which: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+    fn take_batches(&self, predicate: impl Fn(&PendingBatch) -> bool) -> Vec<PendingBatch> {
         let mut batches = self.batches.lock();
-        let taken: Vec<u64> =
-            batches.iter().filter(|(_, waiting)| which(waiting)).map(|(&s, _)| s).collect();
-        taken.iter().filter_map(|sequence| batches.remove(sequence)).collect()
+        let sequences: Vec<u64> =
+            batches.iter().filter(|(_, pending)| predicate(pending)).map(|(&s, _)| s).collect();
+        sequences.iter().filter_map(|sequence| batches.remove(sequence)).collect()
     }
 
     /// Batches of this member that are not answered.
-    pub(crate) fn batches_waiting(&self) -> usize {
+    pub(crate) fn pending_batches(&self) -> usize {
         self.batches.lock().len()
     }
 
     /// Proposals of batches that are not answered.
-    pub(crate) fn proposals_under_way(&self) -> u64 {
-        self.batches.lock().values().map(|waiting| waiting.dests.len() as u64).sum()
+    pub(crate) fn proposals_in_flight(&self) -> u64 {
+        self.batches.lock().values().map(|pending| pending.dests.len() as u64).sum()
     }
 
     /// Hands the answers of an applied batch to its callers, if they are here.
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         &self,
         id: BatchId,
         log_id: LogId,
-        answers: Vec<Applied>,
+        responses: Vec<Applied>,
         delivery: &mut Delivery,
     ) {
         if id.node != self.node_id || id.incarnation != self.incarnation {
             return;
         }
-        let Some(waiting) = self.batches.lock().remove(&id.sequence) else { return };
-        debug_assert_eq!(waiting.dests.len(), answers.len(), "one answer for each command");
+        let Some(pending) = self.batches.lock().remove(&id.sequence) else { return };
+        debug_assert_eq!(pending.dests.len(), responses.len(), "one answer for each command");
         let (term, index) = (log_id.leader_id.term, log_id.index);
-        delivery.all(
-            waiting.dests.into_iter().zip(answers).map(|(dest, applied)| {
-                (dest, Outcome::Proposed(Ok(Answer { applied, term, index })))
-            }),
-        );
+        delivery.deliver(pending.dests.into_iter().zip(responses).map(|(dest, applied)| {
+            (dest, Outcome::Proposed(Ok(ProposeResponse { applied, term, index })))
+        }));
     }
 
     /// Notes that everything up to `index` is applied; reads that waited for it go on.
-    pub(crate) fn applied(&self, index: u64, delivery: &mut Delivery) {
+    pub(crate) fn set_applied(&self, index: u64, delivery: &mut Delivery) {
         self.applied_next.store(index + 1, Ordering::Release);
         let mut reads = self.reads.lock();
         if !reads.is_empty() {
-            let ready: Vec<_> = reads.extract_if(.., |waiting| waiting.index <= index).collect();
+            let ready: Vec<_> = reads.extract_if(.., |pending| pending.index <= index).collect();
             drop(reads);
-            for waiting in ready {
-                delivery.all(waiting.dests.into_iter().map(|dest| (dest, Outcome::Read(Ok(())))));
+            for pending in ready {
+                delivery
+                    .deliver(pending.dests.into_iter().map(|dest| (dest, Outcome::Read(Ok(())))));
             }
         }
         self.applied.send_replace(index + 1);
@@ -264,24 +263,24 @@ impl Progress {
         if self.applied_next.load(Ordering::Acquire) > index {
             drop(reads);
             let mut delivery = Delivery::default();
-            delivery.all(dests.into_iter().map(|dest| (dest, Outcome::Read(Ok(())))));
+            delivery.deliver(dests.into_iter().map(|dest| (dest, Outcome::Read(Ok(())))));
             delivery.wake();
             return;
         }
-        reads.push(WaitingReads { index, dests, deadline });
+        reads.push(PendingReads { index, dests, deadline });
     }
 
     /// Fails what has waited past its deadline.
     pub(crate) fn expire(&self, now: Instant) {
         let mut delivery = Delivery::default();
-        for waiting in self.take_batches(|waiting| waiting.deadline <= now) {
-            let error = waiting.late();
-            self.fail(waiting.dests, &error, &mut delivery);
+        for pending in self.take_batches(|pending| pending.deadline <= now) {
+            let error = pending.timeout_error();
+            self.fail(pending.dests, &error, &mut delivery);
         }
-        let late: Vec<_> =
-            self.reads.lock().extract_if(.., |waiting| waiting.deadline <= now).collect();
-        for waiting in late {
-            fail_reads(waiting.dests, &ReadError::Timeout, &mut delivery);
+        let expired: Vec<_> =
+            self.reads.lock().extract_if(.., |pending| pending.deadline <= now).collect();
+        for pending in expired {
+            fail_reads(pending.dests, &ReadError::Timeout, &mut delivery);
         }
         delivery.wake();
     }
@@ -289,7 +288,8 @@ impl Progress {
     /// Fails proposals.
     pub(crate) fn fail(&self, dests: Vec<Dest>, error: &ProposeError, delivery: &mut Delivery) {
         self.counters.proposals_failed.fetch_add(dests.len() as u64, Ordering::Relaxed);
-        delivery.all(dests.into_iter().map(|dest| (dest, Outcome::Proposed(Err(error.clone())))));
+        delivery
+            .deliver(dests.into_iter().map(|dest| (dest, Outcome::Proposed(Err(error.clone())))));
     }
 
     /// The member stops: everything that waits is told, and every submitter closed.
@@ -301,12 +301,12 @@ impl Progress {
         }
         fail_reads(reads, &ReadError::Stopped, &mut delivery);
         let batches = std::mem::take(&mut *self.batches.lock());
-        for (_, waiting) in batches {
-            self.fail(waiting.dests, &ProposeError::Stopped, &mut delivery);
+        for (_, pending) in batches {
+            self.fail(pending.dests, &ProposeError::Stopped, &mut delivery);
         }
         let reads = std::mem::take(&mut *self.reads.lock());
-        for waiting in reads {
-            fail_reads(waiting.dests, &ReadError::Stopped, &mut delivery);
+        for pending in reads {
+            fail_reads(pending.dests, &ReadError::Stopped, &mut delivery);
         }
         delivery.wake();
         self.queues.close_submitters();
@@ -324,7 +324,7 @@ pub(crate) fn fail_reads(dests: Vec<Dest>, error: &ReadError, delivery: &mut Del
             let _ = sender.send(Err(error.clone()));
         }
     }
-    delivery.all(local.into_iter().map(|dest| (dest, Outcome::Read(Err(error.clone())))));
+    delivery.deliver(local.into_iter().map(|dest| (dest, Outcome::Read(Err(error.clone())))));
 }
 
 #[cfg(test)]
@@ -334,53 +334,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_lost_leader_was_given_waits_for_its_successor_and_no_longer() {
+    fn leader_change_shortens_deadline_of_sent_batches() {
         let progress = Progress::new(1, 7, Arc::new(Queues::new(1 << 20)));
         let second = std::time::Duration::from_secs(1);
         let now = Instant::now();
-        let expect = |sequence| {
+        let register = |sequence| {
             let (sender, caller) = oneshot::channel();
-            progress.expect_batch(sequence, vec![Dest::Remote(sender)], now + 7 * second);
+            progress.register_batch(sequence, vec![Dest::Remote(sender)], now + 7 * second);
             caller
         };
-        let callers: Vec<_> = (1..=4).map(expect).collect();
-        progress.applied_there(2, 9);
-        progress.leader_lost(now + second, |sequence| sequence == 3);
+        let callers: Vec<_> = (1..=4).map(register).collect();
+        progress.set_leader_index(2, 9);
+        progress.on_leader_change(now + second, |sequence| sequence == 3);
         // It comes back after all: certainly not appended.
-        assert!(progress.keep_waiting(4, now + 7 * second));
+        assert!(progress.reset_deadline(4, now + 7 * second));
         progress.expire(now + 2 * second);
-        assert_eq!(progress.batches_waiting(), 3, "applied there, held here, and taken back");
-        assert!(!progress.keep_waiting(1, now + 7 * second), "its callers have been told");
-        progress.leader_lost(now + 9 * second, |_| false);
+        assert_eq!(progress.pending_batches(), 3, "applied there, held here, and taken back");
+        assert!(!progress.reset_deadline(1, now + 7 * second), "its callers have been told");
+        progress.on_leader_change(now + 9 * second, |_| false);
         progress.expire(now + 7 * second);
-        assert_eq!(progress.batches_waiting(), 0, "nobody waits longer for it");
+        assert_eq!(progress.pending_batches(), 0, "nobody waits longer for it");
         drop(callers);
     }
 
     #[test]
-    fn a_batch_that_came_by_a_snapshot_fails_and_one_that_comes_by_the_log_waits() {
+    fn only_batches_covered_by_snapshot_fail() {
         let progress = Progress::new(1, 7, Arc::new(Queues::new(1 << 20)));
         let deadline = Instant::now() + std::time::Duration::from_secs(60);
-        let expect = |sequence| {
+        let register = |sequence| {
             let (sender, caller) = oneshot::channel();
-            progress.expect_batch(sequence, vec![Dest::Remote(sender)], deadline);
+            progress.register_batch(sequence, vec![Dest::Remote(sender)], deadline);
             caller
         };
-        let (mut before, mut within, mut after) = (expect(1), expect(2), expect(3));
-        progress.applied(9, &mut Delivery::default());
+        let (mut before, mut within, mut after) = (register(1), register(2), register(3));
+        progress.set_applied(9, &mut Delivery::default());
         // Where it is applied is not known, or not reached.
-        progress.applied_there(2, 10);
-        progress.applied_there(3, 21);
-        progress.fail_passed_over();
-        assert_eq!(progress.batches_waiting(), 3);
+        progress.set_leader_index(2, 10);
+        progress.set_leader_index(3, 21);
+        progress.fail_skipped_batches();
+        assert_eq!(progress.pending_batches(), 3);
         // A snapshot up to 20.
-        progress.applied(20, &mut Delivery::default());
-        progress.fail_passed_over();
-        assert_eq!(progress.batches_waiting(), 2);
+        progress.set_applied(20, &mut Delivery::default());
+        progress.fail_skipped_batches();
+        assert_eq!(progress.pending_batches(), 2);
         assert!(within.try_recv() != Err(oneshot::error::TryRecvError::Empty));
         // The leader's word comes after the snapshot.
-        progress.applied_there(1, 12);
-        assert_eq!(progress.batches_waiting(), 1);
+        progress.set_leader_index(1, 12);
+        assert_eq!(progress.pending_batches(), 1);
         assert!(before.try_recv() != Err(oneshot::error::TryRecvError::Empty));
         assert!(after.try_recv() == Err(oneshot::error::TryRecvError::Empty));
     }

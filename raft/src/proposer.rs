@@ -29,7 +29,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tripod_storage::codec;
 
 use crate::{
-    answers::Delivery,
     error::ProposeError,
     fatal::Fatal,
     lifecycle::Raft,
@@ -37,7 +36,8 @@ use crate::{
     network::Network,
     progress::Progress,
     queue::{Chunk, Forwarded},
-    route::{Route, Routes, unless_replaced},
+    responses::Delivery,
+    route::{Route, Routes, until_leader_changes},
     spin::Spin,
     transport::Lane,
     types::{Batch, BatchId},
@@ -48,26 +48,26 @@ use crate::{
 const TICK: Duration = Duration::from_millis(20);
 
 /// Time in which a member that was frozen reads what had come meanwhile.
-const JUST_WOKEN: Duration = Duration::from_millis(500);
+const STALE_WINDOW: Duration = Duration::from_millis(500);
 
 /// Batches on their way to the leader at a time: one in its round, one that waits for the next.
 const FORWARDS_MAX: usize = 2;
 
 /// Attempts under way.
-type Attempts = FuturesUnordered<BoxFuture<'static, Finished>>;
+type Attempts = FuturesUnordered<BoxFuture<'static, AttemptOutcome>>;
 
 /// What became of one attempt.
-enum Finished {
+enum AttemptOutcome {
     /// Applied here, or on its way to be.
     Done,
     /// The leader has applied the batch of this sequence at this index.
-    AppliedThere(u64, u64),
+    AppliedByLeader(u64, u64),
     /// Certainly not appended: may be tried again.
     NotAppended(Attempt),
     /// Appended, then the leader was lost.
     LeaderLost(u64),
     /// The leader could not read it: a fault of this program.
-    Refused(u64),
+    Rejected(u64),
     /// Consensus has stopped.
     Stopped(u64),
 }
@@ -87,15 +87,15 @@ pub(crate) struct Proposer {
     pub(crate) routes: Routes,
     pub(crate) timeout: Duration,
     /// How long a new leader may take to commit what it has of the batches before it.
-    pub(crate) succession: Duration,
+    pub(crate) failover_grace: Duration,
     pub(crate) in_flight_max: usize,
     /// A leader whose thread did nothing for longer was frozen: the election timeout.
-    pub(crate) frozen: Duration,
+    pub(crate) stall_threshold: Duration,
     /// See [`Config::spin`](crate::Config::spin).
     pub(crate) spin: Duration,
     pub(crate) fatal: Fatal,
     /// Set while leadership is handed over.
-    pub(crate) hold: Arc<AtomicBool>,
+    pub(crate) paused: Arc<AtomicBool>,
 }
 
 impl Proposer {
@@ -103,51 +103,53 @@ impl Proposer {
     pub(crate) async fn run(mut self) {
         let mut in_flight = Attempts::new();
         // Given to leaders that have lost their place.
-        let mut left_behind = Attempts::new();
+        let mut orphaned = Attempts::new();
         let mut retry: VecDeque<Attempt> = VecDeque::new();
         let mut route = Route::None;
         let mut sequence = 0;
         let mut spin = Spin::new(self.spin);
-        let (mut turn, mut woken) = (Instant::now(), None::<Instant>);
+        let (mut last_iteration, mut resumed_at) = (Instant::now(), None::<Instant>);
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = Instant::now();
-            if route == Route::Here && now - turn > self.frozen {
-                woken = Some(now);
+            if route == Route::Local && now - last_iteration > self.stall_threshold {
+                resumed_at = Some(now);
             }
-            turn = now;
-            let is_late = woken.is_some_and(|woken| now - woken < JUST_WOKEN);
-            let now_routed = *self.routes.borrow_and_update();
-            if now_routed != route {
-                route = now_routed;
-                left_behind.extend(std::mem::take(&mut in_flight));
+            last_iteration = now;
+            let is_stale = resumed_at.is_some_and(|resumed_at| now - resumed_at < STALE_WINDOW);
+            let new_route = *self.routes.borrow_and_update();
+            if new_route != route {
+                route = new_route;
+                orphaned.extend(std::mem::take(&mut in_flight));
                 if route != Route::None {
-                    let is_held = |sequence| retry.iter().any(|held| held.sequence == sequence);
-                    self.progress.leader_lost(Instant::now() + self.succession, is_held);
+                    let is_unsent =
+                        |sequence| retry.iter().any(|attempt| attempt.sequence == sequence);
+                    self.progress.on_leader_change(Instant::now() + self.failover_grace, is_unsent);
                 }
             }
-            let held = self.hold.load(Ordering::SeqCst);
-            let most = if route == Route::Here { self.in_flight_max } else { FORWARDS_MAX };
-            let free = route != Route::None && !held && retry.is_empty() && in_flight.len() < most;
+            let paused = self.paused.load(Ordering::SeqCst);
+            let limit = if route == Route::Local { self.in_flight_max } else { FORWARDS_MAX };
+            let can_propose =
+                route != Route::None && !paused && retry.is_empty() && in_flight.len() < limit;
             let queues = &self.progress.queues;
             tokio::select! {
                 biased;
-                Some(finished) = in_flight.next() => {
-                    self.finish(finished, is_late, &mut retry);
-                    let is_alone = in_flight.is_empty() && queues.is_sole_voter();
-                    spin.answered(is_alone, Instant::now());
+                Some(outcome) = in_flight.next() => {
+                    self.finish(outcome, is_stale, &mut retry);
+                    let is_idle = in_flight.is_empty() && queues.is_sole_voter();
+                    spin.round_finished(is_idle, Instant::now());
                 }
-                Some(finished) = left_behind.next() => self.finish(finished, is_late, &mut retry),
-                round = poll_fn(|context| queues.poll_round(context)), if free => {
+                Some(outcome) = orphaned.next() => self.finish(outcome, is_stale, &mut retry),
+                round = poll_fn(|context| queues.poll_round(context)), if can_propose => {
                     for forwarded in round.forwarded {
                         in_flight.extend(self.append(forwarded, route).await);
                     }
                     if let Some(chunk) = round.chunk {
-                        spin.begins(chunk.dests.len(), Instant::now());
+                        spin.round_started(chunk.dests.len(), Instant::now());
                         sequence += 1;
-                        let attempt = self.begin(chunk, sequence);
-                        if is_late && route != Route::Here {
+                        let attempt = self.build_batch(chunk, sequence);
+                        if is_stale && route != Route::Local {
                             self.fail(attempt.sequence, &ProposeError::LeaderLost);
                             continue;
                         }
@@ -159,12 +161,12 @@ impl Proposer {
                         return;
                     }
                 }
-                () = tokio::task::yield_now(), if spin.is_kept(Instant::now()) => {}
+                () = tokio::task::yield_now(), if spin.should_spin(Instant::now()) => {}
                 _ = tick.tick() => {
                     self.progress.expire(Instant::now());
                     self.expire_queued();
-                    if held || route != Route::Here {
-                        self.progress.queues.take_forwarded().into_iter().for_each(refuse);
+                    if paused || route != Route::Local {
+                        self.progress.queues.take_forwarded().into_iter().for_each(reject);
                     }
                     for attempt in std::mem::take(&mut retry) {
                         if attempt.deadline <= Instant::now() + TICK {
@@ -179,17 +181,17 @@ impl Proposer {
     }
 
     /// Makes a batch of what waits and remembers its callers.
-    fn begin(&self, mut chunk: Chunk, sequence: u64) -> Attempt {
+    fn build_batch(&self, mut chunk: Chunk, sequence: u64) -> Attempt {
         let id = BatchId {
             node: self.progress.node_id,
             incarnation: self.progress.incarnation,
             sequence,
         };
-        let deadline = chunk.since + self.timeout;
+        let deadline = chunk.queued_at + self.timeout;
         let batch = Batch::decoded(chunk.writer.finish(id), chunk.commands);
-        self.progress.queues.reuse(chunk.writer);
+        self.progress.queues.recycle(chunk.writer);
         self.progress.counters.batch_commands.observe(chunk.dests.len() as u64);
-        self.progress.expect_batch(sequence, chunk.dests, deadline);
+        self.progress.register_batch(sequence, chunk.dests, deadline);
         self.progress.counters.batches.fetch_add(1, Ordering::Relaxed);
         Attempt { batch, sequence, deadline }
     }
@@ -200,41 +202,42 @@ impl Proposer {
         attempt: Attempt,
         route: Route,
         retry: &mut VecDeque<Attempt>,
-    ) -> Option<BoxFuture<'static, Finished>> {
+    ) -> Option<BoxFuture<'static, AttemptOutcome>> {
         match route {
             Route::None => {
                 retry.push_back(attempt);
                 None
             }
-            Route::Here => {
-                let (responder, answer) = ProgressResponder::complete_only();
+            Route::Local => {
+                let (responder, result) = ProgressResponder::complete_only();
                 let sent = self.raft.client_write_ff(attempt.batch.clone(), Some(responder)).await;
                 if let Err(error) = sent {
-                    self.stopped(&error.to_string());
+                    self.on_raft_stopped(&error.to_string());
                     self.fail(attempt.sequence, &ProposeError::Stopped);
                     return None;
                 }
                 Some(Box::pin(async move {
-                    match answer.await {
-                        Ok(Ok(_)) => Finished::Done,
+                    match result.await {
+                        Ok(Ok(_)) => AttemptOutcome::Done,
                         Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
-                            Finished::NotAppended(attempt)
+                            AttemptOutcome::NotAppended(attempt)
                         }
-                        Ok(Err(_)) => Finished::LeaderLost(attempt.sequence),
-                        Err(_) => Finished::Stopped(attempt.sequence),
+                        Ok(Err(_)) => AttemptOutcome::LeaderLost(attempt.sequence),
+                        Err(_) => AttemptOutcome::Stopped(attempt.sequence),
                     }
                 }))
             }
-            Route::There(leader) => {
+            Route::Remote(leader) => {
                 self.progress.counters.forwarded.fetch_add(1, Ordering::Relaxed);
                 let link = self.network.shared(leader, Lane::Forward);
                 let routes = self.routes.clone();
                 Some(Box::pin(async move {
                     if !link.is_open() {
                         // It has not been sent: another leader may have it.
-                        let opened = unless_replaced(&routes, route, Duration::ZERO, link.open());
+                        let opened =
+                            until_leader_changes(&routes, route, Duration::ZERO, link.open());
                         if !matches!(opened.await, Some(Ok(()))) {
-                            return Finished::NotAppended(attempt);
+                            return AttemptOutcome::NotAppended(attempt);
                         }
                     }
                     forward(&link, attempt).await
@@ -248,19 +251,19 @@ impl Proposer {
         &self,
         forwarded: Forwarded,
         route: Route,
-    ) -> Option<BoxFuture<'static, Finished>> {
-        if route != Route::Here {
-            refuse(forwarded);
+    ) -> Option<BoxFuture<'static, AttemptOutcome>> {
+        if route != Route::Local {
+            reject(forwarded);
             return None;
         }
-        let (responder, answer) = ProgressResponder::complete_only();
+        let (responder, result) = ProgressResponder::complete_only();
         if let Err(error) = self.raft.client_write_ff(forwarded.batch, Some(responder)).await {
             // The sender hears that this member stops.
-            self.stopped(&error.to_string());
+            self.on_raft_stopped(&error.to_string());
             return None;
         }
         Some(Box::pin(async move {
-            let reply = match answer.await {
+            let reply = match result.await {
                 Ok(Ok(response)) => ForwardReply::Applied(response.log_id.index),
                 Ok(Err(ClientWriteError::ForwardToLeader(_))) => ForwardReply::NotLeader,
                 Ok(Err(_)) => ForwardReply::LeaderLost,
@@ -268,33 +271,35 @@ impl Proposer {
             };
             // A sender that is gone has given up waiting.
             let _ = forwarded.reply.send(reply);
-            Finished::Done
+            AttemptOutcome::Done
         }))
     }
 
-    fn finish(&self, finished: Finished, is_late: bool, retry: &mut VecDeque<Attempt>) {
-        match finished {
-            Finished::Done => {}
-            Finished::NotAppended(attempt) if is_late => {
+    fn finish(&self, outcome: AttemptOutcome, is_stale: bool, retry: &mut VecDeque<Attempt>) {
+        match outcome {
+            AttemptOutcome::Done => {}
+            AttemptOutcome::NotAppended(attempt) if is_stale => {
                 self.fail(attempt.sequence, &ProposeError::LeaderLost);
             }
-            Finished::AppliedThere(sequence, index) => self.progress.applied_there(sequence, index),
-            Finished::NotAppended(attempt) => {
-                if self.progress.keep_waiting(attempt.sequence, attempt.deadline) {
+            AttemptOutcome::AppliedByLeader(sequence, index) => {
+                self.progress.set_leader_index(sequence, index)
+            }
+            AttemptOutcome::NotAppended(attempt) => {
+                if self.progress.reset_deadline(attempt.sequence, attempt.deadline) {
                     retry.push_back(attempt);
                 }
             }
-            Finished::LeaderLost(sequence) => self.fail(sequence, &ProposeError::LeaderLost),
-            Finished::Refused(sequence) => {
+            AttemptOutcome::LeaderLost(sequence) => self.fail(sequence, &ProposeError::LeaderLost),
+            AttemptOutcome::Rejected(sequence) => {
                 tracing::error!("the leader cannot read a batch of this member");
                 self.fail(sequence, &ProposeError::Timeout);
             }
-            Finished::Stopped(sequence) => self.fail(sequence, &ProposeError::Stopped),
+            AttemptOutcome::Stopped(sequence) => self.fail(sequence, &ProposeError::Stopped),
         }
     }
 
     fn fail(&self, sequence: u64, error: &ProposeError) {
-        if let Some(dests) = self.progress.withdraw_batch(sequence) {
+        if let Some(dests) = self.progress.remove_batch(sequence) {
             let mut delivery = Delivery::default();
             self.progress.fail(dests, error, &mut delivery);
             delivery.wake();
@@ -305,13 +310,13 @@ impl Proposer {
     fn expire_queued(&self) {
         let Some(oldest) = Instant::now().checked_sub(self.timeout) else { return };
         let mut delivery = Delivery::default();
-        while let Some(chunk) = self.progress.queues.take_older(oldest) {
+        while let Some(chunk) = self.progress.queues.pop_older_than(oldest) {
             self.progress.fail(chunk.dests, &ProposeError::NoLeader, &mut delivery);
         }
         delivery.wake();
     }
 
-    fn stopped(&self, reason: &str) {
+    fn on_raft_stopped(&self, reason: &str) {
         tracing::debug!(reason, "consensus does not take proposals");
         if self.fatal.tripped() {
             self.progress.stop();
@@ -320,26 +325,26 @@ impl Proposer {
 }
 
 /// Tells another member that its batch was not appended.
-fn refuse(forwarded: Forwarded) {
+fn reject(forwarded: Forwarded) {
     let _ = forwarded.reply.send(ForwardReply::NotLeader);
 }
 
 /// Sends a batch to the leader.
-async fn forward(link: &Shared, attempt: Attempt) -> Finished {
+async fn forward(link: &Shared, attempt: Attempt) -> AttemptOutcome {
     let bytes = attempt.batch.bytes().clone();
     let reply =
         link.request(|id| wire::encode_frame(kind::FORWARD, id, &[&bytes]), attempt.deadline).await;
     let sequence = attempt.sequence;
     match reply {
-        Err(LinkError::NotSent(_)) => Finished::NotAppended(attempt),
+        Err(LinkError::NotSent(_)) => AttemptOutcome::NotAppended(attempt),
         // It may still be applied: its callers wait for that until their deadline.
-        Err(LinkError::NoAnswer(_)) => Finished::Done,
+        Err(LinkError::NoResponse(_)) => AttemptOutcome::Done,
         Ok(body) => match codec::decode(&body) {
-            Ok(ForwardReply::Applied(index)) => Finished::AppliedThere(sequence, index),
-            Ok(ForwardReply::NotLeader) => Finished::NotAppended(attempt),
-            Ok(ForwardReply::LeaderLost) => Finished::LeaderLost(sequence),
-            Ok(ForwardReply::Invalid) => Finished::Refused(sequence),
-            Ok(ForwardReply::Stopped) | Err(_) => Finished::Done,
+            Ok(ForwardReply::Applied(index)) => AttemptOutcome::AppliedByLeader(sequence, index),
+            Ok(ForwardReply::NotLeader) => AttemptOutcome::NotAppended(attempt),
+            Ok(ForwardReply::LeaderLost) => AttemptOutcome::LeaderLost(sequence),
+            Ok(ForwardReply::Invalid) => AttemptOutcome::Rejected(sequence),
+            Ok(ForwardReply::Stopped) | Err(_) => AttemptOutcome::Done,
         },
     }
 }

@@ -18,8 +18,8 @@ use tokio::{sync::oneshot, time::Instant};
 use tripod_storage::{codec, command::Command};
 
 use crate::{
-    answers::{Dest, Slots},
     error::{ProposeError, ReadError},
+    responses::{Dest, Slots},
     types::{Batch, BatchWriter},
     wire::ForwardReply,
 };
@@ -51,7 +51,7 @@ pub(crate) struct Chunk {
     /// Most bytes that it copies.
     copied: usize,
     /// When its oldest proposal came.
-    pub(crate) since: Instant,
+    pub(crate) queued_at: Instant,
 }
 
 /// A batch of another member, which this one is to append as the leader.
@@ -87,7 +87,7 @@ struct Proposals {
     commands: usize,
     bytes: usize,
     /// Proposals since the start.
-    taken: u64,
+    total: u64,
     /// Of the batch before, for the next chunk.
     spare: Option<BatchWriter>,
     closed: bool,
@@ -98,8 +98,8 @@ struct Proposals {
 struct Reads {
     waiting: Vec<Dest>,
     /// Reads since the start.
-    taken: u64,
-    since: Option<Instant>,
+    total: u64,
+    queued_at: Option<Instant>,
     closed: bool,
     waker: Option<Waker>,
 }
@@ -109,7 +109,7 @@ thread_local! {
 }
 
 /// Scratch capacity kept between requests of a thread.
-const SCRATCH_KEEP: usize = 64 << 10;
+const SCRATCH_CAPACITY: usize = 64 << 10;
 
 impl Queues {
     pub(crate) fn new(request_bytes_max: usize) -> Self {
@@ -140,17 +140,17 @@ impl Queues {
             scratch.clear();
             codec::encode_into(&command, scratch);
             if scratch.len() > self.request_bytes_max {
-                scratch.shrink_to(SCRATCH_KEEP);
+                scratch.shrink_to(SCRATCH_CAPACITY);
                 return Err(ProposeError::TooLarge);
             }
             let result = self.push(command, scratch, dest);
-            scratch.shrink_to(SCRATCH_KEEP);
+            scratch.shrink_to(SCRATCH_CAPACITY);
             result
         })
     }
 
     fn push(&self, command: Command, encoded: &[u8], dest: Dest) -> Result<(), ProposeError> {
-        let copied = command.copies().saturating_mul(self.request_bytes_max);
+        let copied = command.copied_values().saturating_mul(self.request_bytes_max);
         if copied > BATCH_COPIED_BYTES_MAX {
             return Err(ProposeError::TooLarge);
         }
@@ -161,19 +161,19 @@ impl Queues {
         if proposals.commands >= QUEUE_COMMANDS_MAX || proposals.bytes >= QUEUE_BYTES_MAX {
             return Err(ProposeError::Overloaded);
         }
-        let open = proposals.chunks.back().is_some_and(|chunk| {
+        let has_capacity = proposals.chunks.back().is_some_and(|chunk| {
             chunk.commands.len() < BATCH_COMMANDS_MAX
                 && chunk.writer.len() < BATCH_BYTES_MAX
                 && chunk.copied + copied <= BATCH_COPIED_BYTES_MAX
         });
-        if !open {
+        if !has_capacity {
             let writer = proposals.spare.take().unwrap_or_default();
             proposals.chunks.push_back(Chunk {
                 writer,
                 commands: Vec::with_capacity(16),
                 dests: Vec::with_capacity(16),
                 copied: 0,
-                since: Instant::now(),
+                queued_at: Instant::now(),
             });
         }
         let chunk = proposals.chunks.back_mut().expect("just made sure");
@@ -182,7 +182,7 @@ impl Queues {
         chunk.commands.push(command);
         chunk.dests.push(dest);
         proposals.commands += 1;
-        proposals.taken += 1;
+        proposals.total += 1;
         proposals.bytes += encoded.len();
         let waker = proposals.waker.take();
         drop(proposals);
@@ -193,8 +193,8 @@ impl Queues {
     }
 
     /// Takes back the writer of a finished batch.
-    pub(crate) fn reuse(&self, writer: BatchWriter) {
-        if let Some(writer) = writer.reused() {
+    pub(crate) fn recycle(&self, writer: BatchWriter) {
+        if let Some(writer) = writer.recycle() {
             self.proposals.lock().spare = Some(writer);
         }
     }
@@ -233,9 +233,9 @@ impl Queues {
     }
 
     /// Takes a chunk that has waited since before `oldest`.
-    pub(crate) fn take_older(&self, oldest: Instant) -> Option<Chunk> {
+    pub(crate) fn pop_older_than(&self, oldest: Instant) -> Option<Chunk> {
         let mut proposals = self.proposals.lock();
-        if proposals.chunks.front()?.since > oldest {
+        if proposals.chunks.front()?.queued_at > oldest {
             return None;
         }
         proposals.pop()
@@ -251,9 +251,9 @@ impl Queues {
             return Err(ReadError::Overloaded);
         }
         reads.waiting.push(dest);
-        reads.taken += 1;
-        if reads.since.is_none() {
-            reads.since = Some(Instant::now());
+        reads.total += 1;
+        if reads.queued_at.is_none() {
+            reads.queued_at = Some(Instant::now());
         }
         let waker = reads.waker.take();
         drop(reads);
@@ -266,21 +266,21 @@ impl Queues {
     /// All waiting reads and since when, or the promise to wake when there are some.
     pub(crate) fn poll_reads(&self, context: &mut Context<'_>) -> Poll<(Vec<Dest>, Instant)> {
         let mut reads = self.reads.lock();
-        if let Some(since) = reads.since.take() {
-            return Poll::Ready((std::mem::take(&mut reads.waiting), since));
+        if let Some(queued_at) = reads.queued_at.take() {
+            return Poll::Ready((std::mem::take(&mut reads.waiting), queued_at));
         }
         reads.waker = Some(context.waker().clone());
         Poll::Pending
     }
 
     /// Proposals that no batch has taken.
-    pub(crate) fn proposals_waiting(&self) -> u64 {
+    pub(crate) fn queued_proposals(&self) -> u64 {
         self.proposals.lock().commands as u64
     }
 
     /// Proposals and reads since the start.
-    pub(crate) fn taken(&self) -> (u64, u64) {
-        (self.proposals.lock().taken, self.reads.lock().taken)
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        (self.proposals.lock().total, self.reads.lock().total)
     }
 
     /// Where the submitters that live have their answers.
@@ -363,18 +363,18 @@ mod tests {
     }
 
     #[test]
-    fn a_round_takes_one_chunk_and_whatever_other_members_sent() {
+    fn round_takes_one_chunk_and_all_forwarded_batches() {
         let queues = Queues::new(1 << 20);
         assert!(round(&queues).is_none());
-        let first = queues.forward(Batch::of(Vec::new())).unwrap();
-        let second = queues.forward(Batch::of(Vec::new())).unwrap();
-        let (sender, _own) = oneshot::channel();
+        let first = queues.forward(Batch::from_commands(Vec::new())).unwrap();
+        let second = queues.forward(Batch::from_commands(Vec::new())).unwrap();
+        let (sender, _receiver) = oneshot::channel();
         queues.propose(Command::Noop, Dest::Remote(sender)).unwrap();
-        let taken = round(&queues).unwrap();
-        assert_eq!(taken.chunk.map(|chunk| chunk.commands.len()), Some(1));
-        assert_eq!(taken.forwarded.len(), 2);
+        let next = round(&queues).unwrap();
+        assert_eq!(next.chunk.map(|chunk| chunk.commands.len()), Some(1));
+        assert_eq!(next.forwarded.len(), 2);
         assert!(round(&queues).is_none());
-        for forwarded in taken.forwarded {
+        for forwarded in next.forwarded {
             forwarded.reply.send(ForwardReply::Applied(5)).unwrap();
         }
         assert_eq!(first.blocking_recv(), Ok(ForwardReply::Applied(5)));
@@ -382,25 +382,25 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_copies_no_more_values_than_the_store_writes_at_once() {
+    fn batch_respects_copied_bytes_limit() {
         let queues = Queues::new(1 << 20);
         let put = Put { key: "k".into(), ignore_value: true, ..Put::default() };
-        let most = BATCH_COPIED_BYTES_MAX >> 20;
-        for _ in 0..=most {
-            let (sender, _own) = oneshot::channel();
+        let limit = BATCH_COPIED_BYTES_MAX >> 20;
+        for _ in 0..=limit {
+            let (sender, _receiver) = oneshot::channel();
             queues.propose(Command::Put(put.clone()), Dest::Remote(sender)).unwrap();
         }
         let commands =
-            || round(&queues).and_then(|taken| taken.chunk).map(|chunk| chunk.commands.len());
-        assert_eq!([commands(), commands(), commands()], [Some(most), Some(1), None]);
+            || round(&queues).and_then(|next| next.chunk).map(|chunk| chunk.commands.len());
+        assert_eq!([commands(), commands(), commands()], [Some(limit), Some(1), None]);
     }
 
     #[test]
-    fn a_batch_that_no_round_took_hears_of_the_end() {
+    fn close_fails_queued_forwarded_batches() {
         let queues = Queues::new(1 << 20);
-        let waiting = queues.forward(Batch::of(Vec::new())).unwrap();
+        let waiting = queues.forward(Batch::from_commands(Vec::new())).unwrap();
         queues.close();
         assert!(waiting.blocking_recv().is_err());
-        assert!(queues.forward(Batch::of(Vec::new())).is_none());
+        assert!(queues.forward(Batch::from_commands(Vec::new())).is_none());
     }
 }

@@ -13,19 +13,19 @@ use tokio::time::{Instant, timeout_at};
 use tripod_storage::codec;
 
 use crate::{
-    answers::{Delivery, Dest},
     error::ReadError,
     lifecycle::Raft,
     network::Network,
     progress::{Progress, fail_reads},
-    route::{Route, Routes, unless_replaced},
+    responses::{Delivery, Dest},
+    route::{Route, Routes, until_leader_changes},
     transport::Lane,
     types::NodeId,
     wire::{self, ReadIndexReply, kind},
 };
 
 /// Pause before asking again after a failure.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 pub(crate) struct Reads {
     pub(crate) raft: Raft,
@@ -43,8 +43,8 @@ impl Reads {
     pub(crate) async fn run(mut self) {
         let progress = self.progress.clone();
         loop {
-            let (dests, since) = poll_fn(|context| progress.queues.poll_reads(context)).await;
-            let deadline = since + self.timeout;
+            let (dests, queued_at) = poll_fn(|context| progress.queues.poll_reads(context)).await;
+            let deadline = queued_at + self.timeout;
             if let Err((dests, error)) = self.round(dests, deadline).await {
                 progress.counters.failed_reads.fetch_add(1, Ordering::Relaxed);
                 let mut delivery = Delivery::default();
@@ -64,19 +64,21 @@ impl Reads {
             self.progress.counters.read_rounds.fetch_add(1, Ordering::Relaxed);
             let route = *self.routes.borrow_and_update();
             let confirmed = match route {
-                Route::Here => timeout_at(deadline, self.confirm()).await.ok().flatten(),
-                Route::There(leader) => {
-                    dests = refuse_remote(dests);
-                    let asked = self.ask(leader, deadline);
-                    unless_replaced(&self.routes, route, Duration::ZERO, asked).await.flatten()
+                Route::Local => timeout_at(deadline, self.confirm()).await.ok().flatten(),
+                Route::Remote(leader) => {
+                    dests = reject_remote(dests);
+                    let request = self.request_index(leader, deadline);
+                    until_leader_changes(&self.routes, route, Duration::ZERO, request)
+                        .await
+                        .flatten()
                 }
                 Route::None => {
-                    dests = refuse_remote(dests);
+                    dests = reject_remote(dests);
                     None
                 }
             };
             if let Some(index) = confirmed {
-                self.confirmed(dests, index, deadline);
+                self.complete(dests, index, deadline);
                 return Ok(());
             }
             self.progress.counters.slow_reads.fetch_add(1, Ordering::Relaxed);
@@ -86,7 +88,7 @@ impl Reads {
                 return Err((dests, error));
             }
             // Whatever comes first: another leader, or time for another try.
-            let _ = tokio::time::timeout(RETRY, self.routes.changed()).await;
+            let _ = tokio::time::timeout(RETRY_BACKOFF, self.routes.changed()).await;
         }
     }
 
@@ -104,7 +106,7 @@ impl Reads {
     }
 
     /// Asks the leader for an index.
-    async fn ask(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
+    async fn request_index(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
         // One lost answer must not cost a read all its time.
         let deadline = deadline.min(Instant::now() + 2 * self.confirm_timeout);
         let reply = self
@@ -119,7 +121,7 @@ impl Reads {
         }
     }
 
-    fn confirmed(&self, dests: Vec<Dest>, index: u64, deadline: Instant) {
+    fn complete(&self, dests: Vec<Dest>, index: u64, deadline: Instant) {
         let mut local = Vec::with_capacity(dests.len());
         for dest in dests {
             match dest {
@@ -137,7 +139,7 @@ impl Reads {
 }
 
 /// Tells other members that this one does not lead.
-fn refuse_remote(dests: Vec<Dest>) -> Vec<Dest> {
+fn reject_remote(dests: Vec<Dest>) -> Vec<Dest> {
     let mut local = Vec::with_capacity(dests.len());
     for dest in dests {
         match dest {

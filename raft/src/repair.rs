@@ -18,9 +18,9 @@ use crate::{
     Config, Error,
     applied::AppliedState,
     fatal::Fatal,
-    info::greet,
-    log_store::{Durable, LogStore},
-    server::states::take_state,
+    info::handshake,
+    log_store::{DurableIndex, LogStore},
+    server::snapshots::download_snapshot,
     snapshot::{Received, SnapshotDir},
     transport::{Lane, PeerTransport},
     types::{LogId, NodeId, Peer},
@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// How long peers are asked before the member gives up.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause after nobody could help.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest time to connect and greet.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -41,33 +41,33 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// [`Error::Alone`] where nobody else could have the state. [`Error`] where the log cannot be read or
 /// nobody answers for ten minutes; nothing was changed then.
-pub fn fetch_state(
+pub fn fetch_snapshot(
     config: &Config,
-    founders: &BTreeMap<NodeId, Peer>,
+    initial_members: &BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
 ) -> Result<(), Error> {
     // Failures come back to the caller; there is no member to be stopped.
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
-    let log = LogStore::open(config, Durable::default(), fatal)?;
+    let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
     let mut peers = log.known_members()?;
     if peers.is_empty() {
-        peers.clone_from(founders);
+        peers.clone_from(initial_members);
     }
     peers.remove(&config.node_id);
     if peers.is_empty() || log.is_pristine() {
-        return Err(Error::Alone);
+        return Err(Error::NoPeers);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|source| Error::Io { action: "make a runtime".into(), source })?;
     let snapshots = SnapshotDir::open(config)?;
-    let search = Search { config, peers, transport, snapshots, at_least: log.purged() };
-    let (received, applied) = runtime.block_on(search.run())?;
+    let fetcher = Fetcher { config, peers, transport, snapshots, purged: log.purged() };
+    let (received, applied) = runtime.block_on(fetcher.run())?;
     // First what replaces the log's entries, then they go.
     received.commit()?;
-    log.go_on_behind(applied)?;
+    log.purge_to_applied(applied)?;
     log.close();
     Ok(())
 }
@@ -79,44 +79,44 @@ pub fn fetch_state(
 /// [`Error`]: the log cannot be read.
 pub fn log_owner(config: &Config) -> Result<Option<(u64, NodeId)>, Error> {
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
-    let log = LogStore::open(config, Durable::default(), fatal)?;
+    let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     let owner = log.owner();
     log.close();
     Ok(owner)
 }
 
-struct Search<'a> {
+struct Fetcher<'a> {
     config: &'a Config,
     peers: BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
     snapshots: SnapshotDir,
     /// What the log was cut behind.
-    at_least: Option<LogId>,
+    purged: Option<LogId>,
 }
 
-impl Search<'_> {
+impl Fetcher<'_> {
     async fn run(&self) -> Result<(Received, LogId), Error> {
-        let give_up = Instant::now() + WAIT_MAX;
+        let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
             for (&id, peer) in &self.peers {
                 match self.fetch(id, peer).await {
-                    Ok(found) => return Ok(found),
+                    Ok(snapshot) => return Ok(snapshot),
                     Err(error) => {
                         tracing::warn!(member = id, %error, "cannot have the state of this member");
                     }
                 }
             }
-            if Instant::now() >= give_up {
-                let text = "this member's state is damaged, and no other member gives its own: \
+            if Instant::now() >= deadline {
+                let message = "this member's state is damaged, and no other member gives its own: \
                             start the others first";
-                return Err(Error::Bootstrap(text.into()));
+                return Err(Error::Bootstrap(message.into()));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
     async fn fetch(&self, id: NodeId, peer: &Peer) -> io::Result<(Received, LogId)> {
-        let lane = Lane::State;
+        let lane = Lane::FetchSnapshot;
         let hello = Hello {
             version: WIRE_VERSION,
             lane,
@@ -126,16 +126,16 @@ impl Search<'_> {
         };
         let connected = timeout(CONNECT_TIMEOUT, async {
             let mut stream = self.transport.connect(&peer.peer_urls, lane).await?;
-            greet(&mut stream, &hello).await?;
+            handshake(&mut stream, &hello).await?;
             io::Result::Ok(stream)
         });
         let mut frames = FrameReader::new(connected.await??);
-        let (received, header) = take_state(&self.snapshots, &mut frames).await?;
-        let applied = applied(&header)?;
-        if self.at_least.is_some_and(|least| applied.index < least.index) {
-            let text =
+        let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
+        let applied = last_applied(&header)?;
+        if self.purged.is_some_and(|purged| applied.index < purged.index) {
+            let message =
                 format!("it has applied {applied} only, and the log here was cut behind that");
-            return Err(io::Error::other(text));
+            return Err(io::Error::other(message));
         }
         tracing::info!(member = id, %applied, "received the state of this member");
         Ok((received, applied))
@@ -143,7 +143,8 @@ impl Search<'_> {
 }
 
 /// The last log id that a state covers.
-fn applied(header: &Header) -> io::Result<LogId> {
-    let applied = AppliedState::from_mark(header.mark.as_ref()).map_err(io::Error::other)?;
+fn last_applied(header: &Header) -> io::Result<LogId> {
+    let applied =
+        AppliedState::from_mark(header.last_applied.as_ref()).map_err(io::Error::other)?;
     applied.log_id.ok_or_else(|| io::Error::other("it has applied nothing yet"))
 }

@@ -9,13 +9,13 @@ use std::{
     sync::Arc,
 };
 
-use tripod_storage::apply::Mark;
+use tripod_storage::apply::LastApplied;
 
 use crate::{
     Config, Error, NodeId, Peer,
     applied::AppliedState,
     fatal::Fatal,
-    log_store::{Durable, LogStore},
+    log_store::{DurableIndex, LogStore},
     types::{Membership, log_id},
 };
 
@@ -24,19 +24,22 @@ use crate::{
 ///
 /// # Errors
 /// [`Error`]: there is a log already, or it cannot be written.
-pub fn found_restored(config: &Config, members: BTreeMap<NodeId, Peer>) -> Result<Mark, Error> {
+pub fn bootstrap_restored(
+    config: &Config,
+    members: BTreeMap<NodeId, Peer>,
+) -> Result<LastApplied, Error> {
     let voters: BTreeSet<NodeId> = members.keys().copied().collect();
     let membership = Membership::new(vec![voters], members)
         .map_err(|error| Error::Bootstrap(error.to_string()))?;
     // Failures come back to the caller; there is no member to be stopped.
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
-    let log = LogStore::open(config, Durable::default(), fatal)?;
+    let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
     // Where openraft puts the membership of a cluster that is initialized.
-    let founding = log_id(0, 0);
-    log.begin_behind(founding)?;
+    let initial = log_id(0, 0);
+    log.start_after(initial)?;
     log.close();
-    Ok(AppliedState::founding(founding, membership))
+    Ok(AppliedState::initial(initial, membership))
 }
 
 #[cfg(test)]
@@ -44,19 +47,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_founded_once_and_says_whose_it_is() {
+    fn log_is_bootstrapped_once_and_records_owner() {
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new(1, 9, dir.path().to_owned());
-        let members = BTreeMap::from([(1, Peer::at("http://a:1")), (2, Peer::at("http://b:1"))]);
-        let mark = found_restored(&config, members.clone()).unwrap();
+        let members =
+            BTreeMap::from([(1, Peer::from_url("http://a:1")), (2, Peer::from_url("http://b:1"))]);
+        let mark = bootstrap_restored(&config, members.clone()).unwrap();
         let applied = AppliedState::from_mark(Some(&mark)).unwrap();
         assert_eq!(applied.log_id, Some(log_id(0, 0)));
         assert_eq!(applied.membership.voter_ids().collect::<Vec<_>>(), [1, 2]);
-        assert!(found_restored(&config, members.clone()).is_err(), "a second time");
+        assert!(bootstrap_restored(&config, members.clone()).is_err(), "a second time");
         let other = Config::new(2, 9, dir.path().to_owned());
-        assert!(found_restored(&other, members).is_err(), "another member");
+        assert!(bootstrap_restored(&other, members).is_err(), "another member");
         let fatal = Fatal::new(Arc::new(|_: &str| {}));
-        let log = LogStore::open(&config, Durable::default(), fatal).unwrap();
-        assert!(log.is_only_founded(), "it votes as a new member does, until it has an entry");
+        let log = LogStore::open(&config, DurableIndex::default(), fatal).unwrap();
+        assert!(
+            log.has_only_initial_entry(),
+            "it votes as a new member does, until it has an entry"
+        );
     }
 }

@@ -3,7 +3,7 @@
 //! Every connection has a deadline for its greeting, for the rest of a frame that began, and for
 //! staying idle; their number is bounded. Garbage closes its connection and nothing else.
 
-pub(crate) mod states;
+pub(crate) mod snapshots;
 
 use std::{
     collections::HashMap,
@@ -28,16 +28,16 @@ use tokio::{
 use tripod_storage::{apply::StateMachine, codec};
 
 use crate::{
-    answers::Dest,
     error::ReadError,
     fatal::Fatal,
     identity,
     info::{ClusterInfo, ClusterMember},
     lifecycle::Raft,
-    measures::Counted,
     members::Members,
+    metrics::MeteredStream,
     network::Network,
     progress::Progress,
+    responses::Dest,
     route::{Route, Routes},
     snapshot::SnapshotDir,
     transport::{Lane, PeerIdentity, PeerStream},
@@ -52,10 +52,10 @@ use crate::{
 const CONNECTIONS_MAX: usize = 256;
 
 /// States given at a time: each keeps compacted history for as long as it takes.
-const STATES_MAX: usize = 2;
+const SNAPSHOT_FETCHES_MAX: usize = 2;
 
 /// Most URLs at which a member may say that it is reached.
-const TOLD_URLS_MAX: usize = 16;
+const ADVERTISED_URLS_MAX: usize = 16;
 
 /// Longest time until a greeting is complete.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ const APPENDS_MAX: usize = 64;
 pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// Least time between two log lines about refused peers.
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Answers calls of one kind on the leader.
 pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
@@ -93,36 +93,36 @@ pub(crate) struct PeerServer {
     /// Of calls that any member answers, leader or not.
     pub(crate) member_handlers: RwLock<HashMap<u8, CallHandler>>,
     members: Members,
-    hold: Arc<AtomicBool>,
+    paused: Arc<AtomicBool>,
     network: Network,
     /// It founds a cluster, and knows of no other that has it as a member.
     is_new: AtomicBool,
     fatal: Fatal,
     /// Peer URLs of the members this one was founded with.
-    founders: Vec<String>,
+    initial_peer_urls: Vec<String>,
     snapshots: SnapshotDir,
     /// Snapshots that come in: one at a time.
     incoming: Semaphore,
     state: Arc<RwLock<StateMachine>>,
     connections: Arc<Semaphore>,
     /// States on their way to members that have lost theirs.
-    states: Semaphore,
-    refusals: Refusals,
+    fetches: Semaphore,
+    rejections: RejectionLog,
 }
 
 /// Counts refused peers and logs at most one line an interval.
 #[derive(Default)]
-struct Refusals {
+struct RejectionLog {
     since_log: AtomicU64,
     last_log: Mutex<Option<Instant>>,
 }
 
-impl Refusals {
-    fn note(&self, address: &str, reason: &dyn std::fmt::Display) {
+impl RejectionLog {
+    fn record(&self, address: &str, reason: &dyn std::fmt::Display) {
         let count = self.since_log.fetch_add(1, Ordering::Relaxed) + 1;
         let now = Instant::now();
         let mut last = self.last_log.lock();
-        if last.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL) {
+        if last.is_none_or(|last| now.duration_since(last) >= REJECTION_LOG_INTERVAL) {
             *last = Some(now);
             self.since_log.store(0, Ordering::Relaxed);
             tracing::warn!(address, %reason, count, "refused a peer connection");
@@ -142,11 +142,11 @@ impl PeerServer {
         progress: Arc<Progress>,
         routes: Routes,
         members: Members,
-        hold: Arc<AtomicBool>,
+        paused: Arc<AtomicBool>,
         network: Network,
         is_new: bool,
         fatal: Fatal,
-        founders: Vec<String>,
+        initial_peer_urls: Vec<String>,
         snapshots: SnapshotDir,
         state: Arc<RwLock<StateMachine>>,
     ) -> Self {
@@ -159,17 +159,17 @@ impl PeerServer {
             handlers: RwLock::default(),
             member_handlers: RwLock::default(),
             members,
-            hold,
+            paused,
             network,
             is_new: AtomicBool::new(is_new),
             fatal,
-            founders,
+            initial_peer_urls,
             snapshots,
             incoming: Semaphore::new(1),
             state,
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            states: Semaphore::new(STATES_MAX),
-            refusals: Refusals::default(),
+            fetches: Semaphore::new(SNAPSHOT_FETCHES_MAX),
+            rejections: RejectionLog::default(),
         }
     }
 
@@ -180,17 +180,17 @@ impl PeerServer {
         identity: PeerIdentity,
     ) {
         let Ok(_permit) = self.connections.clone().try_acquire_owned() else {
-            self.refuse(&identity, &"too many peer connections");
+            self.reject(&identity, &"too many peer connections");
             return;
         };
         if let Err(error) = self.serve_admitted(stream, &identity).await {
-            self.refuse(&identity, &error);
+            self.reject(&identity, &error);
         }
     }
 
-    fn refuse(&self, identity: &PeerIdentity, reason: &dyn std::fmt::Display) {
-        self.progress.counters.peers_refused.fetch_add(1, Ordering::Relaxed);
-        self.refusals.note(&identity.address, reason);
+    fn reject(&self, identity: &PeerIdentity, reason: &dyn std::fmt::Display) {
+        self.progress.counters.peers_rejected.fetch_add(1, Ordering::Relaxed);
+        self.rejections.record(&identity.address, reason);
     }
 
     async fn serve_admitted(
@@ -198,29 +198,29 @@ impl PeerServer {
         mut stream: Box<dyn PeerStream>,
         identity: &PeerIdentity,
     ) -> io::Result<()> {
-        let hello = timeout(HELLO_TIMEOUT, self.greet(&mut stream, identity))
+        let hello = timeout(HELLO_TIMEOUT, self.handshake(&mut stream, identity))
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no greeting in time"))??;
         tracing::debug!(from = hello.from, lane = ?hello.lane, address = identity.address, "peer connected");
         if hello.lane == Lane::Control {
             // It is there: nobody here need wait before calling it.
-            self.network.addresses().called_by(hello.from);
+            self.network.addresses().reset_backoff(hello.from);
             let _ = self.raft.trigger().reset_backoff([hello.from]).await;
         }
-        let stream = Counted::wrap(stream, self.progress.counters.peers.of(hello.from));
+        let stream = MeteredStream::wrap(stream, self.progress.counters.peers.get(hello.from));
         let (reader, writer) = tokio::io::split(stream);
         let reader = FrameReader::new(reader);
         match hello.lane {
             Lane::Append => self.serve_append(hello.from, reader, writer).await,
             Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
             Lane::Snapshot => self.serve_snapshots(reader, writer).await,
-            Lane::Info => self.tell_info(writer).await,
-            Lane::State => self.give_state(hello.from, writer).await,
+            Lane::Info => self.serve_info(writer).await,
+            Lane::FetchSnapshot => self.serve_fetch(hello.from, writer).await,
         }
     }
 
     /// Reads the greeting and answers it; `Err` unless the peer may stay.
-    async fn greet(
+    async fn handshake(
         &self,
         stream: &mut Box<dyn PeerStream>,
         identity: &PeerIdentity,
@@ -232,9 +232,10 @@ impl PeerServer {
         // A removed member has no URLs any more, and is to hear of it.
         let was_removed =
             is_for_us && hello.lane != Lane::Info && self.progress.is_removed(hello.from);
-        if let Some(proof) = &identity.proof
+        if let Some(certificate) = &identity.certificate
             && !was_removed
-            && !identity::owns_any(proof.as_ref(), &self.urls_of(hello.from)).await
+            && !identity::matches_any_url(certificate.as_ref(), &self.peer_urls_for(hello.from))
+                .await
         {
             // No answer: whoever this is learns nothing of the cluster.
             return Err(io::Error::new(
@@ -271,7 +272,7 @@ impl PeerServer {
     }
 
     /// Tells what the cluster looks like from here; that is all of such a connection.
-    async fn tell_info(&self, mut writer: Writer) -> io::Result<()> {
+    async fn serve_info(&self, mut writer: Writer) -> io::Result<()> {
         let info = self.info();
         send(&mut writer, &reply_frame(0, &info)?).await
     }
@@ -283,7 +284,7 @@ impl PeerServer {
         let voters = voters(membership);
         let state = self.state.read();
         let member = |(id, peer): (&NodeId, &Peer)| {
-            let name = state.member_attributes(*id).map(|found| found.name.clone());
+            let name = state.member_attributes(*id).map(|attributes| attributes.name.clone());
             let member = ClusterMember {
                 name: name.unwrap_or_default(),
                 peer_urls: peer.peer_urls.clone(),
@@ -300,14 +301,14 @@ impl PeerServer {
 
     /// Peer URLs of a member, of all members if it is none of them (it may be one that this
     /// member has not heard of yet), of the founding members if there is no log yet.
-    fn urls_of(&self, id: NodeId) -> Vec<String> {
+    fn peer_urls_for(&self, id: NodeId) -> Vec<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let member = membership.get_node(&id);
         let all = || membership.nodes().flat_map(|(_, peer)| peer.peer_urls.clone()).collect();
         let known = member.map_or_else(all, |peer| peer.peer_urls.clone());
-        if known.is_empty() { self.founders.clone() } else { known }
+        if known.is_empty() { self.initial_peer_urls.clone() } else { known }
     }
 
     /// Log entries, taken and answered in their order. Distant leaders don't wait for an answer before they send more:
@@ -318,21 +319,21 @@ impl PeerServer {
         mut reader: Reader,
         mut writer: Writer,
     ) -> io::Result<()> {
-        let mut under_way = FuturesOrdered::new();
+        let mut in_flight = FuturesOrdered::new();
         loop {
             tokio::select! {
                 biased;
-                Some(reply) = under_way.next() => {
+                Some(reply) = in_flight.next() => {
                     let reply: Option<BytesMut> = reply?;
                     let Some(bytes) = reply else { return Ok(()) };
                     send(&mut writer, &bytes).await?;
                 }
-                frame = next_frame(&mut reader), if under_way.len() < APPENDS_MAX => {
+                frame = next_frame(&mut reader), if in_flight.len() < APPENDS_MAX => {
                     let Some(frame) = frame? else { return Ok(()) };
                     if frame.kind != kind::APPEND {
                         return Err(unexpected(frame.kind));
                     }
-                    under_way.push_back(self.append(from, frame));
+                    in_flight.push_back(self.append(from, frame));
                 }
             }
         }
@@ -343,7 +344,7 @@ impl PeerServer {
         let request = wire::decode_append(frame.body)?;
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.progress.counters.peers.of(from).led();
+            self.progress.counters.peers.get(from).record_leader_contact();
         }
         reply_frame(frame.id, &reply).map(Some)
     }
@@ -362,7 +363,7 @@ impl PeerServer {
             }
             Ok(())
         };
-        let (fault, mut faults) = mpsc::channel(1);
+        let (error_tx, mut error_rx) = mpsc::channel(1);
         let reading = async {
             let slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
             while let Some(frame) = next_frame(&mut reader).await? {
@@ -371,7 +372,7 @@ impl PeerServer {
                     return Ok(());
                 }
                 let slot = slots.clone().acquire_owned().await.expect("never closed");
-                let (server, replies, fault) = (self.clone(), replies.clone(), fault.clone());
+                let (server, replies, error_tx) = (self.clone(), replies.clone(), error_tx.clone());
                 tokio::spawn(async move {
                     match server.handle(from, frame).await {
                         Ok(Some(bytes)) => {
@@ -381,7 +382,7 @@ impl PeerServer {
                         Ok(None) => {}
                         Err(error) => {
                             // One fault is enough to close the connection.
-                            let _ = fault.try_send(error);
+                            let _ = error_tx.try_send(error);
                         }
                     }
                     drop(slot);
@@ -392,20 +393,20 @@ impl PeerServer {
         tokio::select! {
             result = writing => result,
             result = reading => result,
-            Some(error) = faults.recv() => Err(error),
+            Some(error) = error_rx.recv() => Err(error),
         }
     }
 
     /// Member `id` says that it is reached at `urls`.
-    fn note_address(&self, id: NodeId, urls: Vec<String>) {
-        if urls.is_empty() || urls.len() > TOLD_URLS_MAX {
+    fn record_advertised_urls(&self, id: NodeId, urls: Vec<String>) {
+        if urls.is_empty() || urls.len() > ADVERTISED_URLS_MAX {
             return;
         }
-        let told = urls.join(",");
-        if self.network.addresses().told_by(id, urls) {
+        let advertised = urls.join(",");
+        if self.network.addresses().set_advertised(id, urls) {
             tracing::warn!(
                 member_id = format!("{id:x}"),
-                urls = told,
+                urls = advertised,
                 "a member has moved: it is found there for now; tell the cluster with 'member update'"
             );
         }
@@ -421,11 +422,11 @@ impl PeerServer {
             kind::VOTE | kind::PRE_VOTE => {
                 let request = wire::decode_vote(&body)?;
                 self.check_candidate(from, request.last_log_id).await?;
-                let answer = match frame.kind {
+                let response = match frame.kind {
                     kind::VOTE => self.raft.vote(request).await,
                     _ => self.raft.pre_vote(request).await,
                 };
-                let Ok(reply) = answer else { return Ok(None) };
+                let Ok(reply) = response else { return Ok(None) };
                 reply_frame(id, &reply)?
             }
             kind::TRANSFER => {
@@ -434,15 +435,17 @@ impl PeerServer {
                     Err(_) => return Ok(None),
                 }
             }
-            kind::FORWARD => reply_frame(id, &self.forwarded(body).await)?,
+            kind::FORWARD => reply_frame(id, &self.handle_forward(body).await)?,
             kind::READ_INDEX => reply_frame(id, &self.read_index().await)?,
-            kind::CALL => reply_frame(id, &self.called(body).await)?,
-            kind::CALL_MEMBER => reply_frame(id, &answer_call(&self.member_handlers, body).await)?,
-            kind::MEMBER => reply_frame(id, &self.members.change_here(decode(&body)?).await)?,
+            kind::CALL => reply_frame(id, &self.handle_leader_call(body).await)?,
+            kind::CALL_MEMBER => {
+                reply_frame(id, &dispatch_call(&self.member_handlers, body).await)?
+            }
+            kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
             kind::PROBE => {
                 // Builds from before say nothing there.
                 if !body.is_empty() {
-                    self.note_address(from, decode(&body)?);
+                    self.record_advertised_urls(from, decode(&body)?);
                 }
                 wire::encode_frame(kind::REPLY, id, &[])?
             }
@@ -464,23 +467,23 @@ impl PeerServer {
             self.is_new.store(false, Ordering::SeqCst);
             return Ok(());
         }
-        let info = self.network.ask_info(candidate).await?;
+        let info = self.network.fetch_info(candidate).await?;
         if info.members.get(&self.node_id).is_some_and(|member| !member.name.is_empty()) {
-            let text = format!(
+            let message = format!(
                 "member {id:x} has already been bootstrapped and its data is not here: bring the data directory \
                  back, or remove the member with 'member remove {id:x}' and add it again",
                 id = self.node_id
             );
-            self.fatal.report_text(&text);
-            return Err(io::Error::other(text));
+            self.fatal.report_message(&message);
+            return Err(io::Error::other(message));
         }
         self.is_new.store(false, Ordering::SeqCst);
         Ok(())
     }
 
     /// Proposes another member's batch, if this member leads.
-    async fn forwarded(&self, body: Bytes) -> ForwardReply {
-        if *self.routes.borrow() != Route::Here || self.hold.load(Ordering::SeqCst) {
+    async fn handle_forward(&self, body: Bytes) -> ForwardReply {
+        if *self.routes.borrow() != Route::Local || self.paused.load(Ordering::SeqCst) {
             return ForwardReply::NotLeader;
         }
         // Decoded now: what cannot be applied must not enter the log.
@@ -495,7 +498,7 @@ impl PeerServer {
 
     /// An index for another member's reads, confirmed together with those that wait here.
     async fn read_index(&self) -> ReadIndexReply {
-        if *self.routes.borrow() != Route::Here {
+        if *self.routes.borrow() != Route::Local {
             return ReadIndexReply::NotLeader;
         }
         let (sender, receiver) = oneshot::channel();
@@ -506,16 +509,16 @@ impl PeerServer {
     }
 
     /// Answers a generic call, if this member leads.
-    pub(crate) async fn called(&self, body: Bytes) -> CallReply {
-        if *self.routes.borrow() != Route::Here {
+    pub(crate) async fn handle_leader_call(&self, body: Bytes) -> CallReply {
+        if *self.routes.borrow() != Route::Local {
             return CallReply::NotLeader;
         }
-        answer_call(&self.handlers, body).await
+        dispatch_call(&self.handlers, body).await
     }
 }
 
 /// Answers a call by the handler of its kind.
-async fn answer_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes) -> CallReply {
+async fn dispatch_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes) -> CallReply {
     let Some(&kind) = body.first() else { return CallReply::UnknownKind };
     if body.len() > CALL_BYTES_MAX {
         return CallReply::TooLarge;
@@ -523,19 +526,19 @@ async fn answer_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes) -
     let Some(handler) = handlers.read().get(&kind).cloned() else {
         return CallReply::UnknownKind;
     };
-    let answer = handler(body.slice(1..)).await;
-    if answer.len() > CALL_BYTES_MAX {
+    let response = handler(body.slice(1..)).await;
+    if response.len() > CALL_BYTES_MAX {
         return CallReply::TooLarge;
     }
-    CallReply::Answer(answer)
+    CallReply::Response(response)
 }
 
 /// The next frame, with deadlines for silence and for a frame that began.
 async fn next_frame(reader: &mut Reader) -> io::Result<Option<Frame>> {
-    let limit = if reader.is_inside_frame() { FRAME_TIMEOUT } else { IDLE_TIMEOUT };
+    let limit = if reader.has_partial_frame() { FRAME_TIMEOUT } else { IDLE_TIMEOUT };
     match timeout(limit, reader.next()).await {
         Ok(frame) => frame,
-        Err(_) if reader.is_inside_frame() => {
+        Err(_) if reader.has_partial_frame() => {
             Err(io::Error::new(io::ErrorKind::TimedOut, "a frame stopped half way"))
         }
         Err(_) => Ok(None),

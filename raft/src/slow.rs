@@ -8,21 +8,21 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Least time between two lines.
-const LINE_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches how long one kind of step takes.
 #[derive(Clone, Debug)]
-pub struct SlowSteps {
+pub struct SlowLogLimiter {
     limit: Duration,
-    last_line: Option<Instant>,
-    unsaid: u64,
+    last_logged: Option<Instant>,
+    suppressed: u64,
 }
 
-impl SlowSteps {
+impl SlowLogLimiter {
     /// Steps are slow that take longer than `limit`.
     #[must_use]
-    pub fn longer_than(limit: Duration) -> Self {
-        Self { limit, last_line: None, unsaid: 0 }
+    pub fn new(limit: Duration) -> Self {
+        Self { limit, last_logged: None, suppressed: 0 }
     }
 
     /// The time above which a step is slow.
@@ -33,16 +33,16 @@ impl SlowSteps {
 
     /// Judges a step that took `took` and ended at `now`: `Some` if a line should say so, with
     /// the number of slow steps since the last line that went unsaid.
-    pub fn note(&mut self, took: Duration, now: Instant) -> Option<u64> {
+    pub fn observe(&mut self, took: Duration, now: Instant) -> Option<u64> {
         if took <= self.limit {
             return None;
         }
-        if self.last_line.is_some_and(|last| now.duration_since(last) < LINE_INTERVAL) {
-            self.unsaid += 1;
+        if self.last_logged.is_some_and(|last| now.duration_since(last) < LOG_INTERVAL) {
+            self.suppressed += 1;
             return None;
         }
-        self.last_line = Some(now);
-        Some(std::mem::take(&mut self.unsaid))
+        self.last_logged = Some(now);
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -51,10 +51,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_steps_are_said_once_a_second_with_the_number_of_the_others() {
+    fn logs_once_per_second_and_counts_suppressed() {
         let ms = Duration::from_millis;
         let start = Instant::now();
-        let mut slow = SlowSteps::longer_than(ms(100));
+        let mut slow = SlowLogLimiter::new(ms(100));
         let cases = [
             (100, 0, None),
             (101, 0, Some(0)),
@@ -64,8 +64,12 @@ mod tests {
             (101, 1000, Some(2)),
             (101, 2500, Some(0)),
         ];
-        for (took, at, want) in cases {
-            assert_eq!(slow.note(ms(took), start + ms(at)), want, "{took} ms at {at} ms");
+        for (took, offset, want) in cases {
+            assert_eq!(
+                slow.observe(ms(took), start + ms(offset)),
+                want,
+                "{took} ms at {offset} ms"
+            );
         }
     }
 }

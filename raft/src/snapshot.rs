@@ -18,15 +18,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tripod_storage::{
     Error,
-    apply::{Mark, StateMachine},
-    disk::{Disk, Sequential},
+    apply::{LastApplied, StateMachine},
+    disk::{Disk, FileCursor},
     engine::{Engine, WriteBatch},
     snapshot::{CHUNK_BYTES_MAX, Export, Header, Importer},
 };
 
 use crate::{
     config::Config,
-    platform::{aside, open_disk},
+    platform::{open_disk, run_blocking},
     transfers::{Transfer, Transfers},
     types::{SnapshotMeta, Vote},
 };
@@ -55,7 +55,7 @@ pub(crate) enum Reply {
     /// The sender's leadership is over.
     HigherVote(Vote),
     /// Not now, or not like this.
-    Refused(String),
+    Rejected(String),
 }
 
 /// The snapshot folder of one member.
@@ -71,7 +71,7 @@ fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
 }
 
 fn corrupt(detail: &str) -> Error {
-    Error::Corrupt { what: "received snapshot".into(), detail: detail.into() }
+    Error::Corrupt { subject: "received snapshot".into(), detail: detail.into() }
 }
 
 impl SnapshotDir {
@@ -84,11 +84,11 @@ impl SnapshotDir {
     }
 
     /// Runs what may take long away from the calling thread.
-    pub(crate) async fn aside<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        aside(&*self.disk, work).await
+        run_blocking(&*self.disk, work).await
     }
 
     fn remove(&self, name: &str) -> Result<(), Error> {
@@ -123,10 +123,10 @@ impl SnapshotDir {
     /// Fills the engine from the file to install. The engine is durable then.
     pub(crate) fn import(&self, engine: &Arc<dyn Engine>) -> Result<Header, Error> {
         let file = self.disk.open(INSTALL_FILE).map_err(self.io_error("open", INSTALL_FILE))?;
-        let mut file = BufReader::with_capacity(256 << 10, Sequential::new(file));
+        let mut file = BufReader::with_capacity(256 << 10, FileCursor::new(file));
         let mut importer = Importer::new(engine.clone())?;
         while let Some(chunk) = read_chunk(&mut file)? {
-            importer.chunk(&chunk)?;
+            importer.add_chunk(&chunk)?;
         }
         importer.finish()
     }
@@ -141,8 +141,8 @@ impl SnapshotDir {
     pub(crate) fn receive(&self) -> Result<Incoming, Error> {
         self.remove(PART_FILE)?;
         let file = self.disk.create(PART_FILE).map_err(self.io_error("create", PART_FILE))?;
-        let check = Importer::new(Arc::new(Discard))?;
-        Ok(Incoming { dir: self.clone(), file: BufWriter::new(Sequential::new(file)), check })
+        let verifier = Importer::new(Arc::new(NullEngine))?;
+        Ok(Incoming { dir: self.clone(), file: BufWriter::new(FileCursor::new(file)), verifier })
     }
 }
 
@@ -167,7 +167,7 @@ fn read_chunk(file: &mut impl Read) -> Result<Option<Vec<u8>>, Error> {
 
 /// Why a state is not sent to its end.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum ExportError {
     /// Nobody's fault: a snapshot of the leader was faster.
     #[error("this member has taken over another state meanwhile")]
     Replaced,
@@ -193,24 +193,26 @@ impl Outgoing {
     }
 
     /// The other member takes it.
-    pub(crate) fn accepted(&self) -> Transfer {
-        self.dir.transfers.begin(Instant::now())
+    pub(crate) fn start_transfer(&self) -> Transfer {
+        self.dir.transfers.start(Instant::now())
     }
 
     /// The next chunk, `None` at the end. Blocks: reads history from the engine.
-    pub(crate) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, Broken> {
+    pub(crate) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, ExportError> {
         let state = self.state.read();
         // What is left would come from another state.
-        if !self.export.is_of(&state) {
-            return Err(Broken::Replaced);
+        if !self.export.belongs_to(&state) {
+            return Err(ExportError::Replaced);
         }
         Ok(self.export.next_chunk(&state)?)
     }
 
     /// The same without blocking the calling thread; itself again, to go on.
-    pub(crate) async fn next(mut self: Box<Self>) -> Result<(Box<Self>, Option<Vec<u8>>), Broken> {
+    pub(crate) async fn next(
+        mut self: Box<Self>,
+    ) -> Result<(Box<Self>, Option<Vec<u8>>), ExportError> {
         let dir = self.dir.clone();
-        let next = dir.aside(move || {
+        let next = dir.run_blocking(move || {
             let chunk = self.next_chunk();
             (self, chunk)
         });
@@ -229,15 +231,15 @@ impl std::fmt::Debug for Outgoing {
 #[derive(Debug)]
 pub(crate) struct Incoming {
     dir: SnapshotDir,
-    file: BufWriter<Sequential>,
+    file: BufWriter<FileCursor>,
     /// Sees every chunk as an engine would, without one.
-    check: Importer,
+    verifier: Importer,
 }
 
 impl Incoming {
     /// Checks and keeps the next chunk.
-    pub(crate) fn chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
-        self.check.chunk(chunk)?;
+    pub(crate) fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        self.verifier.add_chunk(chunk)?;
         let len = u32::try_from(chunk.len()).map_err(|_| corrupt("a chunk is too long"))?;
         self.file
             .write_all(&len.to_le_bytes())
@@ -247,7 +249,7 @@ impl Incoming {
 
     /// The snapshot is whole: syncs it. Its header says what it is of.
     pub(crate) fn complete(self) -> Result<(Received, Header), Error> {
-        let header = self.check.finish()?;
+        let header = self.verifier.finish()?;
         let file = self
             .file
             .into_inner()
@@ -275,9 +277,9 @@ impl Received {
 
 /// An engine that keeps nothing: lets the importer check a snapshot without storing it.
 #[derive(Debug)]
-struct Discard;
+struct NullEngine;
 
-impl Engine for Discard {
+impl Engine for NullEngine {
     fn get(&self, _key: &[u8]) -> Result<Option<Bytes>, Error> {
         Ok(None)
     }
@@ -312,8 +314,8 @@ impl Engine for Discard {
 }
 
 /// The snapshot is of the log position that its sender announced.
-pub(crate) fn is_of(header: &Header, meta: &SnapshotMeta) -> bool {
-    let index = header.mark.as_ref().map(|mark: &Mark| mark.index);
+pub(crate) fn matches_meta(header: &Header, meta: &SnapshotMeta) -> bool {
+    let index = header.last_applied.as_ref().map(|mark: &LastApplied| mark.index);
     index == meta.last_log_id.map(|log_id| log_id.index)
 }
 
@@ -326,7 +328,7 @@ mod tests {
 
     use super::*;
 
-    fn filled() -> StateMachine {
+    fn populated_state() -> StateMachine {
         let engine = Arc::new(MemoryEngine::new());
         let mut state = StateMachine::open(engine, Default::default()).unwrap();
         for index in 0..100_u64 {
@@ -335,14 +337,14 @@ mod tests {
                 value: vec![7; 30_000].into(),
                 ..Put::default()
             };
-            let mark = Mark { index, payload: Bytes::from_static(b"mark") };
+            let mark = LastApplied { index, payload: Bytes::from_static(b"mark") };
             state.apply(mark, vec![Command::Put(put)]).unwrap();
         }
         state
     }
 
     fn chunks() -> Vec<Vec<u8>> {
-        let mut state = filled();
+        let mut state = populated_state();
         let mut export = state.export();
         let mut chunks = Vec::new();
         while let Some(chunk) = export.next_chunk(&state).unwrap() {
@@ -353,15 +355,15 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_not_sent_on_from_another_one() {
+    fn export_fails_if_state_is_replaced() {
         let data = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
-        let state = Arc::new(RwLock::new(filled()));
+        let state = Arc::new(RwLock::new(populated_state()));
         let mut outgoing = Outgoing::new(dir, state.clone());
         assert!(outgoing.next_chunk().unwrap().is_some());
         // A snapshot of the leader was faster.
-        state.write().replace(filled(), Arc::new(MemoryEngine::new()));
-        assert!(matches!(outgoing.next_chunk(), Err(Broken::Replaced)));
+        state.write().replace(populated_state(), Arc::new(MemoryEngine::new()));
+        assert!(matches!(outgoing.next_chunk(), Err(ExportError::Replaced)));
     }
 
     fn key_count(engine: Arc<MemoryEngine>) -> i64 {
@@ -375,56 +377,56 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_point_of_an_installation_leaves_a_whole_state() {
+    fn installation_is_crash_safe() {
         let chunks = chunks();
         let data = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
         let engine = Arc::new(MemoryEngine::new());
-        let dynamic: Arc<dyn Engine> = engine.clone();
+        let dyn_engine: Arc<dyn Engine> = engine.clone();
 
         let mut incoming = dir.receive().unwrap();
-        incoming.chunk(&chunks[0]).unwrap();
+        incoming.write_chunk(&chunks[0]).unwrap();
         drop(incoming);
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
-        dir.recover(&dynamic).unwrap();
+        dir.recover(&dyn_engine).unwrap();
         assert_eq!(key_count(engine.clone()), 0, "a part of a snapshot is forgotten");
 
         let mut incoming = dir.receive().unwrap();
         for chunk in &chunks {
-            incoming.chunk(chunk).unwrap();
+            incoming.write_chunk(chunk).unwrap();
         }
         let (received, header) = incoming.complete().unwrap();
-        assert_eq!(header.mark.unwrap().index, 99);
+        assert_eq!(header.last_applied.unwrap().index, 99);
         let dir = received.commit().unwrap();
         // Cut short after the engine was cleared and partly filled.
-        let mut importer = Importer::new(dynamic.clone()).unwrap();
-        importer.chunk(&chunks[0]).unwrap();
-        importer.chunk(&chunks[1]).unwrap();
+        let mut importer = Importer::new(dyn_engine.clone()).unwrap();
+        importer.add_chunk(&chunks[0]).unwrap();
+        importer.add_chunk(&chunks[1]).unwrap();
         drop(importer);
         engine.crash();
         drop(dir);
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
-        dir.recover(&dynamic).unwrap();
+        dir.recover(&dyn_engine).unwrap();
         assert_eq!(key_count(engine.clone()), 100);
-        dir.recover(&dynamic).unwrap();
+        dir.recover(&dyn_engine).unwrap();
         assert_eq!(key_count(engine), 100, "a second time there is nothing to do");
     }
 
     #[test]
-    fn a_damaged_missing_or_repeated_chunk_is_refused_before_anything_changes() {
+    fn rejects_corrupt_missing_or_duplicate_chunks() {
         let chunks = chunks();
         let data = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
-        let mut damaged = chunks[1].clone();
-        damaged[100] ^= 1;
-        for bad in [&damaged, &chunks[2], &chunks[0]] {
+        let mut corrupted = chunks[1].clone();
+        corrupted[100] ^= 1;
+        for bad in [&corrupted, &chunks[2], &chunks[0]] {
             let mut incoming = dir.receive().unwrap();
-            incoming.chunk(&chunks[0]).unwrap();
-            assert!(incoming.chunk(bad).is_err());
+            incoming.write_chunk(&chunks[0]).unwrap();
+            assert!(incoming.write_chunk(bad).is_err());
         }
         let mut incoming = dir.receive().unwrap();
         for chunk in &chunks[..chunks.len() - 1] {
-            incoming.chunk(chunk).unwrap();
+            incoming.write_chunk(chunk).unwrap();
         }
         assert!(incoming.complete().is_err(), "its end is missing");
     }

@@ -50,9 +50,9 @@ impl SoleVoter {
         Self { queues, log, state: Mutex::default() }
     }
 
-    fn permit(&self, is_given: bool) {
-        self.queues.set_sole_voter(is_given);
-        self.log.set_alone(is_given);
+    fn set_enabled(&self, is_enabled: bool) {
+        self.queues.set_sole_voter(is_enabled);
+        self.log.set_single_member(is_enabled);
     }
 
     /// Withdraws the permission until after the change.
@@ -60,25 +60,25 @@ impl SoleVoter {
         let mut state = self.state.lock();
         state.running += 1;
         state.generation += 1;
-        self.permit(false);
+        self.set_enabled(false);
         ChangeGuard(self)
     }
 
     /// Withdraws the permission: this member does not lead any more.
-    pub(crate) fn withdraw(&self) {
+    pub(crate) fn disable(&self) {
         let mut state = self.state.lock();
         state.generation += 1;
-        self.permit(false);
+        self.set_enabled(false);
     }
 
     /// The permission is given now.
-    pub(crate) fn is_given(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.queues.is_sole_voter()
     }
 
     /// Gives the permission if it holds. Asks consensus, so that every change proposed before is
     /// seen.
-    pub(crate) async fn renew(&self, node_id: NodeId, raft: &Raft, progress: &Progress) {
+    pub(crate) async fn try_enable(&self, node_id: NodeId, raft: &Raft, progress: &Progress) {
         let generation = {
             let state = self.state.lock();
             if state.running > 0 {
@@ -86,11 +86,12 @@ impl SoleVoter {
             }
             state.generation
         };
-        let alone = raft.with_raft_state(move |state| {
+        let single_member = raft.with_raft_state(move |state| {
             let members = &state.membership_state;
-            is_alone(node_id, members.effective()) && is_alone(node_id, members.committed())
+            is_only_member(node_id, members.effective())
+                && is_only_member(node_id, members.committed())
         });
-        if !matches!(alone.await, Ok(true)) {
+        if !matches!(single_member.await, Ok(true)) {
             return;
         }
         // Fails unless this member leads; the index covers all that earlier leaders committed.
@@ -105,14 +106,14 @@ impl SoleVoter {
         }
         let state = self.state.lock();
         if state.running == 0 && state.generation == generation {
-            self.permit(true);
+            self.set_enabled(true);
         }
     }
 }
 
 /// `membership` has `node_id` as its only voter, and no learner: one could answer a write that it
 /// has applied before this member has.
-fn is_alone(node_id: NodeId, membership: &StoredMembership) -> bool {
+fn is_only_member(node_id: NodeId, membership: &StoredMembership) -> bool {
     let membership = membership.membership();
     let configs = membership.get_joint_config();
     let is_sole_voter = configs.len() == 1 && configs[0] == BTreeSet::from([node_id]);

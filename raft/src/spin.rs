@@ -22,39 +22,40 @@ const QUICK_ROUNDS: u32 = 8;
 /// Whether to stay awake.
 #[derive(Debug)]
 pub(crate) struct Spin {
-    longest: Duration,
+    limit: Duration,
     /// Rounds in a row of a single command that came soon after the answer before.
     quick_rounds: u32,
     /// When the last round was answered, if it was the only one under way.
-    answered: Option<Instant>,
+    finished_at: Option<Instant>,
 }
 
 impl Spin {
     /// Stays awake for the `longest` time at most; never if that is zero.
-    pub(crate) fn new(longest: Duration) -> Self {
-        Self { longest, quick_rounds: 0, answered: None }
+    pub(crate) fn new(limit: Duration) -> Self {
+        Self { limit, quick_rounds: 0, finished_at: None }
     }
 
     /// A round of so many commands begins.
-    pub(crate) fn begins(&mut self, commands: usize, now: Instant) {
+    pub(crate) fn round_started(&mut self, commands: usize, now: Instant) {
         let is_quick = commands == 1 && self.is_within_gap(now);
         self.quick_rounds = if is_quick { self.quick_rounds.saturating_add(1) } else { 0 };
-        self.answered = None;
+        self.finished_at = None;
     }
 
     /// A round was answered; `is_alone` where this member is the sole voter and nothing else is under
     /// way.
-    pub(crate) fn answered(&mut self, is_alone: bool, now: Instant) {
-        self.answered = is_alone.then_some(now);
+    pub(crate) fn round_finished(&mut self, is_idle: bool, now: Instant) {
+        self.finished_at = is_idle.then_some(now);
     }
 
     /// Whether to look for the next request rather than sleep.
-    pub(crate) fn is_kept(&self, now: Instant) -> bool {
-        !self.longest.is_zero() && self.quick_rounds >= QUICK_ROUNDS && self.is_within_gap(now)
+    pub(crate) fn should_spin(&self, now: Instant) -> bool {
+        !self.limit.is_zero() && self.quick_rounds >= QUICK_ROUNDS && self.is_within_gap(now)
     }
 
     fn is_within_gap(&self, now: Instant) -> bool {
-        self.answered.is_some_and(|at| now.saturating_duration_since(at) <= self.longest)
+        self.finished_at
+            .is_some_and(|finished| now.saturating_duration_since(finished) <= self.limit)
     }
 }
 
@@ -68,19 +69,19 @@ mod tests {
 
     /// Plays `rounds` of (commands, time from the answer before) and tells after how many of their
     /// answers the thread stays awake.
-    fn spins(spin: &mut Spin, now: &mut Instant, rounds: &[(usize, Duration)]) -> usize {
-        let kept = rounds.iter().filter(|(commands, gap)| {
+    fn count_spins(spin: &mut Spin, now: &mut Instant, rounds: &[(usize, Duration)]) -> usize {
+        let spinning = rounds.iter().filter(|(commands, gap)| {
             *now += *gap;
-            spin.begins(*commands, *now);
+            spin.round_started(*commands, *now);
             *now += us(150);
-            spin.answered(true, *now);
-            spin.is_kept(*now)
+            spin.round_finished(true, *now);
+            spin.should_spin(*now)
         });
-        kept.count()
+        spinning.count()
     }
 
     #[test]
-    fn only_a_lone_client_that_keeps_coming_back_is_waited_for() {
+    fn spins_only_for_single_fast_client() {
         let quick = (1, us(60));
         type Rounds = Vec<(usize, Duration)>;
         let cases: [(&str, Rounds, usize); 5] = [
@@ -100,21 +101,21 @@ mod tests {
         ];
         for (name, rounds, want) in cases {
             let mut now = Instant::now();
-            assert_eq!(spins(&mut Spin::new(us(200)), &mut now, &rounds), want, "{name}");
-            assert_eq!(spins(&mut Spin::new(us(0)), &mut now, &rounds), 0, "{name}");
+            assert_eq!(count_spins(&mut Spin::new(us(200)), &mut now, &rounds), want, "{name}");
+            assert_eq!(count_spins(&mut Spin::new(us(0)), &mut now, &rounds), 0, "{name}");
         }
     }
 
     #[test]
-    fn it_is_short_and_ends_with_the_next_round() {
+    fn spinning_stops_at_limit_or_next_round() {
         let (mut spin, mut now) = (Spin::new(us(200)), Instant::now());
-        assert_eq!(spins(&mut spin, &mut now, &[(1, us(50)); 9]), 1);
-        assert!(spin.is_kept(now + us(200)));
-        assert!(!spin.is_kept(now + us(200) + us(1)));
-        spin.begins(1, now + us(20));
-        assert!(!spin.is_kept(now + us(20)), "there is something to do");
+        assert_eq!(count_spins(&mut spin, &mut now, &[(1, us(50)); 9]), 1);
+        assert!(spin.should_spin(now + us(200)));
+        assert!(!spin.should_spin(now + us(200) + us(1)));
+        spin.round_started(1, now + us(20));
+        assert!(!spin.should_spin(now + us(20)), "there is something to do");
         // Others vote, or something else is under way.
-        spin.answered(false, now + us(90));
-        assert!(!spin.is_kept(now + us(90)));
+        spin.round_finished(false, now + us(90));
+        assert!(!spin.should_spin(now + us(90)));
     }
 }

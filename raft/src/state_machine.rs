@@ -24,28 +24,28 @@ use openraft::{
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tripod_storage::{
-    apply::{Mark, StateMachine},
+    apply::{LastApplied, StateMachine},
     command::Command,
     engine::Engine,
 };
 
 use crate::{
-    answers::Delivery,
     applied::{AppliedState, MalformedMark},
     fatal::REMOVED,
     flusher::Flusher,
     log_store::LogStore,
     progress::Progress,
-    slow::SlowSteps,
-    snapshot::{Broken, Outgoing, Received, SnapshotDir},
-    transfers::{KEPT_MAX, Transfers},
+    responses::Delivery,
+    slow::SlowLogLimiter,
+    snapshot::{ExportError, Outgoing, Received, SnapshotDir},
+    transfers::{RETENTION_MAX, Transfers},
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
 /// Between two looks whether the log may be cut.
-const TRANSFER_LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member that was removed still answers.
-const LEAVE_AFTER: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
 /// What openraft passes around as a snapshot.
 #[derive(Debug)]
@@ -69,12 +69,12 @@ pub(crate) struct StateStore {
     progress: Arc<Progress>,
     flusher: Flusher,
     flush_bytes_max: u64,
-    slow: SlowSteps,
+    slow: SlowLogLimiter,
 }
 
 /// Why an entry cannot be applied; always fatal.
 #[derive(Debug, thiserror::Error)]
-enum ApplyFault {
+enum ApplyError {
     #[error(transparent)]
     Storage(#[from] tripod_storage::Error),
     #[error("log entry {0} cannot be applied")]
@@ -91,12 +91,12 @@ impl StateStore {
         flush_bytes_max: u64,
         log: LogStore,
     ) -> Result<Self, MalformedMark> {
-        let applied = AppliedState::from_mark(state.read().mark())?;
+        let applied = AppliedState::from_mark(state.read().last_applied())?;
         progress.set_removed(applied.removed.clone());
         if let Some(log_id) = applied.log_id {
-            progress.applied(log_id.index, &mut Delivery::default());
+            progress.set_applied(log_id.index, &mut Delivery::default());
         }
-        let slow = SlowSteps::longer_than(Duration::MAX);
+        let slow = SlowLogLimiter::new(Duration::MAX);
         Ok(Self {
             state,
             engine,
@@ -112,50 +112,50 @@ impl StateStore {
 
     /// The same, with a line in the log when an entry takes longer than `limit`.
     pub(crate) fn with_slow_apply(self, limit: Duration) -> Self {
-        Self { slow: SlowSteps::longer_than(limit), ..self }
+        Self { slow: SlowLogLimiter::new(limit), ..self }
     }
 
     /// Counts how long an entry took, and says so if that is worth it. Neither keys nor values are
     /// named.
-    fn note_time(&mut self, index: u64, commands: usize, began: Instant) {
+    fn record_apply_time(&mut self, index: u64, commands: usize, started: Instant) {
         let now = Instant::now();
-        let took = now.duration_since(began);
+        let took = now.duration_since(started);
         let counters = &self.progress.counters;
         counters.apply.observe_time(took);
         if took > self.slow.limit() {
             counters.slow_applies.fetch_add(1, Ordering::Relaxed);
         }
-        if let Some(unsaid) = self.slow.note(took, now) {
+        if let Some(suppressed) = self.slow.observe(took, now) {
             tracing::warn!(
                 index,
                 commands,
                 ?took,
                 expected_duration = ?self.slow.limit(),
-                unsaid,
+                suppressed,
                 "apply request took too long"
             );
         }
     }
 
     /// Stops this removed member, once whoever asked for the removal has had time to hear of it.
-    fn leave(&self) {
+    fn stop_after_removal(&self) {
         let fatal = self.log.fatal().clone();
         tokio::spawn(async move {
-            tokio::time::sleep(LEAVE_AFTER).await;
-            fatal.report_text(REMOVED);
+            tokio::time::sleep(REMOVAL_GRACE).await;
+            fatal.report_message(REMOVED);
         });
     }
 
     /// Applies one entry and hands its answers to whoever waits for them here.
-    fn apply_entry(&mut self, entry: &Entry, delivery: &mut Delivery) -> Result<u64, ApplyFault> {
+    fn apply_entry(&mut self, entry: &Entry, delivery: &mut Delivery) -> Result<u64, ApplyError> {
         let log_id = entry.log_id;
         let (id, commands) = match &entry.payload {
             Payload::Blank => (None, Vec::new()),
             Payload::Normal(batch) => {
                 let mut commands = batch
                     .take_commands()
-                    .map_err(|error| ApplyFault::Batch(log_id.index, error))?;
-                settle_terms(&mut commands, log_id.leader_id.term);
+                    .map_err(|error| ApplyError::Batch(log_id.index, error))?;
+                fence_by_term(&mut commands, log_id.leader_id.term);
                 (batch.id(), commands)
             }
             Payload::Membership(membership) => {
@@ -163,22 +163,22 @@ impl StateStore {
                 self.applied.set_membership(membership);
                 self.progress.set_removed(self.applied.removed.clone());
                 if self.applied.removed.contains(&self.progress.node_id) {
-                    self.leave();
+                    self.stop_after_removal();
                 }
                 (None, Vec::new())
             }
         };
         let mark = self.applied.mark(log_id);
-        let (began, count) = (Instant::now(), commands.len());
-        let (answers, pending) = {
+        let (started, count) = (Instant::now(), commands.len());
+        let (responses, pending) = {
             let mut state = self.state.write();
-            let answers = state.apply(mark, commands)?;
-            (answers, state.pending_bytes())
+            let responses = state.apply(mark, commands)?;
+            (responses, state.pending_bytes())
         };
-        self.note_time(log_id.index, count, began);
+        self.record_apply_time(log_id.index, count, started);
         self.applied.log_id = Some(log_id);
         if let Some(id) = id {
-            self.progress.answer(id, log_id, answers, delivery);
+            self.progress.respond(id, log_id, responses, delivery);
         }
         Ok(pending)
     }
@@ -196,7 +196,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        self.log.settle()?;
+        self.log.sync_pending()?;
         let mut delivery = Delivery::default();
         let mut pending = 0;
         while let Some(item) = entries.next().await {
@@ -209,21 +209,21 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             }
             if pending > self.flush_bytes_max {
                 // The engine is slower than the log: wait here, so that memory stays bounded, and what it writes at once.
-                self.progress.applied(entry.log_id.index, &mut delivery);
+                self.progress.set_applied(entry.log_id.index, &mut delivery);
                 std::mem::take(&mut delivery).wake();
-                self.flusher.note_pending(pending);
+                self.flusher.set_pending(pending);
                 // Slow is not stalled: it counts anew with each flush.
-                let moves = || self.progress.set_stalled(Some(tokio::time::Instant::now()));
-                self.flusher.wait_below(self.flush_bytes_max, moves).await;
+                let on_progress = || self.progress.set_stalled(Some(tokio::time::Instant::now()));
+                self.flusher.wait_below(self.flush_bytes_max, on_progress).await;
                 self.progress.set_stalled(None);
                 pending = self.state.read().pending_bytes();
             }
         }
         if let Some(log_id) = self.applied.log_id {
-            self.progress.applied(log_id.index, &mut delivery);
+            self.progress.set_applied(log_id.index, &mut delivery);
         }
         delivery.wake();
-        self.flusher.note_pending(pending);
+        self.flusher.set_pending(pending);
         Ok(())
     }
 
@@ -255,26 +255,28 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         self.progress.set_installing(true);
         // Long and blocking: not on the consensus thread, which goes on answering its leader.
         let install = move || flusher.exclusive(|| install(received, &state, &engine));
-        let installed = dir.aside(install).await;
+        let installed = dir.run_blocking(install).await;
         self.progress.set_installing(false);
         installed?.map_err(|error| self.log.fatal().report(&error))?;
-        self.applied = AppliedState::from_mark(self.state.read().mark())
+        self.applied = AppliedState::from_mark(self.state.read().last_applied())
             .map_err(|error| self.log.fatal().report(&error))?;
         if self.applied.log_id != meta.last_log_id {
-            self.log.fatal().report_text("an installed snapshot is not what its sender announced");
+            self.log
+                .fatal()
+                .report_message("an installed snapshot is not what its sender announced");
             return Err(io::Error::other("wrong snapshot"));
         }
-        let noted = self.log.note_members(self.applied.membership.membership());
-        noted.map_err(|error| self.log.fatal().report(&error))?;
+        let saved = self.log.save_membership(self.applied.membership.membership());
+        saved.map_err(|error| self.log.fatal().report(&error))?;
         self.progress.set_removed(self.applied.removed.clone());
         self.progress.counters.snapshots_received.fetch_add(1, Ordering::Relaxed);
         let mut delivery = Delivery::default();
         if let Some(log_id) = self.applied.log_id {
             tracing::info!(%log_id, "applied snapshot");
-            self.progress.applied(log_id.index, &mut delivery);
+            self.progress.set_applied(log_id.index, &mut delivery);
         }
         delivery.wake();
-        self.progress.fail_passed_over();
+        self.progress.fail_skipped_batches();
         Ok(())
     }
 
@@ -301,10 +303,10 @@ impl RaftStateMachine<TypeConfig> for StateStore {
 }
 
 /// Takes in a state of this process.
-fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, Broken> {
+fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportError> {
     let mut incoming = dir.receive()?;
     while let Some(chunk) = outgoing.next_chunk()? {
-        incoming.chunk(&chunk)?;
+        incoming.write_chunk(&chunk)?;
     }
     Ok(incoming.complete()?.0)
 }
@@ -316,22 +318,22 @@ fn install(
     received: Received,
     state: &RwLock<StateMachine>,
     engine: &Arc<dyn Engine>,
-) -> Result<Option<Mark>, tripod_storage::Error> {
+) -> Result<Option<LastApplied>, tripod_storage::Error> {
     let dir = received.commit()?;
-    let mut next = engine.successor()?;
-    let filled = next.engine();
-    let header = dir.import(&filled)?;
+    let mut next = engine.stage_replacement()?;
+    let new_engine = next.engine();
+    let header = dir.import(&new_engine)?;
     let options = state.read().options().clone();
-    let new = StateMachine::open(filled, options)?;
+    let new = StateMachine::open(new_engine, options)?;
     let mut state = state.write();
-    next.take_over()?;
+    next.commit()?;
     let old = state.replace(new, engine.clone());
     drop(state);
     // Both take a while.
     drop(old);
     drop(next);
     dir.finish()?;
-    Ok(header.mark)
+    Ok(header.last_applied)
 }
 
 /// Makes the applied state durable; that is all a snapshot is here.
@@ -347,9 +349,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
         // What this returns is what the log is cut behind.
-        let began = Instant::now();
-        while began.elapsed() < KEPT_MAX && self.transfers.need_log(Instant::now()) {
-            tokio::time::sleep(TRANSFER_LOOK_INTERVAL).await;
+        let started = Instant::now();
+        while started.elapsed() < RETENTION_MAX && self.transfers.need_log(Instant::now()) {
+            tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
         }
         let mark = self.flusher.sync().await;
         let fatal = self.log.fatal();
@@ -357,8 +359,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             AppliedState::from_mark(mark.as_ref()).map_err(|error| fatal.report(&error))?;
         // The log is cut behind it next. Without a mark the flusher has ended, and the log knows better.
         if mark.is_some() {
-            let noted = self.log.note_members(durable.membership.membership());
-            noted.map_err(|error| fatal.report(&error))?;
+            let saved = self.log.save_membership(durable.membership.membership());
+            saved.map_err(|error| fatal.report(&error))?;
         }
         if let Some(log_id) = durable.log_id {
             tracing::info!(snapshot_index = log_id.index, "saved snapshot");
@@ -370,12 +372,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 /// A lease ends, or has less time left, only in the term of the leader that saw it: its successor
 /// has given it its time again. What else a leader decided is opened in its term, and refused in any
 /// other. Equal on every member, as the log has both terms.
-fn settle_terms(commands: &mut [Command], entry_term: u64) {
+fn fence_by_term(commands: &mut [Command], entry_term: u64) {
     for command in commands {
         match command {
-            Command::As { command, .. } => settle_terms(std::slice::from_mut(command), entry_term),
-            Command::InTerm { term, command: decided } if *term == entry_term => {
-                *command = std::mem::replace(&mut **decided, Command::Noop);
+            Command::As { command, .. } => fence_by_term(std::slice::from_mut(command), entry_term),
+            Command::InTerm { term, command: fenced } if *term == entry_term => {
+                *command = std::mem::replace(&mut **fenced, Command::Noop);
             }
             Command::LeaseExpire { term, .. } if *term != entry_term => *command = Command::Noop,
             Command::LeaseCheckpoint { remaining_s, term } if *term != entry_term => {
@@ -393,22 +395,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_leader_decided_is_opened_in_its_term_alone() {
-        let decided =
+    fn in_term_command_is_unwrapped_only_in_its_term() {
+        let fenced =
             || Command::InTerm { term: 5, command: Box::new(Command::LeaseRevoke { id: 1 }) };
-        let signed = |command| Command::As { caller: Caller::System, command: Box::new(command) };
-        let mut commands = vec![decided(), signed(decided())];
-        settle_terms(&mut commands, 6);
-        assert_eq!(commands, [decided(), signed(decided())]);
-        settle_terms(&mut commands, 5);
+        let as_system =
+            |command| Command::As { caller: Caller::System, command: Box::new(command) };
+        let mut commands = vec![fenced(), as_system(fenced())];
+        fence_by_term(&mut commands, 6);
+        assert_eq!(commands, [fenced(), as_system(fenced())]);
+        fence_by_term(&mut commands, 5);
         assert_eq!(
             commands,
-            [Command::LeaseRevoke { id: 1 }, signed(Command::LeaseRevoke { id: 1 })]
+            [Command::LeaseRevoke { id: 1 }, as_system(Command::LeaseRevoke { id: 1 })]
         );
     }
 
     #[test]
-    fn what_a_deposed_leader_saw_run_down_does_not_count() {
+    fn lease_expiry_from_deposed_leader_is_ignored() {
         let all = || {
             let remaining_s = vec![(1, 30), (2, 0), (3, 7)];
             vec![
@@ -418,9 +421,9 @@ mod tests {
             ]
         };
         let mut commands = all();
-        settle_terms(&mut commands, 5);
+        fence_by_term(&mut commands, 5);
         assert_eq!(commands, all(), "its own term");
-        settle_terms(&mut commands, 6);
+        fence_by_term(&mut commands, 6);
         let renewed = Command::LeaseCheckpoint { remaining_s: vec![(2, 0)], term: 5 };
         assert_eq!(commands, [Command::Noop, renewed, Command::LeaseRevoke { id: 5 }]);
     }

@@ -68,5 +68,5 @@ pub struct Metrics {
     /// Bytes received in answers of peers.
     pub peer_bytes_received: u64,
     /// Peer connections refused or closed for a fault.
-    pub peers_refused: u64,
+    pub peers_rejected: u64,
 }

@@ -20,7 +20,7 @@ use crate::{
     config::Config,
     fatal::Fatal,
     flusher::{FlushSettings, Flusher},
-    log_store::{Durable, LogStore},
+    log_store::{DurableIndex, LogStore},
     progress::Progress,
     queue::Queues,
     snapshot::SnapshotDir,
@@ -45,7 +45,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, LogStore, StateStore), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let fatal = Fatal::new(Arc::new(|_| {}));
-        let durable = Durable::default();
+        let durable = DurableIndex::default();
         // The suite purges what no engine has; a member never does.
         durable.advance(u64::MAX);
         let config = Config {
@@ -72,7 +72,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
             settings,
             durable,
             fatal.clone(),
-            &crate::ThisMachine,
+            &crate::SystemPlatform,
         )
         .unwrap();
         let progress = Arc::new(Progress::new(1, 1, Arc::new(Queues::new(1 << 20))));
@@ -93,17 +93,17 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
 }
 
 #[tokio::test]
-async fn openraft_storage_suite_holds_with_entries_in_the_cache() {
+async fn openraft_suite_passes_with_cached_entries() {
     Suite::test_all(Builder { cache_bytes: 1 << 20 }).await.unwrap();
 }
 
 #[tokio::test]
-async fn openraft_storage_suite_holds_with_entries_read_from_disk() {
+async fn openraft_suite_passes_with_uncached_entries() {
     Suite::test_all(Builder { cache_bytes: 1 }).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_deferred_append_is_acknowledged_by_the_sync_and_not_before() {
+async fn deferred_append_is_acknowledged_only_after_sync() {
     let (_guard, mut log, _) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
     log.set_deferred(true);
     let (sender, mut flushed) = TypeConfig::oneshot();
@@ -125,10 +125,10 @@ async fn append(log: &mut LogStore, index: u64, payload: Payload) -> (bool, u64)
 }
 
 #[tokio::test]
-async fn a_member_alone_syncs_when_it_applies() {
+async fn single_member_syncs_before_apply() {
     let (_guard, mut log, mut store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
     assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 1), "not certain to be alone");
-    log.set_alone(true);
+    log.set_single_member(true);
     assert_eq!(append(&mut log, 1, Payload::Blank).await, (true, 1));
     assert_eq!(append(&mut log, 2, Payload::Blank).await, (true, 1));
     // Made when the state machine asks for it: the sync was before.
@@ -145,9 +145,9 @@ async fn a_member_alone_syncs_when_it_applies() {
 }
 
 #[tokio::test]
-async fn a_member_alone_applies_nothing_after_a_failed_sync() {
+async fn single_member_does_not_apply_after_failed_sync() {
     let (_guard, mut log, mut store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
-    log.set_alone(true);
+    log.set_single_member(true);
     assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 0));
     // Without its file every sync fails, this one and those after.
     log.close();
@@ -157,25 +157,25 @@ async fn a_member_alone_applies_nothing_after_a_failed_sync() {
 }
 
 #[tokio::test]
-async fn what_others_may_learn_of_is_synced_first() {
+async fn leaving_single_member_mode_forces_sync() {
     let (_guard, mut log, _store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
     let membership = || {
         let nodes = BTreeMap::from([(1, Peer::default()), (2, Peer::default())]);
         Payload::Membership(Membership::new(vec![[1].into()], nodes).unwrap())
     };
-    log.set_alone(true);
+    log.set_single_member(true);
     assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 0));
     // A learner joins, and would be sent both entries.
     assert_eq!(append(&mut log, 1, membership()).await, (true, 1));
     // The same if somebody noticed before.
     assert_eq!(append(&mut log, 2, Payload::Blank).await, (true, 1));
-    log.set_alone(false);
+    log.set_single_member(false);
     log.set_deferred(true);
     assert_eq!(append(&mut log, 3, Payload::Blank).await, (true, 2));
     assert_eq!(append(&mut log, 4, Payload::Blank).await, (false, 2));
     // Another leader may come after a vote.
     log.set_deferred(false);
-    log.set_alone(true);
+    log.set_single_member(true);
     log.save_vote(&Vote::new(2, 2)).await.unwrap();
     let syncs = log.syncs();
     assert_eq!(append(&mut log, 5, Payload::Blank).await, (true, syncs + 1));
@@ -183,15 +183,15 @@ async fn what_others_may_learn_of_is_synced_first() {
 
 /// An entry of an earlier leader is on the disk where the state has one of its successor.
 #[tokio::test]
-async fn a_log_that_contradicts_the_state_begins_behind_it() {
+async fn conflicting_log_restarts_after_applied_entry() {
     let (_guard, mut log, _store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
     for index in 0..=4 {
         append(&mut log, index, Payload::Blank).await;
     }
-    log.follow(log_id(1, 3)).unwrap();
+    log.reconcile_with_applied(log_id(1, 3)).unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (None, Some(log_id(1, 4))));
-    log.follow(log_id(2, 3)).unwrap();
+    log.reconcile_with_applied(log_id(2, 3)).unwrap();
     let state = log.get_log_state().await.unwrap();
     let applied = Some(log_id(2, 3));
     assert_eq!((state.last_purged_log_id, state.last_log_id), (applied, applied));
@@ -199,7 +199,7 @@ async fn a_log_that_contradicts_the_state_begins_behind_it() {
         .await
         .unwrap();
     // It may end earlier, and in a later term.
-    log.follow(log_id(1, 7)).unwrap();
+    log.reconcile_with_applied(log_id(1, 7)).unwrap();
     let state = log.get_log_state().await.unwrap();
     let applied = Some(log_id(1, 7));
     assert_eq!((state.last_purged_log_id, state.last_log_id), (applied, applied));

@@ -5,9 +5,9 @@ use std::{future::Future, sync::Arc, time::Duration};
 use tripod_storage::command::Command;
 
 use crate::{
-    answers::{self, Answer, Dest, Outcome, Slots, Wait},
     error::{ProposeError, ReadError},
     queue::Queues,
+    responses::{self, Dest, Outcome, ProposeResponse, SlotFuture, Slots},
 };
 
 /// Hands requests to the consensus thread. Clones share it; have one for each front-end thread and spawn
@@ -16,21 +16,21 @@ use crate::{
 pub struct Submitter {
     shared: Arc<Slots>,
     queues: Arc<Queues>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Submitter {
     /// `patience` is how long any request may wait at most.
-    pub(crate) fn new(queues: Arc<Queues>, patience: Duration) -> Self {
+    pub(crate) fn new(queues: Arc<Queues>, timeout: Duration) -> Self {
         let shared = Arc::<Slots>::default();
         queues.register(&shared);
-        Self { shared, queues, patience }
+        Self { shared, queues, timeout }
     }
 
     /// Delivers answers to the futures of this submitter. Spawn it on the front-end thread; without
     /// it none of them finishes. Needs a runtime with time. Returns when the member has stopped.
     pub fn drive(&self) -> impl Future<Output = ()> + Send + 'static {
-        answers::drive(self.shared.clone(), self.patience)
+        responses::drive(self.shared.clone(), self.timeout)
     }
 
     /// Replicates `command` and returns its answer once this member has applied it, so that a
@@ -42,19 +42,19 @@ impl Submitter {
     pub fn propose(
         &self,
         command: Command,
-    ) -> impl Future<Output = Result<Answer, ProposeError>> + Send + 'static {
-        let slot = self.shared.take_slot();
+    ) -> impl Future<Output = Result<ProposeResponse, ProposeError>> + Send + 'static {
+        let slot = self.shared.allocate();
         let dest = Dest::Slot { slots: self.shared.clone(), slot };
-        let refused = self.queues.propose(command, dest).err();
-        let wait = Wait::new(self.shared.clone(), slot, refused.is_some());
+        let rejection = self.queues.propose(command, dest).err();
+        let wait = SlotFuture::new(self.shared.clone(), slot, rejection.is_some());
         async move {
-            if let Some(error) = refused {
+            if let Some(error) = rejection {
                 return Err(error);
             }
             match wait.await {
                 Outcome::Proposed(result) => result,
                 Outcome::Stopped => Err(ProposeError::Stopped),
-                Outcome::Frozen => Err(ProposeError::Timeout),
+                Outcome::Stalled => Err(ProposeError::Timeout),
                 Outcome::Read(_) => unreachable!("a proposal's slot gets a proposal's outcome"),
             }
         }
@@ -67,24 +67,24 @@ impl Submitter {
     /// [`ReadError`].
     pub fn read_index(&self) -> impl Future<Output = Result<(), ReadError>> + Send + 'static {
         let wait = if self.queues.is_sole_voter() {
-            self.shared.note_sole_voter_read();
+            self.shared.record_sole_voter_read();
             None
         } else {
-            let slot = self.shared.take_slot();
+            let slot = self.shared.allocate();
             let dest = Dest::Slot { slots: self.shared.clone(), slot };
-            let refused = self.queues.read(dest).err();
-            let refuse = refused.is_some();
-            Some((Wait::new(self.shared.clone(), slot, refuse), refused))
+            let rejection = self.queues.read(dest).err();
+            let is_rejected = rejection.is_some();
+            Some((SlotFuture::new(self.shared.clone(), slot, is_rejected), rejection))
         };
         async move {
-            let Some((wait, refused)) = wait else { return Ok(()) };
-            if let Some(error) = refused {
+            let Some((wait, rejection)) = wait else { return Ok(()) };
+            if let Some(error) = rejection {
                 return Err(error);
             }
             match wait.await {
                 Outcome::Read(result) => result,
                 Outcome::Stopped => Err(ReadError::Stopped),
-                Outcome::Frozen => Err(ReadError::Timeout),
+                Outcome::Stalled => Err(ReadError::Timeout),
                 Outcome::Proposed(_) => unreachable!("a read's slot gets a read's outcome"),
             }
         }

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    node::Node,
+    node::RaftNode,
     transport::{Lane, PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer},
 };
@@ -37,17 +37,17 @@ const SCHEME: &str = "mem://";
 #[derive(Clone, Debug, Default)]
 struct Faults {
     /// Ordered pairs (from, to) that nothing crosses.
-    cut: BTreeSet<(NodeId, NodeId)>,
+    blocked: BTreeSet<(NodeId, NodeId)>,
     /// Shortest and longest delay of a piece of data.
     delay: (Duration, Duration),
     /// Of a million pieces of data, how many break their connection.
-    breaks_per_million: u32,
+    resets_per_million: u32,
 }
 
 /// The network of one test cluster.
 #[derive(Debug)]
 pub struct TestNetwork {
-    nodes: Mutex<BTreeMap<NodeId, Node>>,
+    nodes: Mutex<BTreeMap<NodeId, RaftNode>>,
     faults: watch::Sender<Faults>,
     random: Mutex<u64>,
 }
@@ -64,7 +64,7 @@ impl TestNetwork {
 
     /// The peer entry of member `id`.
     pub fn peer(id: NodeId) -> Peer {
-        Peer::at(format!("{SCHEME}{id}"))
+        Peer::from_url(format!("{SCHEME}{id}"))
     }
 
     /// The transport of member `from`.
@@ -73,7 +73,7 @@ impl TestNetwork {
     }
 
     /// Lets others reach `node`.
-    pub fn attach(&self, id: NodeId, node: Node) {
+    pub fn attach(&self, id: NodeId, node: RaftNode) {
         self.nodes.lock().insert(id, node);
     }
 
@@ -83,26 +83,26 @@ impl TestNetwork {
     }
 
     /// Nothing passes between any member of `left` and any of `right`.
-    pub fn cut(&self, left: &[NodeId], right: &[NodeId]) {
+    pub fn partition(&self, left: &[NodeId], right: &[NodeId]) {
         self.faults.send_modify(|faults| {
             for &a in left {
                 for &b in right {
-                    faults.cut.extend([(a, b), (b, a)]);
+                    faults.blocked.extend([(a, b), (b, a)]);
                 }
             }
         });
     }
 
     /// Nothing passes from `from` to `to`; the other way stays open.
-    pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
+    pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
         self.faults.send_modify(|faults| {
-            faults.cut.insert((from, to));
+            faults.blocked.insert((from, to));
         });
     }
 
     /// Everything passes again, also what was held back.
     pub fn heal(&self) {
-        self.faults.send_modify(|faults| faults.cut.clear());
+        self.faults.send_modify(|faults| faults.blocked.clear());
     }
 
     /// Delays every piece of data by something between `min` and `max`.
@@ -111,8 +111,8 @@ impl TestNetwork {
     }
 
     /// Breaks the connection of that many pieces of data in a million.
-    pub fn set_breaks(&self, per_million: u32) {
-        self.faults.send_modify(|faults| faults.breaks_per_million = per_million);
+    pub fn set_reset_rate(&self, per_million: u32) {
+        self.faults.send_modify(|faults| faults.resets_per_million = per_million);
     }
 
     /// The next number of an xorshift generator.
@@ -151,25 +151,27 @@ impl PeerTransport for TestTransport {
                 .find_map(|url| url.strip_prefix(SCHEME)?.parse::<NodeId>().ok())
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
             let mut faults = self.network.faults.subscribe();
-            let (there, back) = ((self.from, to), (to, self.from));
-            let open =
-                |faults: &Faults| !faults.cut.contains(&there) && !faults.cut.contains(&back);
+            let (outbound, inbound) = ((self.from, to), (to, self.from));
+            let open = |faults: &Faults| {
+                !faults.blocked.contains(&outbound) && !faults.blocked.contains(&inbound)
+            };
             faults.wait_for(open).await.map_err(|_| io::ErrorKind::NotConnected)?;
             let node = self.network.nodes.lock().get(&to).cloned();
             let node = node.ok_or(io::ErrorKind::ConnectionRefused)?;
-            let (near, near_pump) = duplex(PIPE_BYTES);
-            let (far, far_pump) = duplex(PIPE_BYTES);
-            let (near_read, near_write) = split(near_pump);
-            let (far_read, far_write) = split(far_pump);
-            tokio::spawn(pump(self.network.clone(), there, near_read, far_write));
-            tokio::spawn(pump(self.network.clone(), back, far_read, near_write));
-            let identity = PeerIdentity { address: format!("{SCHEME}{}", self.from), proof: None };
+            let (local, local_pump) = duplex(PIPE_BYTES);
+            let (remote, remote_pump) = duplex(PIPE_BYTES);
+            let (local_read, local_write) = split(local_pump);
+            let (remote_read, remote_write) = split(remote_pump);
+            tokio::spawn(pump(self.network.clone(), outbound, local_read, remote_write));
+            tokio::spawn(pump(self.network.clone(), inbound, remote_read, local_write));
+            let identity =
+                PeerIdentity { address: format!("{SCHEME}{}", self.from), certificate: None };
             let server = node.clone();
             node.spawn_on_consensus(move || {
-                Box::pin(async move { server.serve_peer(Box::new(far), identity).await })
+                Box::pin(async move { server.serve_peer(Box::new(remote), identity).await })
             })
             .map_err(|_| io::ErrorKind::ConnectionRefused)?;
-            Ok(Box::new(near) as Box<dyn PeerStream>)
+            Ok(Box::new(local) as Box<dyn PeerStream>)
         })
     }
 }
@@ -177,23 +179,23 @@ impl PeerTransport for TestTransport {
 /// Moves bytes in one direction until the connection ends or breaks.
 async fn pump(
     network: Arc<TestNetwork>,
-    way: (NodeId, NodeId),
+    direction: (NodeId, NodeId),
     mut from: ReadHalf<DuplexStream>,
     mut to: WriteHalf<DuplexStream>,
 ) {
     let mut faults = network.faults.subscribe();
     let mut buffer = vec![0; PUMP_BYTES];
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
-        let now = match faults.wait_for(|faults| !faults.cut.contains(&way)).await {
+        let current = match faults.wait_for(|faults| !faults.blocked.contains(&direction)).await {
             Ok(faults) => faults.clone(),
             Err(_) => break,
         };
-        let delay = network.delay(now.delay);
+        let delay = network.delay(current.delay);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        let breaks = u64::from(now.breaks_per_million);
-        if breaks > 0 && network.random() % 1_000_000 < breaks {
+        let resets = u64::from(current.resets_per_million);
+        if resets > 0 && network.random() % 1_000_000 < resets {
             break;
         }
         if to.write_all(&buffer[..len]).await.is_err() {
@@ -227,7 +229,7 @@ impl PeerTransport for TcpTransport {
 ///
 /// # Errors
 /// [`crate::Error`] if the listener cannot be used or the member has stopped.
-pub fn serve_tcp(node: &Node, listener: std::net::TcpListener) -> Result<(), crate::Error> {
+pub fn serve_tcp(node: &RaftNode, listener: std::net::TcpListener) -> Result<(), crate::Error> {
     listener
         .set_nonblocking(true)
         .map_err(|source| crate::Error::Io { action: "use the listener".into(), source })?;
@@ -236,7 +238,7 @@ pub fn serve_tcp(node: &Node, listener: std::net::TcpListener) -> Result<(), cra
         Box::pin(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((stream, address)) = listener.accept().await {
-                let identity = PeerIdentity { address: address.to_string(), proof: None };
+                let identity = PeerIdentity { address: address.to_string(), certificate: None };
                 // A connection that is gone already is noticed by its first read.
                 let _ = stream.set_nodelay(true);
                 let server = server.clone();

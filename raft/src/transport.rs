@@ -11,9 +11,9 @@ pub trait PeerStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> PeerStream for T {}
 
 /// What a peer proved about itself, a verified certificate most likely.
-pub trait PeerProof: Debug + Send + Sync + 'static {
+pub trait PeerCertificate: Debug + Send + Sync + 'static {
     /// It proved to be this host: a name, or an address.
-    fn owns(&self, host: &str) -> bool;
+    fn is_valid_for(&self, host: &str) -> bool;
 }
 
 /// What the transport knows about the other end, before any frame.
@@ -23,7 +23,7 @@ pub struct PeerIdentity {
     pub address: String,
     /// What it proved. With a proof the peer must own the host of one of the peer URLs of the
     /// member it says it is; without one it is believed.
-    pub proof: Option<Arc<dyn PeerProof>>,
+    pub certificate: Option<Arc<dyn PeerCertificate>>,
 }
 
 /// What a connection is for, so that bulk never delays votes.
@@ -41,7 +41,7 @@ pub enum Lane {
     /// What the cluster looks like, for a member that has yet to join it.
     Info,
     /// The applied state, for a member that has lost its own or is far from the leader.
-    State,
+    FetchSnapshot,
 }
 
 impl Lane {
@@ -52,14 +52,21 @@ impl Lane {
             Self::Forward => 2,
             Self::Snapshot => 3,
             Self::Info => 4,
-            Self::State => 5,
+            Self::FetchSnapshot => 5,
         }
     }
 
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Append, Self::Control, Self::Forward, Self::Snapshot, Self::Info, Self::State]
-            .get(usize::from(byte))
-            .copied()
+        [
+            Self::Append,
+            Self::Control,
+            Self::Forward,
+            Self::Snapshot,
+            Self::Info,
+            Self::FetchSnapshot,
+        ]
+        .get(usize::from(byte))
+        .copied()
     }
 }
 

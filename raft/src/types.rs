@@ -36,7 +36,7 @@ pub struct Peer {
 
 impl Peer {
     /// A peer at one URL, without placement.
-    pub fn at(url: impl Into<String>) -> Self {
+    pub fn from_url(url: impl Into<String>) -> Self {
         Self { peer_urls: vec![url.into()], ..Self::default() }
     }
 }
@@ -92,7 +92,7 @@ const BATCH_FORMAT: u8 = 1;
 pub const BATCH_BYTES_LIMIT: usize = 16 << 20;
 
 /// Largest place that a writer keeps for the next batch.
-const WRITER_BYTES_KEPT: usize = 256 << 10;
+const WRITER_CAPACITY_MAX: usize = 256 << 10;
 
 /// Bytes that are not a batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -125,7 +125,7 @@ impl Batch {
     }
 
     /// A batch of `commands` that nobody waits for (tests, tools).
-    pub fn of(commands: Vec<Command>) -> Self {
+    pub fn from_commands(commands: Vec<Command>) -> Self {
         let mut writer = BatchWriter::default();
         for command in &commands {
             writer.push(&codec::encode(command));
@@ -165,8 +165,9 @@ fn header(bytes: &[u8]) -> Option<(BatchId, usize)> {
     if bytes.len() < BATCH_HEADER_BYTES || bytes[0] != BATCH_FORMAT {
         return None;
     }
-    let number = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-    let id = BatchId { node: number(1)?, incarnation: number(9)?, sequence: number(17)? };
+    let read_u64 =
+        |offset: usize| Some(u64::from_le_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?));
+    let id = BatchId { node: read_u64(1)?, incarnation: read_u64(9)?, sequence: read_u64(17)? };
     let count = u32::from_le_bytes(bytes.get(25..29)?.try_into().ok()?);
     Some((id, usize::try_from(count).ok()?))
 }
@@ -176,23 +177,23 @@ fn header(bytes: &[u8]) -> Option<(BatchId, usize)> {
 /// # Errors
 /// [`MalformedBatch`].
 fn decode(bytes: &[u8]) -> Result<Vec<Command>, MalformedBatch> {
-    let bad = |what: &str| MalformedBatch(what.to_string());
-    let (_, count) = header(bytes).ok_or_else(|| bad("no header"))?;
+    let malformed = |reason: &str| MalformedBatch(reason.to_string());
+    let (_, count) = header(bytes).ok_or_else(|| malformed("no header"))?;
     let mut rest = &bytes[BATCH_HEADER_BYTES..];
     // Each command takes at least its length prefix, so a forged count cannot over-allocate.
     if count > rest.len() / 4 {
-        return Err(bad("more commands than bytes"));
+        return Err(malformed("more commands than bytes"));
     }
     let mut commands = Vec::with_capacity(count);
     for _ in 0..count {
-        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(|| bad("cut short"))?;
+        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(|| malformed("cut short"))?;
         let len = u32::from_le_bytes(*len) as usize;
-        let body = after.get(..len).ok_or_else(|| bad("cut short"))?;
+        let body = after.get(..len).ok_or_else(|| malformed("cut short"))?;
         commands.push(codec::decode(body).map_err(|error| MalformedBatch(error.to_string()))?);
         rest = &after[len..];
     }
     if !rest.is_empty() {
-        return Err(bad("bytes left over"));
+        return Err(malformed("bytes left over"));
     }
     Ok(commands)
 }
@@ -238,10 +239,10 @@ impl BatchWriter {
     }
 
     /// For the next batch, without what this one wrote; `None` where its place is too large.
-    pub(crate) fn reused(mut self) -> Option<Self> {
+    pub(crate) fn recycle(mut self) -> Option<Self> {
         self.bytes.truncate(BATCH_HEADER_BYTES);
         self.count = 0;
-        (self.bytes.capacity() <= WRITER_BYTES_KEPT).then_some(self)
+        (self.bytes.capacity() <= WRITER_CAPACITY_MAX).then_some(self)
     }
 }
 
@@ -289,9 +290,9 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_batch_decode_to_its_commands() {
+    fn commands_round_trip() {
         let commands = vec![put("a"), Command::Noop, put("b")];
-        let batch = Batch::of(commands.clone());
+        let batch = Batch::from_commands(commands.clone());
         assert_eq!(batch.len(), 3);
         let copy = Batch::from_bytes(batch.bytes().clone());
         assert_eq!(copy.take_commands().unwrap(), commands);
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_id_survives_encoding() {
+    fn batch_id_round_trips() {
         let id = BatchId { node: 7, incarnation: u64::MAX, sequence: 3 };
         let batch = Batch::from_bytes(BatchWriter::default().finish(id));
         assert_eq!(batch.id(), Some(id));
@@ -308,33 +309,33 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_writer_keeps_nothing_of_the_batch_before_but_its_place() {
+    fn recycled_writer_starts_empty() {
         let (first, second) = (vec![put("a"), put("b")], vec![put("c")]);
         let mut writer = BatchWriter::default();
-        let mut batch_of = |commands: &[Command]| {
+        let mut encode_batch = |commands: &[Command]| {
             commands.iter().for_each(|command| writer.push(&codec::encode(command)));
             let bytes = writer.finish(BatchId::default());
-            writer = std::mem::take(&mut writer).reused().expect("a small one");
+            writer = std::mem::take(&mut writer).recycle().expect("a small one");
             Batch::from_bytes(bytes)
         };
-        let batches = [batch_of(&first), batch_of(&second)];
+        let batches = [encode_batch(&first), encode_batch(&second)];
         assert_eq!(batches[0].take_commands().unwrap(), first);
         assert_eq!(batches[1].take_commands().unwrap(), second);
-        writer.push(&vec![0; WRITER_BYTES_KEPT]);
-        assert!(writer.reused().is_none());
+        writer.push(&vec![0; WRITER_CAPACITY_MAX]);
+        assert!(writer.recycle().is_none());
     }
 
     proptest! {
         #[test]
-        fn no_bytes_make_decoding_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = Batch::from_bytes(bytes.into()).take_commands();
         }
 
         #[test]
-        fn a_changed_byte_never_panics(at in 0usize..80, to in any::<u8>()) {
-            let mut bytes = Batch::of(vec![put("a"), put("b")]).bytes().to_vec();
-            let at = at % bytes.len();
-            bytes[at] = to;
+        fn corrupt_byte_never_panics(index in 0usize..80, byte in any::<u8>()) {
+            let mut bytes = Batch::from_commands(vec![put("a"), put("b")]).bytes().to_vec();
+            let index = index % bytes.len();
+            bytes[index] = byte;
             let _ = Batch::from_bytes(bytes.into()).take_commands();
         }
     }

@@ -17,7 +17,7 @@ use tripod_storage::codec;
 
 use crate::{
     error::{CallError, ReadError},
-    row,
+    record,
     transport::Lane,
     types::{Entry, LogId, NodeId, TypeConfig, Vote},
 };
@@ -75,8 +75,8 @@ impl Status {
 }
 
 /// What a member that was refused by member `id` should know.
-pub(crate) fn refusal(status: Status, id: NodeId) -> io::Error {
-    let why = match status {
+pub(crate) fn rejection_error(status: Status, id: NodeId) -> io::Error {
+    let reason = match status {
         Status::WrongCluster => {
             "it belongs to another cluster. Either the members were started with different --initial-cluster or \
              --initial-cluster-token, or this one was to join with --initial-cluster-state=existing: start it so, \
@@ -90,7 +90,7 @@ pub(crate) fn refusal(status: Status, id: NodeId) -> io::Error {
         Status::Busy => "it has too many peer connections",
         Status::Accepted | Status::Unknown => "it did not say why",
     };
-    io::Error::new(io::ErrorKind::ConnectionRefused, format!("member {id:x} refused: {why}"))
+    io::Error::new(io::ErrorKind::ConnectionRefused, format!("member {id:x} refused: {reason}"))
 }
 
 /// Bytes that are not what the protocol says.
@@ -107,29 +107,29 @@ impl From<Malformed> for io::Error {
 impl Hello {
     pub(crate) fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut out = [0; HELLO_BYTES];
-        let mut at = &mut out[..];
-        at.put_slice(&MAGIC);
-        at.put_u16_le(self.version);
-        at.put_u8(self.lane.to_byte());
-        at.put_u8(0);
-        at.put_u64_le(self.cluster_id);
-        at.put_u64_le(self.from);
-        at.put_u64_le(self.to);
-        seal(&mut out);
+        let mut cursor = &mut out[..];
+        cursor.put_slice(&MAGIC);
+        cursor.put_u16_le(self.version);
+        cursor.put_u8(self.lane.to_byte());
+        cursor.put_u8(0);
+        cursor.put_u64_le(self.cluster_id);
+        cursor.put_u64_le(self.from);
+        cursor.put_u64_le(self.to);
+        write_checksum(&mut out);
         out
     }
 
     pub(crate) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Self, Malformed> {
-        let mut at = unseal(bytes)?;
-        let version = at.get_u16_le();
-        let lane = Lane::from_byte(at.get_u8()).ok_or(Malformed("unknown lane"))?;
-        at.advance(1);
+        let mut cursor = verify_handshake(bytes)?;
+        let version = cursor.get_u16_le();
+        let lane = Lane::from_byte(cursor.get_u8()).ok_or(Malformed("unknown lane"))?;
+        cursor.advance(1);
         Ok(Self {
             version,
             lane,
-            cluster_id: at.get_u64_le(),
-            from: at.get_u64_le(),
-            to: at.get_u64_le(),
+            cluster_id: cursor.get_u64_le(),
+            from: cursor.get_u64_le(),
+            to: cursor.get_u64_le(),
         })
     }
 }
@@ -137,44 +137,44 @@ impl Hello {
 /// Encodes the answer to a greeting.
 pub(crate) fn encode_welcome(status: Status, node_id: NodeId) -> [u8; WELCOME_BYTES] {
     let mut out = [0; WELCOME_BYTES];
-    let mut at = &mut out[..];
-    at.put_slice(&MAGIC);
-    at.put_u16_le(WIRE_VERSION);
+    let mut cursor = &mut out[..];
+    cursor.put_slice(&MAGIC);
+    cursor.put_u16_le(WIRE_VERSION);
     let byte = Status::ALL.iter().find(|(_, other)| *other == status).map_or(u8::MAX, |(b, _)| *b);
-    at.put_u8(byte);
-    at.put_u8(0);
-    at.put_u64_le(node_id);
-    seal(&mut out);
+    cursor.put_u8(byte);
+    cursor.put_u8(0);
+    cursor.put_u64_le(node_id);
+    write_checksum(&mut out);
     out
 }
 
 /// Reads the answer to a greeting: status and the receiver's id.
 pub(crate) fn decode_welcome(bytes: &[u8; WELCOME_BYTES]) -> Result<(Status, NodeId), Malformed> {
-    let mut at = unseal(bytes)?;
-    at.advance(2);
-    let byte = at.get_u8();
+    let mut cursor = verify_handshake(bytes)?;
+    cursor.advance(2);
+    let byte = cursor.get_u8();
     let status = Status::ALL.iter().find(|(b, _)| *b == byte).map_or(Status::Unknown, |(_, s)| *s);
-    at.advance(1);
-    Ok((status, at.get_u64_le()))
+    cursor.advance(1);
+    Ok((status, cursor.get_u64_le()))
 }
 
 /// What a member of etcd answers to a greeting is HTTP.
-const HTTP_THERE: &str = "an HTTP server answers there, such as etcd; members of etcd and of Tripod form no \
+const HTTP_PEER_ERROR: &str = "an HTTP server answers there, such as etcd; members of etcd and of Tripod form no \
                           cluster: move over by a snapshot";
 
 /// Puts the checksum into the last four bytes.
-fn seal(out: &mut [u8]) {
+fn write_checksum(out: &mut [u8]) {
     let end = out.len() - 4;
     let crc = crc32c::crc32c(&out[..end]);
     out[end..].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Checks magic and checksum; returns what is between them.
-fn unseal(bytes: &[u8]) -> Result<&[u8], Malformed> {
+fn verify_handshake(bytes: &[u8]) -> Result<&[u8], Malformed> {
     let (body, mut crc) = bytes.split_at(bytes.len() - 4);
     if !body.starts_with(&MAGIC) {
         let is_http = body.starts_with(b"HTTP/");
-        return Err(Malformed(if is_http { HTTP_THERE } else { "not a peer connection" }));
+        return Err(Malformed(if is_http { HTTP_PEER_ERROR } else { "not a peer connection" }));
     }
     if crc32c::crc32c(body) != crc.get_u32_le() {
         return Err(Malformed("checksum of the greeting"));
@@ -285,42 +285,42 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Part of a frame has arrived.
-    pub(crate) fn is_inside_frame(&self) -> bool {
+    pub(crate) fn has_partial_frame(&self) -> bool {
         !self.buffer.is_empty()
     }
 }
 
 /// Envelope of AppendEntries; the rows follow it in the frame.
 #[derive(Debug, Serialize, Deserialize)]
-struct AppendHead {
+struct AppendHeader {
     vote: Vote,
     prev_log_id: Option<LogId>,
     leader_commit: Option<LogId>,
     /// Length of each row.
-    rows: Vec<u32>,
+    record_lens: Vec<u32>,
 }
 
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 
 /// The frame of an AppendEntries request.
 pub(crate) fn encode_append(id: u64, request: &AppendRequest) -> Result<BytesMut, Malformed> {
-    let rows: Vec<_> = request.entries.iter().map(row::encode).collect();
-    let lens = rows
+    let records: Vec<_> = request.entries.iter().map(record::encode).collect();
+    let lens = records
         .iter()
-        .map(|row| u32::try_from(row.len()).map_err(|_| Malformed("entry is too long")))
+        .map(|record| u32::try_from(record.len()).map_err(|_| Malformed("entry is too long")))
         .collect::<Result<_, _>>()?;
-    let head = codec::encode(&AppendHead {
+    let header = codec::encode(&AppendHeader {
         vote: request.vote,
         prev_log_id: request.prev_log_id,
         leader_commit: request.leader_commit,
-        rows: lens,
+        record_lens: lens,
     });
-    let head_len = u32::try_from(head.len()).map_err(|_| Malformed("too many entries"))?;
-    let head_len = head_len.to_le_bytes();
-    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 + 2 * rows.len());
-    parts.extend([&head_len[..], &head[..]]);
-    for row in &rows {
-        parts.extend([&row.header[..], &row.payload[..]]);
+    let header_len = u32::try_from(header.len()).map_err(|_| Malformed("too many entries"))?;
+    let header_len = header_len.to_le_bytes();
+    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 + 2 * records.len());
+    parts.extend([&header_len[..], &header[..]]);
+    for record in &records {
+        parts.extend([&record.header[..], &record.payload[..]]);
     }
     encode_frame(kind::APPEND, id, &parts)
 }
@@ -330,49 +330,49 @@ pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendRequest, Malformed>
     if body.len() < 4 {
         return Err(Malformed("append cut short"));
     }
-    let head_len = body.get_u32_le() as usize;
-    if head_len > body.len() {
+    let header_len = body.get_u32_le() as usize;
+    if header_len > body.len() {
         return Err(Malformed("append cut short"));
     }
-    let head: AppendHead =
-        codec::decode(&body.split_to(head_len)).map_err(|_| Malformed("append envelope"))?;
-    let mut entries: Vec<Entry> = Vec::with_capacity(head.rows.len());
-    check(Some(&head.vote), [head.prev_log_id, head.leader_commit])?;
-    let first = head.prev_log_id.map_or(0, |log_id| log_id.index + 1);
-    for (index, len) in (first..).zip(head.rows) {
+    let header: AppendHeader =
+        codec::decode(&body.split_to(header_len)).map_err(|_| Malformed("append envelope"))?;
+    let mut entries: Vec<Entry> = Vec::with_capacity(header.record_lens.len());
+    check_bounds(Some(&header.vote), [header.prev_log_id, header.leader_commit])?;
+    let first = header.prev_log_id.map_or(0, |log_id| log_id.index + 1);
+    for (index, len) in (first..).zip(header.record_lens) {
         let len = len as usize;
         if len > body.len() {
             return Err(Malformed("append cut short"));
         }
-        let entry = row::decode(body.split_to(len)).map_err(|_| Malformed("log entry"))?;
+        let entry = record::decode(body.split_to(len)).map_err(|_| Malformed("log entry"))?;
         if entry.log_id.index != index {
             return Err(Malformed("entries out of order"));
         }
-        check(None, [Some(entry.log_id)])?;
+        check_bounds(None, [Some(entry.log_id)])?;
         entries.push(entry);
     }
     if !body.is_empty() {
         return Err(Malformed("bytes left over"));
     }
     Ok(AppendRequest {
-        vote: head.vote,
-        prev_log_id: head.prev_log_id,
-        leader_commit: head.leader_commit,
+        vote: header.vote,
+        prev_log_id: header.prev_log_id,
+        leader_commit: header.leader_commit,
         entries,
     })
 }
 
 /// Terms and indexes above this are refused: nobody gets there, and consensus adds to them.
-const NUMBER_MAX: u64 = u64::MAX / 4;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX / 4;
 
 /// Refuses terms and indexes that could overflow.
-pub(crate) fn check(
+pub(crate) fn check_bounds(
     vote: Option<&Vote>,
     log_ids: impl IntoIterator<Item = Option<LogId>>,
 ) -> Result<(), Malformed> {
     let mut numbers = log_ids.into_iter().flatten().flat_map(|id| [id.leader_id.term, id.index]);
     let term = vote.map_or(0, |vote| vote.leader_id.term);
-    if term > NUMBER_MAX || numbers.any(|number| number > NUMBER_MAX) {
+    if term > TERM_OR_INDEX_MAX || numbers.any(|number| number > TERM_OR_INDEX_MAX) {
         return Err(Malformed("a term or index out of range"));
     }
     Ok(())
@@ -382,7 +382,7 @@ pub(crate) fn check(
 pub(crate) fn decode_vote(body: &[u8]) -> Result<VoteRequest<TypeConfig>, Malformed> {
     let request: VoteRequest<TypeConfig> =
         codec::decode(body).map_err(|_| Malformed("vote request"))?;
-    check(Some(&request.vote), [request.last_log_id])?;
+    check_bounds(Some(&request.vote), [request.last_log_id])?;
     Ok(request)
 }
 
@@ -390,7 +390,7 @@ pub(crate) fn decode_vote(body: &[u8]) -> Result<VoteRequest<TypeConfig>, Malfor
 pub(crate) fn decode_transfer(body: &[u8]) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
     let request: TransferLeaderRequest<TypeConfig> =
         codec::decode(body).map_err(|_| Malformed("transfer request"))?;
-    check(Some(request.from_leader()), [request.last_log_id().copied()])?;
+    check_bounds(Some(request.from_leader()), [request.last_log_id().copied()])?;
     Ok(request)
 }
 
@@ -430,7 +430,7 @@ impl From<Result<u64, ReadError>> for ReadIndexReply {
 /// Answer to a generic call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CallReply {
-    Answer(Bytes),
+    Response(Bytes),
     NotLeader,
     UnknownKind,
     TooLarge,
@@ -441,7 +441,7 @@ impl CallReply {
     /// `Ok(None)`: ask the leader.
     pub(crate) fn into_result(self, kind: u8) -> Result<Option<Bytes>, CallError> {
         match self {
-            Self::Answer(bytes) => Ok(Some(bytes)),
+            Self::Response(bytes) => Ok(Some(bytes)),
             Self::NotLeader => Ok(None),
             Self::UnknownKind => Err(CallError::UnknownKind(kind)),
             Self::TooLarge => Err(CallError::TooLarge),
@@ -470,14 +470,14 @@ mod tests {
                 Entry { log_id: log_id(2, 5), payload: Payload::Blank },
                 Entry {
                     log_id: log_id(2, 6),
-                    payload: Payload::Normal(Batch::of(vec![Command::Noop])),
+                    payload: Payload::Normal(Batch::from_commands(vec![Command::Noop])),
                 },
             ],
         }
     }
 
     #[test]
-    fn greeting_and_answer_survive_encoding() {
+    fn handshake_round_trips() {
         let hello = Hello { version: 1, lane: Lane::Forward, cluster_id: 9, from: 1, to: 2 };
         assert_eq!(Hello::decode(&hello.encode()).unwrap(), hello);
         let (status, id) = decode_welcome(&encode_welcome(Status::Removed, 7)).unwrap();
@@ -485,17 +485,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn append_survives_a_stream_cut_anywhere() {
+    async fn append_decodes_when_split_at_any_offset() {
         let bytes = encode_append(3, &request()).unwrap();
-        for cut in 0..bytes.len() {
-            let (mut near, far) = tokio::io::duplex(16);
+        for split in 0..bytes.len() {
+            let (mut client, server) = tokio::io::duplex(16);
             let bytes = bytes.clone();
             let writer = tokio::spawn(async move {
                 use tokio::io::AsyncWriteExt;
-                near.write_all(&bytes[..cut]).await.unwrap();
-                near.write_all(&bytes[cut..]).await.unwrap();
+                client.write_all(&bytes[..split]).await.unwrap();
+                client.write_all(&bytes[split..]).await.unwrap();
             });
-            let frame = FrameReader::new(far).next().await.unwrap().unwrap();
+            let frame = FrameReader::new(server).next().await.unwrap().unwrap();
             assert_eq!((frame.kind, frame.id), (kind::APPEND, 3));
             let decoded = decode_append(frame.body).unwrap();
             assert_eq!(decoded.entries, request().entries);
@@ -505,7 +505,7 @@ mod tests {
 
     /// CVE-2020-15106, for what peers send.
     #[tokio::test]
-    async fn a_forged_length_neither_allocates_nor_passes() {
+    async fn rejects_forged_length_without_allocating() {
         let mut forged = BytesMut::new();
         forged.put_u32_le(u32::MAX);
         forged.put_bytes(0, 64);
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_noticed() {
+    fn detects_flipped_bit() {
         let bytes = encode_append(3, &request()).unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -533,15 +533,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_decoding_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn decoding_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             decode_untrusted(&bytes);
         }
 
         #[test]
-        fn no_change_of_an_append_makes_decoding_panic(at in 0usize..200, to in any::<u8>()) {
+        fn corrupt_append_never_panics(index in 0usize..200, byte in any::<u8>()) {
             let mut bytes = encode_append(3, &request()).unwrap()[FRAME_HEADER_BYTES..].to_vec();
-            let at = at % bytes.len();
-            bytes[at] = to;
+            let index = index % bytes.len();
+            bytes[index] = byte;
             decode_untrusted(&bytes);
         }
     }

@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-use common::{Cluster, environment, eventually, get, put};
-use tripod_raft::Node;
+use common::{Cluster, env_u64, eventually, get, put};
+use tripod_raft::RaftNode;
 
 /// xorshift: the faults of a seed are the same everywhere.
 struct Random(u64);
@@ -32,12 +32,12 @@ impl Random {
     }
 }
 
-type Nodes = Arc<Mutex<BTreeMap<u64, Node>>>;
+type Nodes = Arc<Mutex<BTreeMap<u64, RaftNode>>>;
 
 /// What one client wrote, each time a key of its own: a write without an answer may take effect
 /// at any later time, so it must not overwrite an acknowledged one.
 #[derive(Default)]
-struct Written {
+struct WriteHistory {
     acknowledged: Vec<u64>,
     attempted: u64,
 }
@@ -51,7 +51,7 @@ async fn client(
     id: u64,
     nodes: Nodes,
     stop: Arc<AtomicBool>,
-    written: Arc<Mutex<Written>>,
+    history: Arc<Mutex<WriteHistory>>,
     reads: Arc<AtomicU64>,
 ) {
     let mut member = id;
@@ -63,13 +63,13 @@ async fn client(
             continue;
         };
         let next = {
-            let mut written = written.lock().unwrap();
-            written.attempted += 1;
-            written.attempted
+            let mut history = history.lock().unwrap();
+            history.attempted += 1;
+            history.attempted
         };
         let put = node.propose(put(&key(id, next), "x"));
         if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_secs(2), put).await {
-            written.lock().unwrap().acknowledged.push(next);
+            history.lock().unwrap().acknowledged.push(next);
         } else {
             continue;
         }
@@ -85,11 +85,11 @@ async fn client(
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_cuts_crashes_and_lag() {
-    let seed = environment("CHAOS_SEED", 1);
-    let seconds = environment("CHAOS_SECONDS", 15);
+async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
+    let seed = env_u64("CHAOS_SEED", 1);
+    let seconds = env_u64("CHAOS_SECONDS", 15);
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    let mut cluster = Cluster::tuned(3, seed, |config| {
+    let mut cluster = Cluster::with_config(3, seed, |config| {
         config.snapshot_count = 200;
         config.snapshot_catchup_entries = 50;
         config.flush_interval_ms = 50;
@@ -103,26 +103,26 @@ async fn acknowledged_writes_survive_cuts_crashes_and_lag() {
     let reads = Arc::new(AtomicU64::new(0));
     let mut clients = Vec::new();
     for id in 1..=8 {
-        let written = Arc::<Mutex<Written>>::default();
+        let history = Arc::<Mutex<WriteHistory>>::default();
         let task =
-            tokio::spawn(client(id, nodes.clone(), stop.clone(), written.clone(), reads.clone()));
-        clients.push((id, written, task));
+            tokio::spawn(client(id, nodes.clone(), stop.clone(), history.clone(), reads.clone()));
+        clients.push((id, history, task));
     }
 
-    let until = tokio::time::Instant::now() + Duration::from_secs(seconds);
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
     let mut counts = [0; 5];
     let mut leaders = 0;
-    while tokio::time::Instant::now() < until {
+    while tokio::time::Instant::now() < deadline {
         let victim = random.below(3) + 1;
         let others: Vec<u64> = (1..=3).filter(|id| *id != victim).collect();
         let kind = random.below(5);
         counts[usize::try_from(kind).unwrap()] += 1;
         let pause = Duration::from_millis(200 + random.below(2_500));
         match kind {
-            0 => cluster.network.cut(&[victim], &others),
-            1 => cluster.network.cut_one_way(victim, others[0]),
+            0 => cluster.network.partition(&[victim], &others),
+            1 => cluster.network.partition_one_way(victim, others[0]),
             2 => cluster.network.set_delay(Duration::ZERO, Duration::from_millis(30)),
-            3 => cluster.network.set_breaks(20_000),
+            3 => cluster.network.set_reset_rate(20_000),
             _ => {
                 nodes.lock().unwrap().remove(&victim);
                 cluster.kill(victim).await;
@@ -131,7 +131,7 @@ async fn acknowledged_writes_survive_cuts_crashes_and_lag() {
         tokio::time::sleep(pause).await;
         cluster.network.heal();
         cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
-        cluster.network.set_breaks(0);
+        cluster.network.set_reset_rate(0);
         if kind == 4 {
             cluster.start(victim);
             nodes.lock().unwrap().insert(victim, cluster.node(victim));
@@ -146,20 +146,20 @@ async fn acknowledged_writes_survive_cuts_crashes_and_lag() {
     node.propose(put("end", "x")).await.unwrap();
     node.read_index().await.unwrap();
     let (mut acknowledged, mut attempted) = (0, 0);
-    for (id, written, task) in clients {
+    for (id, history, task) in clients {
         task.await.unwrap();
-        let written = written.lock().unwrap();
-        for &number in &written.acknowledged {
+        let history = history.lock().unwrap();
+        for &number in &history.acknowledged {
             assert!(get(&node, &key(id, number)).is_some(), "lost: {}", key(id, number));
         }
-        acknowledged += written.acknowledged.len();
-        attempted += written.attempted;
+        acknowledged += history.acknowledged.len();
+        attempted += history.attempted;
     }
-    let hash = |node: &Node| node.state().read().hash_kv(0).unwrap().unwrap();
+    let hash = |node: &RaftNode| node.state().read().hash_kv(0).unwrap().unwrap();
     eventually("all members hold the same", || {
-        let mut all = cluster.nodes().map(|(_, node)| hash(node));
-        let first = all.next()?;
-        all.all(|other| other == first).then_some(())
+        let mut hashes = cluster.nodes().map(|(_, node)| hash(node));
+        let first = hashes.next()?;
+        hashes.all(|other| other == first).then_some(())
     })
     .await;
     let terms = node.status().term;

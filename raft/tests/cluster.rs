@@ -9,13 +9,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{Cluster, eventually, get, put};
 use tripod_raft::{
-    Bootstrap, CallError, Config, Leads, MemberError, Node, Peer, ProposeError, ReadError,
+    Bootstrap, CallError, Config, LeaderState, MemberError, Peer, ProposeError, RaftNode,
+    ReadError,
     testing::{TcpTransport, TestNetwork, serve_tcp},
 };
 use tripod_storage::engine::DiskEngine;
 
 #[tokio::test]
-async fn one_member_applies_and_reads_what_it_was_told() {
+async fn single_member_persists_writes_across_restarts() {
     let mut cluster = Cluster::new(1, 1).await;
     let node = cluster.node(1);
     node.wait_leader(Duration::from_secs(5)).await.unwrap();
@@ -42,7 +43,7 @@ async fn one_member_applies_and_reads_what_it_was_told() {
 
 /// Whoever asks all members right after a start must not find none.
 #[tokio::test]
-async fn a_member_that_starts_again_knows_its_cluster_at_once() {
+async fn restarted_member_knows_membership_immediately() {
     let mut cluster = Cluster::new(3, 1).await;
     cluster.node(1).propose(put("a", "1")).await.unwrap();
     for _ in 0..20 {
@@ -54,7 +55,7 @@ async fn a_member_that_starts_again_knows_its_cluster_at_once() {
 }
 
 #[tokio::test]
-async fn three_members_take_writes_anywhere_and_go_on_without_their_leader() {
+async fn any_member_accepts_writes_and_cluster_survives_leader_crash() {
     let mut cluster = Cluster::new(3, 2).await;
     let leader = cluster.leader().await;
     for id in 1..=3 {
@@ -66,39 +67,40 @@ async fn three_members_take_writes_anywhere_and_go_on_without_their_leader() {
     }
     cluster.kill(leader).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     cluster.node(others[0]).propose(put("after", "y")).await.unwrap();
-    let gap = begun.elapsed();
+    let gap = started.elapsed();
     assert!(gap < Duration::from_secs(4), "writes went on after {gap:?}");
     let other = cluster.node(others[1]);
     other.read_index().await.unwrap();
     assert_eq!(get(&other, "after"), Some("y".into()));
     cluster.start(leader);
-    let back = cluster.node(leader);
-    back.read_index().await.unwrap();
-    assert_eq!(get(&back, "after"), Some("y".into()));
+    let restarted = cluster.node(leader);
+    restarted.read_index().await.unwrap();
+    assert_eq!(get(&restarted, "after"), Some("y".into()));
     cluster.shutdown().await;
 }
 
 /// Writes `count` values under numbered keys, many at a time.
-async fn fill(node: &Node, prefix: &str, count: u64) {
+async fn fill(node: &RaftNode, prefix: &str, count: u64) {
     let submitter = node.submitter();
     let driver = tokio::spawn(submitter.drive());
-    let puts: Vec<_> =
-        (0..count).map(|at| submitter.propose(put(&format!("{prefix}{at}"), "filled"))).collect();
+    let puts: Vec<_> = (0..count)
+        .map(|index| submitter.propose(put(&format!("{prefix}{index}"), "filled")))
+        .collect();
     for put in puts {
         put.await.unwrap();
     }
     driver.abort();
 }
 
-fn hash(node: &Node) -> (u32, i64) {
+fn hash(node: &RaftNode) -> (u32, i64) {
     let (hash, revision, _) = node.state().read().hash_kv(0).unwrap().unwrap();
     (hash, revision)
 }
 
 /// Waits until all running members hold the same.
-async fn agree(cluster: &Cluster) {
+async fn wait_converged(cluster: &Cluster) {
     let leader = cluster.leader().await;
     cluster.node(leader).propose(put("agreed", "now")).await.unwrap();
     eventually("all members hold the same", || {
@@ -110,41 +112,43 @@ async fn agree(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn a_follower_away_while_the_log_was_cut_catches_up_by_snapshot() {
-    let mut cluster = Cluster::tuned(3, 3, |config| {
+async fn follower_behind_purged_log_catches_up_by_snapshot() {
+    let mut cluster = Cluster::with_config(3, 3, |config| {
         config.snapshot_count = 50;
         config.snapshot_catchup_entries = 10;
         config.batches_in_flight = 1;
     })
     .await;
     let leader = cluster.leader().await;
-    let away = if leader == 3 { 2 } else { 3 };
+    let offline = if leader == 3 { 2 } else { 3 };
     fill(&cluster.node(leader), "before-", 10).await;
-    cluster.kill(away).await;
+    cluster.kill(offline).await;
     let node = cluster.node(leader);
     // One entry each: the log is cut by entries, not by bytes.
-    for at in 0..300 {
-        node.propose(put(&format!("while-away-{at}"), "x")).await.unwrap();
+    for index in 0..300 {
+        node.propose(put(&format!("while-away-{index}"), "x")).await.unwrap();
     }
-    cluster.start(away);
-    let back = cluster.node(away);
-    eventually("a snapshot is installed", || (back.metrics().snapshots_received > 0).then_some(()))
-        .await;
-    back.read_index().await.unwrap();
-    assert_eq!(get(&back, "while-away-299"), Some("x".into()));
-    assert_eq!(get(&back, "before-0"), Some("filled".into()));
+    cluster.start(offline);
+    let restarted = cluster.node(offline);
+    eventually("a snapshot is installed", || {
+        (restarted.metrics().snapshots_received > 0).then_some(())
+    })
+    .await;
+    restarted.read_index().await.unwrap();
+    assert_eq!(get(&restarted, "while-away-299"), Some("x".into()));
+    assert_eq!(get(&restarted, "before-0"), Some("filled".into()));
     // What was installed survives a crash, and the member goes on from there.
-    drop(back);
-    cluster.kill(away).await;
-    cluster.start(away);
-    cluster.node(away).read_index().await.unwrap();
-    assert_eq!(get(&cluster.node(away), "while-away-299"), Some("x".into()));
-    agree(&cluster).await;
+    drop(restarted);
+    cluster.kill(offline).await;
+    cluster.start(offline);
+    cluster.node(offline).read_index().await.unwrap();
+    assert_eq!(get(&cluster.node(offline), "while-away-299"), Some("x".into()));
+    wait_converged(&cluster).await;
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn members_are_added_promoted_and_removed_for_ever() {
+async fn adds_promotes_and_removes_members() {
     let mut cluster = Cluster::new(1, 4).await;
     let first = cluster.node(1);
     first.wait_leader(Duration::from_secs(5)).await.unwrap();
@@ -163,7 +167,7 @@ async fn members_are_added_promoted_and_removed_for_ever() {
     assert!(second.status().is_learner);
     assert!(first.status().members[&2].is_learner);
     // Asked on the learner, done by the leader.
-    until_ok("promote", || second.promote(2)).await;
+    retry_until_ok("promote", || second.promote(2)).await;
     assert_eq!(first.promote(2).await, Err(MemberError::NotLearner));
     eventually("the second member votes", || (!second.status().is_learner).then_some(())).await;
     first.read_index().await.unwrap();
@@ -179,7 +183,7 @@ async fn members_are_added_promoted_and_removed_for_ever() {
         (status.members.len() == 3 && !status.is_learner).then_some(())
     })
     .await;
-    agree(&cluster).await;
+    wait_converged(&cluster).await;
 
     first.remove(2).await.unwrap();
     assert_eq!(first.remove(2).await, Err(MemberError::NotFound));
@@ -205,43 +209,50 @@ async fn members_are_added_promoted_and_removed_for_ever() {
 }
 
 /// Repeats a change until it is accepted.
-async fn until_ok<F: Future<Output = Result<(), MemberError>>>(what: &str, make: impl Fn() -> F) {
+async fn retry_until_ok<F: Future<Output = Result<(), MemberError>>>(
+    description: &str,
+    change: impl Fn() -> F,
+) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
-        match make().await {
+        match change().await {
             Ok(()) => return,
-            Err(error) if tokio::time::Instant::now() > deadline => panic!("{what}: {error}"),
+            Err(error) if tokio::time::Instant::now() > deadline => {
+                panic!("{description}: {error}")
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
 #[tokio::test]
-async fn leadership_moves_on_request_and_only_to_who_can_take_it() {
+async fn leadership_transfers_only_to_ready_voter() {
     let mut cluster = Cluster::new(3, 5).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let mut old = cluster.node(leader).leadership();
-    let Some(Leads::Yes { term }) = old.next().await else { panic!("it leads") };
+    let Some(LeaderState::Leader { term }) = old.next().await else { panic!("it leads") };
     let mut new = cluster.node(others[1]).leadership();
-    assert_eq!(new.next().await, Some(Leads::No));
+    assert_eq!(new.next().await, Some(LeaderState::NotLeader));
     let load = {
         let node = cluster.node(leader);
         tokio::spawn(async move {
-            for at in 0..300 {
-                if let Err(error) = node.propose(put(&format!("load-{at}"), "x")).await {
-                    return Err((at, error));
+            for index in 0..300 {
+                if let Err(error) = node.propose(put(&format!("load-{index}"), "x")).await {
+                    return Err((index, error));
                 }
             }
             Ok(())
         })
     };
     // Asked on a follower while writes go on.
-    until_ok("transfer", || async { cluster.node(others[0]).transfer_leader(others[1]).await })
-        .await;
+    retry_until_ok("transfer", || async {
+        cluster.node(others[0]).transfer_leader(others[1]).await
+    })
+    .await;
     assert_eq!(cluster.leader().await, others[1]);
-    assert_eq!(old.next().await, Some(Leads::No));
-    let Some(Leads::Yes { term: later }) = new.next().await else { panic!("it leads") };
+    assert_eq!(old.next().await, Some(LeaderState::NotLeader));
+    let Some(LeaderState::Leader { term: later }) = new.next().await else { panic!("it leads") };
     assert!(later > term);
     load.await.unwrap().unwrap();
     let new_leader = cluster.node(others[1]);
@@ -249,8 +260,8 @@ async fn leadership_moves_on_request_and_only_to_who_can_take_it() {
 
     cluster.kill(others[0]).await;
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    let refused = new_leader.transfer_leader(others[0]).await;
-    assert!(matches!(refused, Err(MemberError::TransfereeNotReady(_))), "{refused:?}");
+    let rejected = new_leader.transfer_leader(others[0]).await;
+    assert!(matches!(rejected, Err(MemberError::TransfereeNotReady(_))), "{rejected:?}");
     // Refusing did not disturb the leader.
     new_leader.propose(put("undisturbed", "x")).await.unwrap();
     assert_eq!(new_leader.leader(), Some(others[1]));
@@ -258,13 +269,13 @@ async fn leadership_moves_on_request_and_only_to_who_can_take_it() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_serves_no_linearizable_read() {
+async fn partitioned_leader_serves_no_linearizable_reads() {
     let cluster = Cluster::new(3, 6).await;
     let old = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
     let deposed = cluster.node(old);
     deposed.propose(put("x", "old")).await.unwrap();
-    cluster.network.cut(&[old], &others);
+    cluster.network.partition(&[old], &others);
     // Begun while it still believes to lead: must wait, whatever happens.
     let read = tokio::spawn({
         let node = deposed.clone();
@@ -292,47 +303,51 @@ async fn a_leader_that_is_cut_off_serves_no_linearizable_read() {
         next.read_index().await.unwrap();
         assert_eq!(get(&next, "lost"), Some("x".into()));
     }
-    agree(&cluster).await;
+    wait_converged(&cluster).await;
     cluster.shutdown().await;
 }
 
 /// Over a long way a heartbeat is answered after the next one has left.
 #[tokio::test]
-async fn members_far_from_each_other_serve_after_a_pause() {
+async fn high_latency_cluster_serves_after_idle_period() {
     let cluster = Cluster::new(3, 31).await;
     let leader = cluster.leader().await;
     cluster.network.set_delay(Duration::from_millis(75), Duration::from_millis(75));
     for pause in [0, 2, 2] {
         tokio::time::sleep(Duration::from_secs(pause)).await;
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         cluster.node(leader).propose(put("a", "1")).await.unwrap();
         cluster.node(leader).read_index().await.unwrap();
-        assert!(began.elapsed() < Duration::from_secs(4), "after {pause} s: {:?}", began.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(4),
+            "after {pause} s: {:?}",
+            started.elapsed()
+        );
     }
     cluster.shutdown().await;
 }
 
 /// Its log has a disk of its own, and goes on.
 #[tokio::test]
-async fn a_leader_whose_store_hangs_steps_aside() {
+async fn leader_with_stalled_store_steps_down() {
     let small = |config: &mut Config| {
         (config.flush_bytes, config.flush_bytes_max) = (1, 10_000);
         config.state.cache_bytes = 1 << 20;
     };
-    let cluster = Cluster::tuned(3, 32, small).await;
+    let cluster = Cluster::with_config(3, 32, small).await;
     let leader = cluster.leader().await;
-    let held = cluster.hold_store(leader);
+    let store = cluster.stall_store(leader);
     let other = cluster.node(leader % 3 + 1);
     let (mut longest, end) = (Duration::ZERO, tokio::time::Instant::now() + Duration::from_secs(8));
     while tokio::time::Instant::now() < end {
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         // One that was under way may hear that its leader is gone.
         let _ = other.propose(put("a", &"x".repeat(1_000))).await;
-        longest = longest.max(began.elapsed());
+        longest = longest.max(started.elapsed());
     }
     assert!(longest < Duration::from_secs(6), "writes waited for {longest:?}");
     assert_ne!(other.leader(), Some(leader));
-    held.let_go();
+    store.resume();
     other.propose(put("a", "2")).await.unwrap();
     eventually("the same state", || {
         cluster.nodes().all(|(_, node)| get(node, "a") == Some("2".into())).then_some(())
@@ -343,13 +358,13 @@ async fn a_leader_whose_store_hangs_steps_aside() {
 
 /// A machine was restored from a backup of its disk.
 #[tokio::test]
-async fn a_member_with_an_older_copy_of_its_data_catches_up_and_its_leader_lives() {
+async fn member_with_reverted_log_catches_up_without_crashing_leader() {
     let mut cluster = Cluster::new(3, 33).await;
     let leader = cluster.leader().await;
     let other = leader % 3 + 1;
     fill(&cluster.node(leader), "a", 20).await;
     cluster.kill(other).await;
-    let copy = cluster.copy(other);
+    let copy = cluster.copy_log(other);
     cluster.start(other);
     fill(&cluster.node(leader), "b", 100).await;
     let last = cluster.node(leader).status().last_log_index;
@@ -358,16 +373,16 @@ async fn a_member_with_an_older_copy_of_its_data_catches_up_and_its_leader_lives
     })
     .await;
     cluster.kill(other).await;
-    cluster.put_back(other, &copy);
+    cluster.restore_log(other, &copy);
     cluster.start(other);
     fill(&cluster.node(leader), "c", 10).await;
-    agree(&cluster).await;
+    wait_converged(&cluster).await;
     assert_eq!(cluster.node(leader).leader(), Some(leader));
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_an_unreachable_leader_was_given_holds_nobody_up() {
+async fn requests_to_partitioned_leader_do_not_block_later_ones() {
     let cluster = Cluster::new(3, 11).await;
     let old = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
@@ -376,54 +391,55 @@ async fn what_an_unreachable_leader_was_given_holds_nobody_up() {
     // The leader's word that it is done comes a little after this member's own answer. Cut off, it would take the place
     // of another batch.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    cluster.network.cut(&[old], &others);
-    let begun = tokio::time::Instant::now();
+    cluster.network.partition(&[old], &others);
+    let started = tokio::time::Instant::now();
     // On their way to the old leader, as far as anybody knows, until an election tells otherwise.
-    let mut given = Vec::new();
-    for at in 0..3 {
-        given.push(tokio::spawn(node.propose(put(&format!("given-{at}"), "x"))));
+    let mut writes = Vec::new();
+    for index in 0..3 {
+        writes.push(tokio::spawn(node.propose(put(&format!("given-{index}"), "x"))));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let read = tokio::spawn(node.read_index());
     cluster.node(others[1]).propose(put("after", "x")).await.unwrap();
-    let (wrote, limit) = (begun.elapsed(), Duration::from_secs(4));
+    let (wrote, limit) = (started.elapsed(), Duration::from_secs(4));
     read.await.unwrap().unwrap();
-    let read = begun.elapsed();
+    let read = started.elapsed();
     node.propose(put("after", "y")).await.unwrap();
-    assert!(wrote < limit && read < limit && begun.elapsed() < limit, "{wrote:?} {read:?}");
+    assert!(wrote < limit && read < limit && started.elapsed() < limit, "{wrote:?} {read:?}");
     let mut outcomes = Vec::new();
-    for given in given {
-        outcomes.push(given.await.unwrap().map(|_| ()));
+    for write in writes {
+        outcomes.push(write.await.unwrap().map(|_| ()));
     }
     let lost = Err(ProposeError::LeaderLost);
     assert_eq!(outcomes, [lost.clone(), lost, Ok(())], "two were sent, the third was held");
-    assert!(begun.elapsed() < Duration::from_secs(4), "told after {:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(4), "told after {:?}", started.elapsed());
     cluster.network.heal();
-    agree(&cluster).await;
+    wait_converged(&cluster).await;
     assert_eq!(get(&node, "given-2"), Some("x".into()));
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_read_that_waits_for_a_lost_leader_asks_the_next_one_at_once() {
-    const ELECTION: Duration = Duration::from_secs(3);
-    let slow = |config: &mut Config| config.election_timeout_ms = 1_000 * ELECTION.as_secs();
-    let cluster = Cluster::tuned(3, 11, slow).await;
+async fn pending_read_retries_on_new_leader_immediately() {
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+    let slow =
+        |config: &mut Config| config.election_timeout_ms = 1_000 * ELECTION_TIMEOUT.as_secs();
+    let cluster = Cluster::with_config(3, 11, slow).await;
     let old = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
     let node = cluster.node(others[0]);
     node.read_index().await.unwrap();
-    cluster.network.cut(&[old], &others);
+    cluster.network.partition(&[old], &others);
     // Shortly before the election: an answer of the old leader would be waited for until long after it.
-    tokio::time::sleep(ELECTION * 2 / 3).await;
+    tokio::time::sleep(ELECTION_TIMEOUT * 2 / 3).await;
     let read = tokio::spawn(node.read_index());
     eventually("another one leads", || node.leader().filter(|leader| *leader != old)).await;
-    tokio::time::timeout(ELECTION * 2 / 3, read).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(ELECTION_TIMEOUT * 2 / 3, read).await.unwrap().unwrap().unwrap();
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_member_is_called_where_the_membership_says_it_is_now() {
+async fn peer_url_update_takes_effect_immediately() {
     let mut cluster = Cluster::new(1, 12).await;
     let first = cluster.node(1);
     first.wait_leader(Duration::from_secs(5)).await.unwrap();
@@ -431,38 +447,40 @@ async fn a_member_is_called_where_the_membership_says_it_is_now() {
     cluster.start(2);
     // Until the pause before the next attempt is at its longest.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     first.update_urls(2, TestNetwork::peer(2).peer_urls).await.unwrap();
     first.propose(put("moved", "x")).await.unwrap();
     let second = cluster.node(2);
-    eventually("the learner hears of it", || get(&second, "moved")).await;
-    assert!(begun.elapsed() < Duration::from_millis(700), "after {:?}", begun.elapsed());
+    eventually("the learner applies the write", || get(&second, "moved")).await;
+    assert!(started.elapsed() < Duration::from_millis(700), "after {:?}", started.elapsed());
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn garbage_on_the_peer_port_is_refused_and_disturbs_nobody() {
+async fn rejects_malformed_peer_traffic() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let cluster = Cluster::new(3, 7).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
-    let knock = |bytes: Vec<u8>| {
+    let send_raw = |bytes: Vec<u8>| {
         let node = node.clone();
         async move {
-            let (mut near, far) = tokio::io::duplex(1 << 16);
+            let (mut client, stream) = tokio::io::duplex(1 << 16);
             let server = node.clone();
             node.spawn_on_consensus(move || {
-                Box::pin(async move { server.serve_peer(Box::new(far), Default::default()).await })
+                Box::pin(
+                    async move { server.serve_peer(Box::new(stream), Default::default()).await },
+                )
             })
             .unwrap();
-            near.write_all(&bytes).await.unwrap();
-            let mut answer = Vec::new();
-            let read = near.read_to_end(&mut answer);
+            client.write_all(&bytes).await.unwrap();
+            let mut response = Vec::new();
+            let read = client.read_to_end(&mut response);
             tokio::time::timeout(Duration::from_secs(8), read).await.expect("closed").unwrap();
-            answer
+            response
         }
     };
-    let greeting = |cluster_id: u64, lane: u8, to: u64| {
+    let handshake = |cluster_id: u64, lane: u8, to: u64| {
         let mut hello = b"TRIPODp\n".to_vec();
         hello.extend_from_slice(&1_u16.to_le_bytes());
         hello.extend_from_slice(&[lane, 0]);
@@ -476,36 +494,37 @@ async fn garbage_on_the_peer_port_is_refused_and_disturbs_nobody() {
     let cases = [
         ("http", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n0123456789abcdef".to_vec()),
         ("zeros", vec![0; 4096]),
-        ("half a greeting, then silence", greeting(77, 1, leader)[..20].to_vec()),
-        ("another cluster", greeting(78, 1, leader)),
-        ("another member", greeting(77, 1, 99)),
-        ("unknown lane", greeting(77, 9, leader)),
-        ("a frame that is too long", [greeting(77, 0, leader), vec![0xff; 64]].concat()),
+        ("half a greeting, then silence", handshake(77, 1, leader)[..20].to_vec()),
+        ("another cluster", handshake(78, 1, leader)),
+        ("another member", handshake(77, 1, 99)),
+        ("unknown lane", handshake(77, 9, leader)),
+        ("a frame that is too long", [handshake(77, 0, leader), vec![0xff; 64]].concat()),
         ("a frame with a bad checksum", {
             let frame = [&10_u32.to_le_bytes()[..], &[1; 23]].concat();
-            [greeting(77, 1, leader), frame].concat()
+            [handshake(77, 1, leader), frame].concat()
         }),
         ("an unknown message", {
             let rest = [&[200_u8][..], &7_u64.to_le_bytes()].concat();
             let crc = crc32c::crc32c(&rest);
             let frame = [&0_u32.to_le_bytes()[..], &crc.to_le_bytes(), &rest].concat();
-            [greeting(77, 1, leader), frame].concat()
+            [handshake(77, 1, leader), frame].concat()
         }),
     ];
-    let before = node.metrics().peers_refused;
-    for ((name, bytes), refused) in cases.into_iter().zip(1..) {
-        let answer = knock(bytes).await;
-        assert!(answer.len() <= 24, "{name}: at most a refusal, got {} bytes", answer.len());
-        eventually(name, || (node.metrics().peers_refused >= before + refused).then_some(())).await;
+    let before = node.metrics().peers_rejected;
+    for ((name, bytes), rejected) in cases.into_iter().zip(1..) {
+        let response = send_raw(bytes).await;
+        assert!(response.len() <= 24, "{name}: at most a rejection, got {} bytes", response.len());
+        eventually(name, || (node.metrics().peers_rejected >= before + rejected).then_some(()))
+            .await;
         node.propose(put(name, "x")).await.unwrap();
     }
     assert_eq!(node.leader(), Some(leader), "still the leader");
-    agree(&cluster).await;
+    wait_converged(&cluster).await;
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn calls_reach_the_leader_from_everywhere() {
+async fn any_member_can_call_leader() {
     let cluster = Cluster::new(3, 8).await;
     cluster.leader().await;
     for (&id, node) in cluster.nodes() {
@@ -515,8 +534,8 @@ async fn calls_reach_the_leader_from_everywhere() {
     }
     let leader = cluster.leader().await;
     for (_, node) in cluster.nodes() {
-        let answer = node.call_leader(7, "hello".into()).await.unwrap();
-        assert_eq!(answer, [b"hello", &leader.to_be_bytes()[..]].concat());
+        let response = node.call_leader(7, "hello".into()).await.unwrap();
+        assert_eq!(response, [b"hello", &leader.to_be_bytes()[..]].concat());
         assert_eq!(node.call_leader(8, "x".into()).await, Err(CallError::UnknownKind(8)));
     }
     cluster.shutdown().await;
@@ -524,7 +543,7 @@ async fn calls_reach_the_leader_from_everywhere() {
 
 /// The call began on this member, and it is its successor who knows.
 #[tokio::test]
-async fn a_leader_that_hands_over_asks_the_next_one() {
+async fn leader_call_retries_after_leadership_transfer() {
     let cluster = Cluster::new(3, 11).await;
     let old = cluster.leader().await;
     for (&id, node) in cluster.nodes() {
@@ -538,23 +557,23 @@ async fn a_leader_that_hands_over_asks_the_next_one() {
         });
     }
     let node = cluster.node(old);
-    let asked = node.call_leader(7, "".into());
-    let moved = until_ok("transfer", || node.transfer_leader(old % 3 + 1));
-    let both = async { tokio::join!(asked, moved) };
-    let (answer, ()) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
-    assert_eq!(answer.unwrap(), "known");
+    let call = node.call_leader(7, "".into());
+    let transfer = retry_until_ok("transfer", || node.transfer_leader(old % 3 + 1));
+    let both = async { tokio::join!(call, transfer) };
+    let (response, ()) = tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
+    assert_eq!(response.unwrap(), "known");
     cluster.shutdown().await;
 }
 
 /// Writes share log entries, reads share rounds of confirmations.
 #[tokio::test]
-async fn requests_that_wait_together_travel_together() {
+async fn concurrent_requests_are_batched() {
     const REQUESTS: usize = 400;
     let cluster = Cluster::new(3, 10).await;
     let leader = cluster.node(cluster.leader().await);
     leader.propose(put("first", "x")).await.unwrap();
     let before = (leader.status().applied_index, leader.metrics().read_rounds);
-    let puts = (0..REQUESTS).map(|at| leader.propose(put(&format!("k{at}"), "x")));
+    let puts = (0..REQUESTS).map(|index| leader.propose(put(&format!("k{index}"), "x")));
     futures_util::future::try_join_all(puts).await.unwrap();
     let reads = (0..REQUESTS).map(|_| leader.read_index());
     futures_util::future::try_join_all(reads).await.unwrap();
@@ -567,15 +586,15 @@ async fn requests_that_wait_together_travel_together() {
 }
 
 #[tokio::test]
-async fn dropped_futures_and_refused_requests_leave_nothing_behind() {
+async fn handles_dropped_futures_and_rejected_requests() {
     let cluster = Cluster::new(1, 9).await;
     let node = cluster.node(1);
     node.wait_leader(Duration::from_secs(5)).await.unwrap();
     let submitter = node.submitter();
     let driver = tokio::spawn(submitter.drive());
-    for at in 0..1_000 {
-        let future = submitter.propose(put(&format!("dropped-{at}"), "x"));
-        if at % 3 == 0 {
+    for index in 0..1_000 {
+        let future = submitter.propose(put(&format!("dropped-{index}"), "x"));
+        if index % 3 == 0 {
             drop(future);
         } else {
             drop(tokio::spawn(future));
@@ -596,37 +615,40 @@ async fn dropped_futures_and_refused_requests_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn members_on_tcp_and_disk_restart_from_disk_and_survive_their_leader() {
+async fn tcp_cluster_survives_leader_crash_and_restart() {
     let dir = tempfile::tempdir().unwrap();
     let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses: Vec<_> = (0..3).map(|_| listen().local_addr().unwrap()).collect();
-    let peers: BTreeMap<u64, Peer> =
-        (1..=3).zip(&addresses).map(|(id, at)| (id, Peer::at(format!("tcp://{at}")))).collect();
+    let peers: BTreeMap<u64, Peer> = (1..=3)
+        .zip(&addresses)
+        .map(|(id, address)| (id, Peer::from_url(format!("tcp://{address}"))))
+        .collect();
     let start = |id: u64, bootstrap: Bootstrap| {
-        let folder = dir.path().join(id.to_string());
-        let engine = DiskEngine::open(&folder.join("db")).unwrap();
-        let mut config = Config::new(id, 5, folder);
+        let dir = dir.path().join(id.to_string());
+        let engine = DiskEngine::open(&dir.join("db")).unwrap();
+        let mut config = Config::new(id, 5, dir);
         config.wal_segment_bytes = 1 << 20;
         let hook = Arc::new(|reason: &str| eprintln!("must stop: {reason}"));
         let node =
-            Node::start(config, bootstrap, Arc::new(engine), Arc::new(TcpTransport), hook).unwrap();
-        let at = addresses[usize::try_from(id - 1).unwrap()];
-        let listener = std::net::TcpListener::bind(at).unwrap();
+            RaftNode::start(config, bootstrap, Arc::new(engine), Arc::new(TcpTransport), hook)
+                .unwrap();
+        let address = addresses[usize::try_from(id - 1).unwrap()];
+        let listener = std::net::TcpListener::bind(address).unwrap();
         serve_tcp(&node, listener).unwrap();
         node
     };
-    let mut nodes: BTreeMap<u64, Node> =
+    let mut nodes: BTreeMap<u64, RaftNode> =
         (1..=3).map(|id| (id, start(id, Bootstrap::New { members: peers.clone() }))).collect();
     let leader = nodes[&1].wait_leader(Duration::from_secs(10)).await.unwrap();
     for (id, node) in &nodes {
         node.propose(put(&format!("from-{id}"), "x")).await.unwrap();
     }
     nodes.remove(&leader).unwrap().kill().await;
-    let begun = tokio::time::Instant::now();
-    let rest = nodes.values().next().unwrap().clone();
-    rest.propose(put("after", "x")).await.unwrap();
-    eprintln!("writes went on after {:?}", begun.elapsed());
-    drop(rest);
+    let started = tokio::time::Instant::now();
+    let survivor = nodes.values().next().unwrap().clone();
+    survivor.propose(put("after", "x")).await.unwrap();
+    eprintln!("writes went on after {:?}", started.elapsed());
+    drop(survivor);
     for node in std::mem::take(&mut nodes).into_values() {
         node.shutdown().await;
     }

@@ -16,8 +16,8 @@ use std::{
     time::Duration,
 };
 
-use common::{Cluster, environment, get, put};
-use tripod_raft::{Platform, ThisMachine};
+use common::{Cluster, env_u64, get, put};
+use tripod_raft::{Platform, SystemPlatform};
 use tripod_storage::disk::{Disk, FaultDisk, Faults};
 
 /// Operations of one disk within which its power fails.
@@ -27,18 +27,18 @@ const CLIENTS: u64 = 8;
 
 /// Machines whose disks are simulated.
 #[derive(Debug, Default)]
-struct Machines {
+struct SimulatedPlatform {
     disks: Mutex<BTreeMap<PathBuf, FaultDisk>>,
     seed: u64,
 }
 
-impl Platform for Machines {
-    fn since_1970(&self) -> Duration {
-        ThisMachine.since_1970()
+impl Platform for SimulatedPlatform {
+    fn unix_time(&self) -> Duration {
+        SystemPlatform.unix_time()
     }
 
     fn random(&self) -> u64 {
-        ThisMachine.random()
+        SystemPlatform.random()
     }
 
     fn disk(&self, path: &Path) -> io::Result<Arc<dyn Disk>> {
@@ -49,11 +49,11 @@ impl Platform for Machines {
 }
 
 /// Cuts the power of all members again and again, each in the middle of an operation of its disk.
-async fn survive(members: u64, cuts: u64) {
-    let (seed, cuts) = (environment("POWER_SEED", 1), environment("POWER_CUTS", cuts));
-    let machines = Arc::new(Machines { seed, ..Machines::default() });
-    let platform = machines.clone();
-    let mut cluster = Cluster::tuned(members, seed, move |config| {
+async fn run_power_losses(members: u64, rounds: u64) {
+    let (seed, rounds) = (env_u64("POWER_SEED", 1), env_u64("POWER_CUTS", rounds));
+    let simulated = Arc::new(SimulatedPlatform { seed, ..SimulatedPlatform::default() });
+    let platform = simulated.clone();
+    let mut cluster = Cluster::with_config(members, seed, move |config| {
         config.platform = platform.clone();
         config.snapshot_count = 50;
         config.snapshot_catchup_entries = 10;
@@ -63,12 +63,12 @@ async fn survive(members: u64, cuts: u64) {
     })
     .await;
     let (mut random, mut acknowledged, mut number) = (seed, Vec::new(), 0);
-    for cut in 1..=cuts {
+    for round in 1..=rounds {
         let leader = cluster.leader().await;
-        for disk in machines.disks.lock().unwrap().values() {
+        for disk in simulated.disks.lock().unwrap().values() {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let at = Some((random >> 33) % OPERATIONS_MAX + 1);
-            disk.set_faults(Faults { power_fails_at_operation: at, ..Faults::default() });
+            let fail_at = Some((random >> 33) % OPERATIONS_MAX + 1);
+            disk.set_faults(Faults { power_fails_at_operation: fail_at, ..Faults::default() });
         }
         loop {
             let writes = (number..number + CLIENTS).map(|number| {
@@ -76,21 +76,22 @@ async fn survive(members: u64, cuts: u64) {
                 async move { (number, node.propose(put(&format!("k{number}"), "v")).await) }
             });
             number += CLIENTS;
-            let all = futures_util::future::join_all(writes);
-            let Ok(answers) = tokio::time::timeout(Duration::from_millis(500), all).await else {
+            let batch = futures_util::future::join_all(writes);
+            let Ok(responses) = tokio::time::timeout(Duration::from_millis(500), batch).await
+            else {
                 break;
             };
             acknowledged
-                .extend(answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(n, _)| *n));
-            if answers.iter().any(|(_, answer)| answer.is_err()) {
+                .extend(responses.iter().filter(|(_, response)| response.is_ok()).map(|(n, _)| *n));
+            if responses.iter().any(|(_, response)| response.is_err()) {
                 break;
             }
         }
         for id in 1..=members {
             cluster.kill(id).await;
         }
-        for disk in machines.disks.lock().unwrap().values() {
-            disk.power_cut();
+        for disk in simulated.disks.lock().unwrap().values() {
+            disk.power_cycle();
         }
         for id in 1..=members {
             cluster.start(id);
@@ -98,21 +99,21 @@ async fn survive(members: u64, cuts: u64) {
         let node = cluster.node(cluster.leader().await);
         node.read_index().await.unwrap();
         for number in &acknowledged {
-            let found = get(&node, &format!("k{number}"));
-            assert!(found.is_some(), "cut {cut}: k{number} was acknowledged and is lost");
+            let value = get(&node, &format!("k{number}"));
+            assert!(value.is_some(), "cut {round}: k{number} was acknowledged and is lost");
         }
     }
-    eprintln!("power: {members} members, {cuts} cuts, {} writes kept", acknowledged.len());
-    assert!(acknowledged.len() as u64 > 10 * cuts, "too little to prove anything");
+    eprintln!("power: {members} members, {rounds} cuts, {} writes kept", acknowledged.len());
+    assert!(acknowledged.len() as u64 > 10 * rounds, "too little to prove anything");
     cluster.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_member_alone_keeps_what_it_acknowledged() {
-    survive(1, 40).await;
+async fn single_member_keeps_acknowledged_writes() {
+    run_power_losses(1, 40).await;
 }
 
 #[tokio::test]
-async fn three_members_keep_what_they_acknowledged() {
-    survive(3, 12).await;
+async fn three_members_keep_acknowledged_writes() {
+    run_power_losses(3, 12).await;
 }

@@ -71,7 +71,7 @@ pub(super) enum Algorithm {
 }
 
 impl Algorithm {
-    fn of(name: &str) -> Result<Self, KeyError> {
+    fn from_name(name: &str) -> Result<Self, KeyError> {
         use signature as s;
         Ok(match name {
             "HS256" => Self::Hmac(hmac::HMAC_SHA256),
@@ -146,8 +146,8 @@ impl Jwt {
         private: Option<&[u8]>,
         public: Option<&[u8]>,
     ) -> Result<Self, KeyError> {
-        let algorithm = Algorithm::of(&options.sign_method)?;
-        let (signer, verifier) = keys::pair(algorithm, private, public)?;
+        let algorithm = Algorithm::from_name(&options.sign_method)?;
+        let (signer, verifier) = keys::parse_pair(algorithm, private, public)?;
         let method = options.sign_method.clone();
         let jwt = Self { method, ttl_s: options.ttl.as_secs(), signer, verifier };
         if jwt.signer.is_some() {

@@ -26,14 +26,14 @@ pub(crate) struct Busy;
 #[derive(Debug)]
 pub(crate) struct Hasher {
     cost: u32,
-    slots: Arc<Semaphore>,
-    inside: Arc<AtomicUsize>,
+    permits: Arc<Semaphore>,
+    queued: Arc<AtomicUsize>,
 }
 
 /// A place in the queue.
-struct Place(Arc<AtomicUsize>);
+struct QueueSlot(Arc<AtomicUsize>);
 
-impl Drop for Place {
+impl Drop for QueueSlot {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -41,9 +41,9 @@ impl Drop for Place {
 
 impl Hasher {
     pub(super) fn new(cost: u32) -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let slots = Arc::new(Semaphore::new((processors / 2).max(1)));
-        Self { cost, slots, inside: Arc::default() }
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let permits = Arc::new(Semaphore::new((cpus / 2).max(1)));
+        Self { cost, permits, queued: Arc::default() }
     }
 
     /// The hash of a password.
@@ -77,22 +77,22 @@ impl Hasher {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Busy> {
-        let place = self.take_place()?;
-        let slot = Arc::clone(&self.slots).acquire_owned().await.map_err(|_| Busy)?;
+        let queue_slot = self.reserve_slot()?;
+        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| Busy)?;
         // What runs is not stopped when its caller goes away, so it keeps slot and place.
-        let done = tokio::task::spawn_blocking(move || {
-            let _held = (slot, place);
+        let task = tokio::task::spawn_blocking(move || {
+            let _held = (permit, queue_slot);
             work()
         });
-        done.await.map_err(|_| Busy)
+        task.await.map_err(|_| Busy)
     }
 
-    fn take_place(&self) -> Result<Place, Busy> {
-        let place = Place(Arc::clone(&self.inside));
-        if self.inside.fetch_add(1, Ordering::AcqRel) < QUEUE_MAX {
-            return Ok(place);
+    fn reserve_slot(&self) -> Result<QueueSlot, Busy> {
+        let queue_slot = QueueSlot(Arc::clone(&self.queued));
+        if self.queued.fetch_add(1, Ordering::AcqRel) < QUEUE_MAX {
+            return Ok(queue_slot);
         }
-        drop(place);
+        drop(queue_slot);
         Err(Busy)
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_password_matches_its_hash_alone() {
+    async fn verifies_only_the_matching_password() {
         let hasher = Hasher::new(4);
         for password in ["p", "", "a\0b", &"x".repeat(100)] {
             let hash = hasher.hash(password.to_owned()).await.unwrap();
@@ -111,18 +111,18 @@ mod tests {
             assert!(!verify("another").await.unwrap());
             assert!(!verify(&format!("a{password}")).await.unwrap());
         }
-        for odd in ["", "$2b$10$", "no hash"] {
-            let odd = PasswordHash::new(odd.to_owned());
-            assert!(!hasher.verify("p".into(), odd).await.unwrap());
+        for malformed in ["", "$2b$10$", "no hash"] {
+            let malformed = PasswordHash::new(malformed.to_owned());
+            assert!(!hasher.verify("p".into(), malformed).await.unwrap());
         }
     }
 
     #[tokio::test]
-    async fn the_queue_is_bounded_and_those_who_leave_make_room() {
+    async fn queue_is_bounded_and_cancellation_frees_a_slot() {
         fn noop() {}
         let hasher = Hasher::new(4);
-        let all = Arc::clone(&hasher.slots)
-            .acquire_many_owned(u32::try_from(hasher.slots.available_permits()).unwrap())
+        let all_permits = Arc::clone(&hasher.permits)
+            .acquire_many_owned(u32::try_from(hasher.permits.available_permits()).unwrap())
             .await
             .unwrap();
         let mut waiting: Vec<_> = (0..QUEUE_MAX).map(|_| Box::pin(hasher.run(noop))).collect();
@@ -133,11 +133,11 @@ mod tests {
         drop(waiting.pop());
         let mut next = Box::pin(hasher.run(noop));
         assert!(futures::poll!(next.as_mut()).is_pending(), "there is room again");
-        drop(all);
+        drop(all_permits);
         waiting.push(next);
-        for done in futures::future::join_all(waiting).await {
-            assert_eq!(done, Ok(()));
+        for result in futures::future::join_all(waiting).await {
+            assert_eq!(result, Ok(()));
         }
-        assert_eq!(hasher.inside.load(Ordering::Acquire), 0);
+        assert_eq!(hasher.queued.load(Ordering::Acquire), 0);
     }
 }

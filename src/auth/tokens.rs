@@ -16,7 +16,7 @@ use ring::{
 use tripod_storage::auth::{LoginChange, LoginChanges, TokenDigest};
 
 /// Letters before the dot: more than 90 bits, beyond any search for a digest.
-const LETTERS: usize = 16;
+const RANDOM_LEN: usize = 16;
 /// Tokens known at once; beyond it the one that would expire first goes.
 const TOKENS_MAX: usize = 100_000;
 /// A use moves the deadline only by steps of this many milliseconds.
@@ -33,55 +33,55 @@ struct Token {
 #[derive(Debug)]
 pub(super) struct Tokens {
     ttl_ms: u64,
-    known: HashMap<TokenDigest, Token>,
+    by_digest: HashMap<TokenDigest, Token>,
     by_expiry: BTreeSet<(u64, TokenDigest)>,
 }
 
 impl Tokens {
     pub(super) fn new(ttl: Duration) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Self { ttl_ms, known: HashMap::new(), by_expiry: BTreeSet::new() }
+        Self { ttl_ms, by_digest: HashMap::new(), by_expiry: BTreeSet::new() }
     }
 
     /// Takes in what happened to logins; after a gap no earlier token is trusted.
-    pub(super) fn take_in(&mut self, taken: LoginChanges, now_ms: u64) {
-        if taken.gap {
+    pub(super) fn apply(&mut self, batch: LoginChanges, now_ms: u64) {
+        if batch.gap {
             self.clear();
         }
-        for change in taken.changes {
+        for change in batch.changes {
             match change {
                 LoginChange::Issued { name, token, index } => {
                     self.insert(token, name, index, now_ms);
                 }
-                LoginChange::Ended { name } => {
-                    let Self { known, by_expiry, .. } = self;
-                    known.retain(|digest, token| {
-                        let stays = *token.name != *name;
-                        if !stays {
+                LoginChange::Revoked { name } => {
+                    let Self { by_digest, by_expiry, .. } = self;
+                    by_digest.retain(|digest, token| {
+                        let keep = *token.name != *name;
+                        if !keep {
                             by_expiry.remove(&(token.expires_ms, *digest));
                         }
-                        stays
+                        keep
                     });
                 }
-                LoginChange::AllEnded => self.clear(),
+                LoginChange::AllRevoked => self.clear(),
             }
         }
     }
 
     fn clear(&mut self) {
-        self.known.clear();
+        self.by_digest.clear();
         self.by_expiry.clear();
     }
 
     fn insert(&mut self, digest: TokenDigest, name: Arc<str>, index: u64, now_ms: u64) {
-        if self.known.len() >= TOKENS_MAX
+        if self.by_digest.len() >= TOKENS_MAX
             && let Some((_, first)) = self.by_expiry.pop_first()
         {
-            self.known.remove(&first);
+            self.by_digest.remove(&first);
         }
         let expires_ms = now_ms.saturating_add(self.ttl_ms);
-        if let Some(before) = self.known.insert(digest, Token { name, index, expires_ms }) {
-            self.by_expiry.remove(&(before.expires_ms, digest));
+        if let Some(previous) = self.by_digest.insert(digest, Token { name, index, expires_ms }) {
+            self.by_expiry.remove(&(previous.expires_ms, digest));
         }
         self.by_expiry.insert((expires_ms, digest));
     }
@@ -93,7 +93,7 @@ impl Tokens {
         index: u64,
         now_ms: u64,
     ) -> Option<Arc<str>> {
-        let token = self.known.get_mut(digest)?;
+        let token = self.by_digest.get_mut(digest)?;
         if token.index != index || token.expires_ms <= now_ms {
             return None;
         }
@@ -112,7 +112,7 @@ impl Tokens {
             && expires_ms <= now_ms
         {
             self.by_expiry.pop_first();
-            self.known.remove(&digest);
+            self.by_digest.remove(&digest);
         }
     }
 }
@@ -127,23 +127,28 @@ pub(super) fn digest(letters: &str) -> TokenDigest {
 }
 
 /// The index behind the dot, in its one spelling.
-pub(super) fn index(digits: &str) -> Option<u64> {
-    let is_plain = digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.starts_with('0');
-    digits.parse().ok().filter(|_| is_plain)
+pub(super) fn parse_index(digits: &str) -> Option<u64> {
+    let is_canonical = digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.starts_with('0');
+    digits.parse().ok().filter(|_| is_canonical)
 }
 
 /// Fresh letters; `None` where the system has no randomness.
 pub(super) fn random() -> Option<String> {
     const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let source = SystemRandom::new();
-    let mut letters = String::with_capacity(LETTERS);
-    while letters.len() < LETTERS {
-        let mut bytes = [0; 2 * LETTERS];
+    let mut letters = String::with_capacity(RANDOM_LEN);
+    while letters.len() < RANDOM_LEN {
+        let mut bytes = [0; 2 * RANDOM_LEN];
         source.fill(&mut bytes).ok()?;
         // Bytes from 208 on would make some letters likelier than others.
-        let fair = bytes.iter().filter(|&&byte| byte < 208).map(|&byte| usize::from(byte) % 52);
-        let left = LETTERS - letters.len();
-        letters.extend(fair.take(left).filter_map(|at| ALPHABET.get(at)).map(|&c| char::from(c)));
+        let unbiased = bytes.iter().filter(|&&byte| byte < 208).map(|&byte| usize::from(byte) % 52);
+        let remaining = RANDOM_LEN - letters.len();
+        letters.extend(
+            unbiased
+                .take(remaining)
+                .filter_map(|index| ALPHABET.get(index))
+                .map(|&c| char::from(c)),
+        );
     }
     Some(letters)
 }
@@ -156,18 +161,18 @@ mod tests {
         LoginChange::Issued { name: name.into(), token: [token; 32], index }
     }
 
-    fn taken(changes: Vec<LoginChange>) -> LoginChanges {
+    fn batch(changes: Vec<LoginChange>) -> LoginChanges {
         LoginChanges { gap: false, changes }
     }
 
     fn tokens() -> Tokens {
         let mut tokens = Tokens::new(Duration::from_secs(10));
-        tokens.take_in(taken(vec![issued("a", 1, 7), issued("a", 2, 7), issued("b", 3, 8)]), 0);
+        tokens.apply(batch(vec![issued("a", 1, 7), issued("a", 2, 7), issued("b", 3, 8)]), 0);
         tokens
     }
 
     #[test]
-    fn a_token_lives_as_long_as_it_is_used() {
+    fn use_extends_token_lifetime() {
         let mut tokens = tokens();
         assert_eq!(tokens.renew(&[1; 32], 7, 9_000).as_deref(), Some("a"));
         assert_eq!(tokens.renew(&[1; 32], 8, 9_000), None, "the index is part of it");
@@ -176,35 +181,35 @@ mod tests {
         assert_eq!(tokens.renew(&[1; 32], 7, 18_999).as_deref(), Some("a"));
         assert_eq!(tokens.renew(&[1; 32], 7, 28_999), None, "expired, though not yet let go");
         tokens.expire(28_999);
-        assert!(tokens.known.is_empty() && tokens.by_expiry.is_empty());
+        assert!(tokens.by_digest.is_empty() && tokens.by_expiry.is_empty());
     }
 
     #[test]
-    fn tokens_end_with_their_user_with_the_switch_and_with_a_gap() {
-        let mut known = tokens();
-        known.take_in(taken(vec![LoginChange::Ended { name: "a".into() }]), 0);
-        assert_eq!(known.renew(&[1; 32], 7, 0), None);
-        assert_eq!(known.renew(&[3; 32], 8, 0).as_deref(), Some("b"));
-        assert_eq!(known.by_expiry.len(), 1);
+    fn revokes_tokens_by_user_globally_and_after_gap() {
+        let mut table = tokens();
+        table.apply(batch(vec![LoginChange::Revoked { name: "a".into() }]), 0);
+        assert_eq!(table.renew(&[1; 32], 7, 0), None);
+        assert_eq!(table.renew(&[3; 32], 8, 0).as_deref(), Some("b"));
+        assert_eq!(table.by_expiry.len(), 1);
         let gap = LoginChanges { gap: true, changes: vec![issued("c", 4, 9)] };
-        for (changes, after) in [(taken(vec![LoginChange::AllEnded]), 0), (gap, 1)] {
+        for (changes, expected_len) in [(batch(vec![LoginChange::AllRevoked]), 0), (gap, 1)] {
             let mut tokens = tokens();
-            tokens.take_in(changes, 0);
+            tokens.apply(changes, 0);
             assert_eq!(tokens.renew(&[3; 32], 8, 0), None);
-            assert_eq!(tokens.by_expiry.len(), after, "what follows a gap is kept");
+            assert_eq!(tokens.by_expiry.len(), expected_len, "what follows a gap is kept");
         }
     }
 
     #[test]
-    fn letters_are_sixteen_and_never_the_same() {
+    fn generates_and_parses_token_parts() {
         let letters = random().unwrap();
-        assert_eq!(letters.len(), LETTERS);
+        assert_eq!(letters.len(), RANDOM_LEN);
         assert!(letters.bytes().all(|byte| byte.is_ascii_alphabetic()));
         assert_ne!(letters, random().unwrap());
         assert_ne!(digest("a"), digest("b"));
-        assert_eq!(index("10"), Some(10));
-        for wrong in ["", "010", "+1", "-1", "1x", "99999999999999999999"] {
-            assert_eq!(index(wrong), None, "{wrong}");
+        assert_eq!(parse_index("10"), Some(10));
+        for invalid in ["", "010", "+1", "-1", "1x", "99999999999999999999"] {
+            assert_eq!(parse_index(invalid), None, "{invalid}");
         }
     }
 }

@@ -24,7 +24,7 @@ use std::{
 
 use super::{
     load::{self, LoadError, Observer},
-    plan::{Encryption, Op, Plan, PlanError, Stop},
+    plan::{Op, Plan, PlanError, Stop, TlsConnectors},
     process::{self, Memory},
     progress::Progress,
     verify::{self, RpcError},
@@ -48,9 +48,9 @@ const MEMORY_KEYS: u64 = 100_000;
 /// Value size of the memory row in bytes.
 const MEMORY_VALUE_BYTES: usize = 256;
 /// Rest after the writes of the memory row, so that background work counts as little as possible.
-const MEMORY_REST: Duration = Duration::from_secs(5);
+const MEMORY_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Rest after a start, so that the start itself is not measured.
-const START_REST: Duration = Duration::from_millis(500);
+const START_SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// What a comparison does.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub struct Comparison {
     /// Binary of the real etcd.
     pub etcd: PathBuf,
     /// Another build of this program, which takes etcd's place.
-    pub before: Option<PathBuf>,
+    pub baseline: Option<PathBuf>,
     /// Words of the candidate's command, with `{flags}` where etcd's flags go if not at the end.
     pub candidate: Vec<String>,
     /// Times each row is measured on either side.
@@ -84,7 +84,7 @@ pub struct Comparison {
     /// Folder in which data directories are made.
     pub dir: PathBuf,
     /// Time a cluster may take to get healthy.
-    pub start_deadline: Duration,
+    pub start_timeout: Duration,
     /// Encrypt clients and peers.
     pub tls: bool,
 }
@@ -113,7 +113,7 @@ pub enum CompareError {
     Tls(#[from] crate::net::tls::Error),
     /// Nothing to measure.
     #[error("no row matches the selection")]
-    NoRow,
+    NoMatchingRows,
 }
 
 /// One measurement of one row on one side.
@@ -142,8 +142,8 @@ pub struct Sample {
 /// # Errors
 /// What keeps either side from being measured at all. Failed requests are faults of samples.
 pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, CompareError> {
-    let reference = match &comparison.before {
-        Some(program) => Side::before(program),
+    let reference = match &comparison.baseline {
+        Some(binary) => Side::baseline(binary),
         None => {
             etcd::check(&comparison.etcd)?;
             Side::etcd(&comparison.etcd)
@@ -151,10 +151,11 @@ pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, C
     };
     let groups = rows::groups(&comparison.filter);
     if groups.is_empty() {
-        return Err(CompareError::NoRow);
+        return Err(CompareError::NoMatchingRows);
     }
     let supervisor = Supervisor::new()?;
-    let certificates = comparison.tls.then(|| Certificates::make(&comparison.dir)).transpose()?;
+    let certificates =
+        comparison.tls.then(|| Certificates::generate(&comparison.dir)).transpose()?;
     let sides = [reference, Side::candidate(&comparison.candidate)?];
     let environment = Environment::read(&comparison.dir, &sides, comparison.seed);
     let mut report = Report::new(environment, comparison, sides[0].name, &groups);
@@ -162,8 +163,8 @@ pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, C
     let mut step = 0;
     for round in 0..comparison.rounds {
         for group in &groups {
-            for turn in 0..sides.len() {
-                let index = (turn + round) % sides.len();
+            for offset in 0..sides.len() {
+                let index = (offset + round) % sides.len();
                 let side = &sides[index];
                 let text =
                     format!("round {} of {}, {}, {group}", round + 1, comparison.rounds, side.name);
@@ -176,8 +177,10 @@ pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, C
                     round,
                     progress,
                 };
-                for (row, sample) in bench.group(group)? {
-                    bench.progress.note(&format!("{text}: {}", report::one_line(&row, &sample)));
+                for (row, sample) in bench.run_group(group)? {
+                    bench
+                        .progress
+                        .println(&format!("{text}: {}", report::format_sample(&row, &sample)));
                     report.add(&row, index, sample);
                 }
                 step += 1;
@@ -203,24 +206,24 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn group(&mut self, group: &Group) -> Result<Vec<(Row, Sample)>, CompareError> {
+    fn run_group(&mut self, group: &Group) -> Result<Vec<(Row, Sample)>, CompareError> {
         let cluster = Cluster::start(
             self.supervisor,
             self.side,
             group.members,
             self.certificates,
             &self.comparison.dir,
-            self.comparison.start_deadline,
+            self.comparison.start_timeout,
         )?;
-        std::thread::sleep(START_REST);
+        std::thread::sleep(START_SETTLE_TIME);
         match group.rows.first().map(|row| row.op) {
-            Some(RowOp::Memory) => self.memory(group, &cluster),
-            Some(RowOp::Watch) => self.watch(group, &cluster),
-            _ => self.loads(group, &cluster),
+            Some(RowOp::Memory) => self.run_memory_row(group, &cluster),
+            Some(RowOp::Watch) => self.run_watch_row(group, &cluster),
+            _ => self.run_load_rows(group, &cluster),
         }
     }
 
-    fn encryption(&self) -> Option<Encryption> {
+    fn encryption(&self) -> Option<TlsConnectors> {
         self.certificates.map(|certificates| certificates.encryption.clone())
     }
 
@@ -241,10 +244,14 @@ impl Bench<'_> {
         }
     }
 
-    fn loads(&self, group: &Group, cluster: &Cluster) -> Result<Vec<(Row, Sample)>, CompareError> {
+    fn run_load_rows(
+        &self,
+        group: &Group,
+        cluster: &Cluster,
+    ) -> Result<Vec<(Row, Sample)>, CompareError> {
         let mut samples = vec![];
         let mut faults = vec![];
-        if group.rows.iter().any(|row| row.op.load().is_some_and(Op::reads)) {
+        if group.rows.iter().any(|row| row.op.load_op().is_some_and(Op::reads)) {
             let plan = Plan {
                 clients: FILL_CLIENTS,
                 endpoints: cluster.endpoints().to_vec(),
@@ -254,23 +261,23 @@ impl Bench<'_> {
                 seed: self.comparison.seed,
                 ..Plan::default()
             };
-            faults = load::fill(&plan, &mut ())?.summary.reasons();
+            faults = load::fill(&plan, &mut ())?.summary.faults();
         }
         for row in &group.rows {
-            let Some(op) = row.op.load() else { continue };
-            let mut sample = self.load(cluster, &self.plan(cluster, row, op))?;
+            let Some(op) = row.op.load_op() else { continue };
+            let mut sample = self.run_load(cluster, &self.plan(cluster, row, op))?;
             sample.faults.extend(faults.iter().cloned());
             samples.push((row.clone(), sample));
         }
         Ok(samples)
     }
 
-    fn load(&self, cluster: &Cluster, plan: &Plan) -> Result<Sample, CompareError> {
-        let mut meter = Meter { pids: cluster.pids(), opened: None, closed: None };
+    fn run_load(&self, cluster: &Cluster, plan: &Plan) -> Result<Sample, CompareError> {
+        let mut meter = CpuMeter { pids: cluster.pids(), cpu_at_start: None, cpu_at_end: None };
         let finished = load::run(plan, &mut meter)?;
         let mut summary = finished.summary;
         if plan.op.writes() {
-            summary.verification = Some(verify::run(plan, &finished.witnesses)?);
+            summary.verification = Some(verify::run(plan, &finished.acked_writes)?);
         }
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
         let requests = summary.requests as f64;
@@ -279,14 +286,18 @@ impl Bench<'_> {
             value: summary.per_second,
             p50_us: Some(summary.latency_us.p50),
             p99_us: Some(summary.latency_us.p99),
-            server_cpu_us: meter.used().map(|used| used.as_secs_f64() * 1e6 / requests),
+            server_cpu_us: meter.cpu_time().map(|used| used.as_secs_f64() * 1e6 / requests),
             client_cpu_us: summary.client_cpu_us_per_request,
             more: vec![],
-            faults: summary.reasons(),
+            faults: summary.faults(),
         })
     }
 
-    fn memory(&self, group: &Group, cluster: &Cluster) -> Result<Vec<(Row, Sample)>, CompareError> {
+    fn run_memory_row(
+        &self,
+        group: &Group,
+        cluster: &Cluster,
+    ) -> Result<Vec<(Row, Sample)>, CompareError> {
         let Some(row) = group.rows.first() else { return Ok(vec![]) };
         let plan = Plan {
             clients: MEMORY_CLIENTS,
@@ -297,12 +308,12 @@ impl Bench<'_> {
             sequential: true,
             ..self.plan(cluster, row, Op::Put)
         };
-        let mut sample = self.load(cluster, &plan)?;
-        std::thread::sleep(MEMORY_REST);
+        let mut sample = self.run_load(cluster, &plan)?;
+        std::thread::sleep(MEMORY_SETTLE_TIME);
         let memory: Vec<Memory> =
-            cluster.pids().into_iter().filter_map(process::memory_of).collect();
+            cluster.pids().into_iter().filter_map(process::memory_usage).collect();
         #[expect(clippy::cast_precision_loss, reason = "bytes of memory are far below 2^52")]
-        let total = |of: fn(&Memory) -> u64| memory.iter().map(of).sum::<u64>() as f64;
+        let total = |field: fn(&Memory) -> u64| memory.iter().map(field).sum::<u64>() as f64;
         if memory.is_empty() {
             sample.faults.push("memory cannot be read".into());
         }
@@ -315,7 +326,11 @@ impl Bench<'_> {
         Ok(vec![(row.clone(), sample)])
     }
 
-    fn watch(&self, group: &Group, cluster: &Cluster) -> Result<Vec<(Row, Sample)>, CompareError> {
+    fn run_watch_row(
+        &self,
+        group: &Group,
+        cluster: &Cluster,
+    ) -> Result<Vec<(Row, Sample)>, CompareError> {
         let Some(row) = group.rows.first() else { return Ok(vec![]) };
         let plan = WatchPlan {
             endpoints: cluster.endpoints().to_vec(),
@@ -323,7 +338,7 @@ impl Bench<'_> {
             ..self.comparison.watch.clone()
         };
         let pids = cluster.pids();
-        let summary = watch::run(&plan, &|| cpu_of_all(&pids))?;
+        let summary = watch::run(&plan, &|| total_cpu_time(&pids))?;
         let sample = Sample {
             round: self.round,
             value: summary.server_cpu_us_per_delivery.unwrap_or(f64::NAN),
@@ -331,37 +346,37 @@ impl Bench<'_> {
             p99_us: Some(summary.latency_us.p99),
             server_cpu_us: None,
             client_cpu_us: None,
-            more: summary.figures(),
+            more: summary.metrics(),
             faults: summary.faults(),
         };
         Ok(vec![(row.clone(), sample)])
     }
 }
 
-fn cpu_of_all(pids: &[u32]) -> Option<Duration> {
-    pids.iter().map(|&pid| process::cpu_of(pid)).sum()
+fn total_cpu_time(pids: &[u32]) -> Option<Duration> {
+    pids.iter().map(|&pid| process::cpu_time(pid)).sum()
 }
 
 /// Measures the servers' CPU in the measured window.
-struct Meter {
+struct CpuMeter {
     pids: Vec<u32>,
-    opened: Option<Duration>,
-    closed: Option<Duration>,
+    cpu_at_start: Option<Duration>,
+    cpu_at_end: Option<Duration>,
 }
 
-impl Meter {
-    fn used(&self) -> Option<Duration> {
-        self.closed?.checked_sub(self.opened?)
+impl CpuMeter {
+    fn cpu_time(&self) -> Option<Duration> {
+        self.cpu_at_end?.checked_sub(self.cpu_at_start?)
     }
 }
 
-impl Observer for Meter {
-    fn opened(&mut self) {
-        self.opened = cpu_of_all(&self.pids);
+impl Observer for CpuMeter {
+    fn on_window_open(&mut self) {
+        self.cpu_at_start = total_cpu_time(&self.pids);
     }
 
-    fn closed(&mut self) {
-        self.closed = cpu_of_all(&self.pids);
+    fn on_window_close(&mut self) {
+        self.cpu_at_end = total_cpu_time(&self.pids);
     }
 }
 

@@ -24,12 +24,12 @@ use std::{
 
 use super::{
     plan::{Plan, PlanError, Stop},
-    stats::{Summary, Tally},
-    verify::Witness,
+    stats::{Summary, ThreadStats},
+    verify::AckedWrites,
 };
 
 /// Time between looks at the progress.
-const TICK: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Time from the last connection to the first request, so that all threads start together.
 const START_DELAY: Duration = Duration::from_millis(20);
 
@@ -52,7 +52,7 @@ pub enum LoadError {
     #[error(
         "{endpoint} allows {allowed} requests per connection, {needed} clients share one: use more --conns"
     )]
-    Streams {
+    TooManyStreams {
         /// Which endpoint.
         endpoint: String,
         /// What it allows.
@@ -65,17 +65,17 @@ pub enum LoadError {
     Thread(#[source] std::io::Error),
     /// A load thread ended without a result.
     #[error("a load thread ended early")]
-    Died,
+    ThreadExited,
 }
 
 /// Gets told about the course of a run, on the calling thread.
 pub trait Observer {
     /// Measuring starts.
-    fn opened(&mut self) {}
+    fn on_window_open(&mut self) {}
     /// Measuring has ended; requests may still be in flight.
-    fn closed(&mut self) {}
+    fn on_window_close(&mut self) {}
     /// Ten times a second: requests completed so far, warm-up included.
-    fn tick(&mut self, _completed: u64, _elapsed: Duration) {}
+    fn on_progress(&mut self, _completed: u64, _elapsed: Duration) {}
 }
 
 /// An observer that does not care.
@@ -83,28 +83,28 @@ impl Observer for () {}
 
 /// A finished run: its figures, and what is needed to check what it wrote.
 #[derive(Debug)]
-pub struct Finished {
+pub struct RunResult {
     /// The figures.
     pub summary: Summary,
     /// What each client saw acknowledged.
-    pub witnesses: Vec<Witness>,
+    pub acked_writes: Vec<AckedWrites>,
 }
 
 /// What a load thread tells the calling one.
 enum Message {
     Connected,
-    Closed,
+    WindowClosed,
     Finished(Box<ThreadResult>),
     Failed(LoadError),
 }
 
 /// What a load thread comes to.
 struct ThreadResult {
-    tally: Tally,
+    stats: ThreadStats,
     opened: Instant,
     closed: Instant,
     cpu: Option<Duration>,
-    witnesses: Vec<Witness>,
+    acked_writes: Vec<AckedWrites>,
 }
 
 /// Runs a plan to its end.
@@ -112,19 +112,19 @@ struct ThreadResult {
 /// # Errors
 /// A plan out of bounds, or endpoints that cannot be reached at the start. Connections lost later
 /// are made anew and counted.
-pub fn run(plan: &Plan, observer: &mut dyn Observer) -> Result<Finished, LoadError> {
+pub fn run(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
     plan.validate()?;
     let threads = plan.thread_count();
     let completed = Arc::new(AtomicU64::new(0));
     let (sender, messages) = mpsc::channel();
-    let mut starts = vec![];
+    let mut start_txs = vec![];
     for index in 0..threads {
-        let (start, started) = mpsc::channel();
-        starts.push(start);
+        let (start_tx, start_rx) = mpsc::channel();
+        start_txs.push(start_tx);
         let (plan, sender, completed) = (plan.clone(), sender.clone(), completed.clone());
         thread::Builder::new()
             .name(format!("load-{index}"))
-            .spawn(move || worker::run(&plan, index, &started, &sender, completed))
+            .spawn(move || worker::run(&plan, index, &start_rx, &sender, completed))
             .map_err(LoadError::Thread)?;
     }
     drop(sender);
@@ -132,20 +132,20 @@ pub fn run(plan: &Plan, observer: &mut dyn Observer) -> Result<Finished, LoadErr
         match messages.recv() {
             Ok(Message::Connected) => {}
             Ok(Message::Failed(error)) => return Err(error),
-            _ => return Err(LoadError::Died),
+            _ => return Err(LoadError::ThreadExited),
         }
     }
     let start = Instant::now() + START_DELAY;
-    for sender in &starts {
+    for sender in &start_txs {
         // A thread that is gone is noticed below.
         let _ = sender.send(start);
     }
-    let results = watch(&messages, observer, start, start + plan.warmup, &completed)?;
+    let results = collect_results(&messages, observer, start, start + plan.warmup, &completed)?;
     Ok(combine(plan, results))
 }
 
 /// Follows the threads to their end.
-fn watch(
+fn collect_results(
     messages: &mpsc::Receiver<Message>,
     observer: &mut dyn Observer,
     start: Instant,
@@ -158,44 +158,44 @@ fn watch(
         let now = Instant::now();
         if !opened && now >= open_at {
             opened = true;
-            observer.opened();
+            observer.on_window_open();
         }
-        let wait = if opened { TICK } else { TICK.min(open_at - now) };
+        let wait = if opened { PROGRESS_INTERVAL } else { PROGRESS_INTERVAL.min(open_at - now) };
         match messages.recv_timeout(wait) {
-            Ok(Message::Closed) if !closed => {
+            Ok(Message::WindowClosed) if !closed => {
                 closed = true;
-                observer.closed();
+                observer.on_window_close();
             }
             Ok(Message::Finished(result)) => results.push(*result),
             Ok(Message::Failed(error)) => return Err(error),
-            Ok(Message::Connected | Message::Closed) => {}
+            Ok(Message::Connected | Message::WindowClosed) => {}
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                observer.tick(completed.load(Ordering::Relaxed), start.elapsed());
+                observer.on_progress(completed.load(Ordering::Relaxed), start.elapsed());
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(results),
         }
     }
 }
 
-fn combine(plan: &Plan, results: Vec<ThreadResult>) -> Finished {
-    let mut tally = Tally::default();
-    let mut witnesses = vec![];
+fn combine(plan: &Plan, results: Vec<ThreadResult>) -> RunResult {
+    let mut stats = ThreadStats::default();
+    let mut acked_writes = vec![];
     let opened = results.iter().map(|r| r.opened).min();
     let closed = results.iter().map(|r| r.closed).max();
     let window = opened.zip(closed).map_or(Duration::ZERO, |(from, to)| to - from);
     let cpu = results.iter().map(|r| r.cpu).sum::<Option<Duration>>();
     for result in results {
-        tally.merge(result.tally);
-        witnesses.extend(result.witnesses);
+        stats.merge(result.stats);
+        acked_writes.extend(result.acked_writes);
     }
-    Finished { summary: Summary::new(plan, &tally, window, cpu), witnesses }
+    RunResult { summary: Summary::new(plan, &stats, window, cpu), acked_writes }
 }
 
 /// Writes every key of the plan's key space once, so that reads find something.
 ///
 /// # Errors
 /// As [`run`]; failed writes are an error too.
-pub fn fill(plan: &Plan, observer: &mut dyn Observer) -> Result<Finished, LoadError> {
+pub fn fill(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
     let plan = Plan {
         op: super::Op::Put,
         sequential: true,

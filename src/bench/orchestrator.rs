@@ -30,20 +30,20 @@ use tokio::sync::watch;
 use super::{
     compare::server::{Cluster, Side, StartError, Supervisor, free_ports},
     output,
-    plan::{Encryption, TlsFiles},
+    plan::{TlsConnectors, TlsFiles},
     process,
     progress::Progress,
     wire::Stream,
 };
 
 /// Time between two questions of the same kind.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between two looks at what is there.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time that is told apart, in microseconds.
-const CALL_US_MAX: u64 = 60_000_000;
+const LATENCY_US_MAX: u64 = 60_000_000;
 /// Longest time that the member may take to start, and to make its nodes.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -60,7 +60,7 @@ pub struct Plan {
     /// Folder for the member's data.
     pub dir: PathBuf,
     /// When to give up.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 /// Why there is no figure.
@@ -71,16 +71,16 @@ pub enum Error {
     #[error(transparent)]
     Start(#[from] StartError),
     /// The API did not answer, or not as it should.
-    #[error("{what}: {why}")]
+    #[error("{operation}: {reason}")]
     Api {
         /// What was asked.
-        what: String,
+        operation: String,
         /// What came.
-        why: String,
+        reason: String,
     },
     /// Not all pods run in time.
     #[error("after {after:?} only {running} of {pods} pods run, {bound} have a node")]
-    Late {
+    Timeout {
         /// The deadline.
         after: Duration,
         /// Pods that run.
@@ -92,16 +92,16 @@ pub enum Error {
     },
 }
 
-fn api_error(what: &str) -> impl FnOnce(&dyn std::fmt::Display) -> Error {
-    let what = what.to_owned();
-    move |why| Error::Api { what, why: why.to_string() }
+fn api_error(operation: &str) -> impl FnOnce(&dyn std::fmt::Display) -> Error {
+    let operation = operation.to_owned();
+    move |reason| Error::Api { operation, reason: reason.to_string() }
 }
 
 /// Times of one kind of question, in microseconds.
 #[derive(Debug)]
-pub struct Asked {
-    what: &'static str,
-    times: Histogram<u64>,
+pub struct ProbeLatency {
+    operation: &'static str,
+    latencies: Histogram<u64>,
 }
 
 /// What came out.
@@ -112,7 +112,7 @@ pub struct Report {
     /// Until all of them ran.
     pub running: Duration,
     /// What others noticed.
-    pub asked: Vec<Asked>,
+    pub probes: Vec<ProbeLatency>,
     /// The member's processor time.
     pub cpu: Option<Duration>,
     /// The member's memory in bytes, at the end and at most.
@@ -128,44 +128,47 @@ impl Report {
     /// The kind of question that waited longest, and within how many milliseconds 99 % of them were answered.
     #[must_use]
     pub fn slowest(&self) -> (&'static str, f64) {
-        let p99 = |asked: &Asked| (asked.what, asked.times.value_at_quantile(0.99));
-        let (what, us) = self.asked.iter().map(p99).max_by_key(|(_, us)| *us).unwrap_or_default();
-        (what, ms(us))
+        let p99 = |probe: &ProbeLatency| (probe.operation, probe.latencies.value_at_quantile(0.99));
+        let (operation, us) =
+            self.probes.iter().map(p99).max_by_key(|(_, us)| *us).unwrap_or_default();
+        (operation, ms(us))
     }
 
     /// For people.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let ms = |us| format!("{:.1}", ms(us));
         let rows: Vec<Vec<String>> = self
-            .asked
+            .probes
             .iter()
-            .map(|Asked { what, times }| {
-                let at = |quantile| ms(times.value_at_quantile(quantile));
+            .map(|ProbeLatency { operation, latencies }| {
+                let percentile = |quantile| ms(latencies.value_at_quantile(quantile));
                 vec![
-                    (*what).to_owned(),
-                    times.len().to_string(),
-                    at(0.5),
-                    at(0.99),
-                    ms(times.max()),
+                    (*operation).to_owned(),
+                    latencies.len().to_string(),
+                    percentile(0.5),
+                    percentile(0.99),
+                    ms(latencies.max()),
                 ]
             })
             .collect();
-        let mut text =
-            output::table(&["meanwhile", "requests", "p50 ms", "p99 ms", "max ms"], &rows);
+        let mut text = output::table(
+            &["API call under load", "requests", "p50 ms", "p99 ms", "max ms"],
+            &rows,
+        );
         let _ = write!(
             text,
             "\n\nall bound after {:.2} s, all running after {:.2} s",
             self.bound.as_secs_f64(),
             self.running.as_secs_f64()
         );
-        if let (Some(cpu), Some((now, most))) = (self.cpu, self.memory) {
+        if let (Some(cpu), Some((resident, peak))) = (self.cpu, self.memory) {
             let _ = write!(
                 text,
                 "\nserver: {:.1} s of processor time, {} MB, {} MB at most",
                 cpu.as_secs_f64(),
-                now >> 20,
-                most >> 20
+                resident >> 20,
+                peak >> 20
             );
         }
         text
@@ -176,51 +179,53 @@ impl Report {
 ///
 /// # Errors
 /// [`Error`].
-pub fn run(plan: &Plan, program: &Path, progress: &mut Progress) -> Result<Report, Error> {
+pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report, Error> {
     let io = |source| StartError::Io { action: "prepare the run".to_owned(), source };
     let port = free_ports(1).map_err(io)?.first().copied().unwrap_or_default();
     let address = format!("127.0.0.1:{port}");
-    let words = [
-        program.display().to_string(),
+    let args = [
+        binary.display().to_string(),
         "serve".to_owned(),
         format!("--orchestrator-listen={address}"),
         format!("--sim-nodes={}", plan.nodes),
     ];
     let supervisor = Supervisor::new()?;
     let member =
-        Cluster::start(&supervisor, &Side::candidate(&words)?, 1, None, &plan.dir, START_MAX)?;
+        Cluster::start(&supervisor, &Side::candidate(&args)?, 1, None, &plan.dir, START_TIMEOUT)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io)?;
     let pid = member.pids().first().copied().unwrap_or_default();
     runtime.block_on(async {
-        let door = Door::open(address, &member.data_dir(0).join("kubernetes")).await?;
-        prepare(&door, plan).await?;
-        let cpu = process::cpu_of(pid);
-        let mut report = measure(&door, plan, progress).await?;
-        report.cpu = process::cpu_of(pid).zip(cpu).map(|(now, before)| now.saturating_sub(before));
+        let client = ApiClient::open(address, &member.data_dir(0).join("kubernetes")).await?;
+        prepare_nodes(&client, plan).await?;
+        let cpu = process::cpu_time(pid);
+        let mut report = measure(&client, plan, progress).await?;
+        report.cpu =
+            process::cpu_time(pid).zip(cpu).map(|(now, before)| now.saturating_sub(before));
         report.memory =
-            process::memory_of(pid).map(|memory| (memory.resident_bytes, memory.peak_bytes));
+            process::memory_usage(pid).map(|memory| (memory.resident_bytes, memory.peak_bytes));
         Ok(report)
     })
 }
 
 /// The way to the API server.
 #[derive(Clone, Debug)]
-struct Door {
+struct ApiClient {
     address: String,
-    tls: Encryption,
+    tls: TlsConnectors,
 }
 
-impl Door {
+impl ApiClient {
     /// With the administrator's certificate, which the member writes when it serves.
     async fn open(address: String, dir: &Path) -> Result<Self, Error> {
-        let failed =
-            |why: &dyn std::fmt::Display| api_error("read the administrator's certificate")(why);
-        let began = Instant::now();
+        let to_error = |reason: &dyn std::fmt::Display| {
+            api_error("read the administrator's certificate")(reason)
+        };
+        let started = Instant::now();
         let config = loop {
             match fs::read_to_string(dir.join("admin.kubeconfig")) {
                 Ok(config) => break config,
-                Err(error) if began.elapsed() > START_MAX => return Err(failed(&error)),
-                Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Err(error) if started.elapsed() > START_TIMEOUT => return Err(to_error(&error)),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
         let mut files = TlsFiles { cacert: dir.join("ca.crt"), ..TlsFiles::default() };
@@ -230,26 +235,26 @@ impl Door {
         ] {
             let data =
                 config.lines().find_map(|line| line.trim().strip_prefix(field)).unwrap_or_default();
-            let text = STANDARD.decode(data).map_err(|error| failed(&error))?;
+            let text = STANDARD.decode(data).map_err(|error| to_error(&error))?;
             *path = dir.join(name);
             // The folder is its owner's alone.
-            fs::write(&path, text).map_err(|error| failed(&error))?;
+            fs::write(&path, text).map_err(|error| to_error(&error))?;
         }
-        Ok(Self { address, tls: Encryption::new(&files).map_err(|error| failed(&error))? })
+        Ok(Self { address, tls: TlsConnectors::new(&files).map_err(|error| to_error(&error))? })
     }
 
     async fn connect(&self) -> Result<Connection, Error> {
-        let failed = api_error("connect to the API server");
-        let began = Instant::now();
+        let to_error = api_error("connect to the API server");
+        let started = Instant::now();
         let stream = loop {
             match Stream::connect(&self.address, Some(&self.tls.http)).await {
                 Ok(stream) => break stream,
-                Err(error) if began.elapsed() > START_MAX => return Err(failed(&error)),
-                Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Err(error) if started.elapsed() > START_TIMEOUT => return Err(to_error(&error)),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
         let (sender, driver) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| to_error(&error))?;
         tokio::spawn(driver);
         Ok(Connection { sender, host: self.address.clone() })
     }
@@ -268,8 +273,8 @@ impl Connection {
         path: &str,
         body: &Value,
     ) -> Result<Response<Incoming>, Error> {
-        let what = format!("{method} {path}");
-        let of_type = if method == Method::PATCH {
+        let operation = format!("{method} {path}");
+        let content_type = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {
             "application/json"
@@ -277,18 +282,26 @@ impl Connection {
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         let request = Request::builder().method(method).uri(path);
         let request =
-            request.header(header::HOST, &self.host).header(header::CONTENT_TYPE, of_type);
-        let request = request.body(Full::new(body)).map_err(|error| api_error(&what)(&error))?;
-        self.sender.ready().await.map_err(|error| api_error(&what)(&error))?;
-        let response =
-            self.sender.send_request(request).await.map_err(|error| api_error(&what)(&error))?;
+            request.header(header::HOST, &self.host).header(header::CONTENT_TYPE, content_type);
+        let request =
+            request.body(Full::new(body)).map_err(|error| api_error(&operation)(&error))?;
+        self.sender.ready().await.map_err(|error| api_error(&operation)(&error))?;
+        let response = self
+            .sender
+            .send_request(request)
+            .await
+            .map_err(|error| api_error(&operation)(&error))?;
         if response.status().is_success() {
             return Ok(response);
         }
         let status = response.status();
-        let text =
-            response.into_body().collect().await.map(|whole| whole.to_bytes()).unwrap_or_default();
-        Err(api_error(&what)(&format!("{status}: {}", String::from_utf8_lossy(&text))))
+        let text = response
+            .into_body()
+            .collect()
+            .await
+            .map(|collected| collected.to_bytes())
+            .unwrap_or_default();
+        Err(api_error(&operation)(&format!("{status}: {}", String::from_utf8_lossy(&text))))
     }
 
     async fn call(&mut self, method: Method, path: &str, body: &Value) -> Result<Bytes, Error> {
@@ -303,9 +316,9 @@ impl Connection {
 }
 
 /// Waits for the nodes, and makes them differ.
-async fn prepare(door: &Door, plan: &Plan) -> Result<(), Error> {
-    let mut connection = door.connect().await?;
-    let began = Instant::now();
+async fn prepare_nodes(client: &ApiClient, plan: &Plan) -> Result<(), Error> {
+    let mut connection = client.connect().await?;
+    let started = Instant::now();
     let names: Vec<String> = loop {
         let list = connection.call(Method::GET, "/api/v1/nodes", &Value::Null).await?;
         let list: Value =
@@ -316,31 +329,31 @@ async fn prepare(door: &Door, plan: &Plan) -> Result<(), Error> {
         if names.len() >= plan.nodes {
             break names;
         }
-        if began.elapsed() > START_MAX {
-            return Err(api_error("wait for nodes")(&format!("there are {}", names.len())));
+        if started.elapsed() > START_TIMEOUT {
+            return Err(api_error("wait for nodes")(&format!("found only {}", names.len())));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
-    for (place, name) in names.iter().enumerate() {
-        let disk = if place % 2 == 0 { "ssd" } else { "hdd" };
-        let mut change = json!({ "metadata": { "labels": { "disk": disk } } });
-        if place % 10 == 0 {
-            change["spec"]["taints"] =
+    for (index, name) in names.iter().enumerate() {
+        let disk = if index % 2 == 0 { "ssd" } else { "hdd" };
+        let mut patch = json!({ "metadata": { "labels": { "disk": disk } } });
+        if index % 10 == 0 {
+            patch["spec"]["taints"] =
                 json!([{ "key": "dedicated", "value": "batch", "effect": "NoSchedule" }]);
         }
-        connection.call(Method::PATCH, &format!("/api/v1/nodes/{name}"), &change).await?;
+        connection.call(Method::PATCH, &format!("/api/v1/nodes/{name}"), &patch).await?;
     }
     Ok(())
 }
 
-fn deployment(place: usize, replicas: usize) -> Value {
-    let name = format!("load-{place}");
-    let requests = json!({ "cpu": format!("{}m", 100 + place % 5 * 100), "memory": format!("{}Mi", 64 << (place % 4)) });
+fn deployment(index: usize, replicas: usize) -> Value {
+    let name = format!("load-{index}");
+    let requests = json!({ "cpu": format!("{}m", 100 + index % 5 * 100), "memory": format!("{}Mi", 64 << (index % 4)) });
     let mut pod = json!({ "containers": [{ "name": "c", "image": "registry.k8s.io/pause", "resources": { "requests": requests } }] });
-    if place.is_multiple_of(3) {
+    if index.is_multiple_of(3) {
         pod["nodeSelector"] = json!({ "disk": "ssd" });
     }
-    if place.is_multiple_of(5) {
+    if index.is_multiple_of(5) {
         pod["tolerations"] =
             json!([{ "key": "dedicated", "value": "batch", "effect": "NoSchedule" }]);
     }
@@ -353,47 +366,51 @@ fn deployment(place: usize, replicas: usize) -> Value {
     })
 }
 
-async fn measure(door: &Door, plan: &Plan, progress: &mut Progress) -> Result<Report, Error> {
-    let (counts, mut counted) = watch::channel((0, 0));
-    let mut watching = door.connect().await?;
-    let events = watching
+async fn measure(
+    client: &ApiClient,
+    plan: &Plan,
+    progress: &mut Progress,
+) -> Result<Report, Error> {
+    let (counts, mut counts_rx) = watch::channel((0, 0));
+    let mut watch_conn = client.connect().await?;
+    let events = watch_conn
         .send(Method::GET, &format!("{PODS}?watch=1&resourceVersion=0"), &Value::Null)
         .await?;
-    let counting = tokio::spawn(count(events.into_body(), counts));
+    let counter_task = tokio::spawn(count_pods(events.into_body(), counts));
     let (stop, stopped) = watch::channel(());
-    let asking = ["get a Deployment", "list 500 pods", "create a ConfigMap"]
-        .map(|what| tokio::spawn(ask(door.clone(), what, stopped.clone())));
-    let (began, mut maker) = (Instant::now(), door.connect().await?);
-    for place in 0..plan.templates {
-        let replicas = plan.pods / plan.templates + usize::from(place < plan.pods % plan.templates);
-        maker.call(Method::POST, DEPLOYMENTS, &deployment(place, replicas)).await?;
+    let probe_tasks = ["get a Deployment", "list 500 pods", "create a ConfigMap"]
+        .map(|operation| tokio::spawn(run_probe(client.clone(), operation, stopped.clone())));
+    let (started, mut create_conn) = (Instant::now(), client.connect().await?);
+    for index in 0..plan.templates {
+        let replicas = plan.pods / plan.templates + usize::from(index < plan.pods % plan.templates);
+        create_conn.call(Method::POST, DEPLOYMENTS, &deployment(index, replicas)).await?;
     }
-    let (mut all_bound, length) = (None, u64::try_from(plan.pods).unwrap_or(u64::MAX));
+    let (mut all_bound, total) = (None, u64::try_from(plan.pods).unwrap_or(u64::MAX));
     let running = loop {
-        let (bound, running) = *counted.borrow_and_update();
-        progress.set(u64::try_from(running).unwrap_or(0), length, || {
+        let (bound, running) = *counts_rx.borrow_and_update();
+        progress.set(u64::try_from(running).unwrap_or(0), total, || {
             format!("pods run, {bound} have a node")
         });
         if bound >= plan.pods {
-            all_bound.get_or_insert(began.elapsed());
+            all_bound.get_or_insert(started.elapsed());
         }
         if running >= plan.pods {
-            break began.elapsed();
+            break started.elapsed();
         }
-        if began.elapsed() > plan.deadline {
-            return Err(Error::Late { after: plan.deadline, running, bound, pods: plan.pods });
+        if started.elapsed() > plan.timeout {
+            return Err(Error::Timeout { after: plan.timeout, running, bound, pods: plan.pods });
         }
         // An end of the stream shows as a standstill, and that in the deadline.
-        let _ = tokio::time::timeout(LOOK_EVERY, counted.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, counts_rx.changed()).await;
     };
     progress.finish();
     drop(stop);
-    counting.abort();
-    let mut asked = Vec::new();
-    for one in asking {
-        asked.push(one.await.map_err(|error| api_error("ask meanwhile")(&error))??);
+    counter_task.abort();
+    let mut probes = Vec::new();
+    for task in probe_tasks {
+        probes.push(task.await.map_err(|error| api_error("ask meanwhile")(&error))??);
     }
-    Ok(Report { bound: all_bound.unwrap_or(running), running, asked, cpu: None, memory: None })
+    Ok(Report { bound: all_bound.unwrap_or(running), running, probes, cpu: None, memory: None })
 }
 
 /// As much of an event as is counted.
@@ -404,40 +421,40 @@ struct Event {
 
 #[derive(Deserialize)]
 struct Pod {
-    metadata: Named,
+    metadata: PodMeta,
     #[serde(default)]
-    spec: Placed,
+    spec: PodSpec,
     #[serde(default)]
-    status: Lives,
+    status: PodStatus,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct PodMeta {
     #[serde(default)]
     name: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Placed {
+struct PodSpec {
     #[serde(default)]
     node_name: String,
 }
 
 #[derive(Default, Deserialize)]
-struct Lives {
+struct PodStatus {
     #[serde(default)]
     phase: String,
 }
 
 /// Tells how many pods have a node, and how many run, for as long as the watch goes on.
-async fn count(mut events: Incoming, counts: watch::Sender<(usize, usize)>) {
-    let (mut rest, mut bound, mut running) = (BytesMut::new(), HashSet::new(), HashSet::new());
+async fn count_pods(mut events: Incoming, counts: watch::Sender<(usize, usize)>) {
+    let (mut buffer, mut bound, mut running) = (BytesMut::new(), HashSet::new(), HashSet::new());
     while let Some(Ok(frame)) = events.frame().await {
         let Ok(bytes) = frame.into_data() else { continue };
-        rest.extend_from_slice(&bytes);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line = rest.split_to(end + 1);
+        buffer.extend_from_slice(&bytes);
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let line = buffer.split_to(end + 1);
             let Ok(Event { object }) = serde_json::from_slice::<Event>(&line) else { continue };
             if object.status.phase == "Running" {
                 running.insert(object.metadata.name.clone());
@@ -451,23 +468,23 @@ async fn count(mut events: Incoming, counts: watch::Sender<(usize, usize)>) {
 }
 
 /// Asks the same again and again until `stopped` closes.
-async fn ask(
-    door: Door,
-    what: &'static str,
+async fn run_probe(
+    client: ApiClient,
+    operation: &'static str,
     mut stopped: watch::Receiver<()>,
-) -> Result<Asked, Error> {
-    let mut connection = door.connect().await?;
-    let mut times =
-        Histogram::new_with_bounds(1, CALL_US_MAX, 3).map_err(|error| api_error(what)(&error))?;
-    let mut ticks = tokio::time::interval(ASK_EVERY);
+) -> Result<ProbeLatency, Error> {
+    let mut connection = client.connect().await?;
+    let mut latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)
+        .map_err(|error| api_error(operation)(&error))?;
+    let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for number in 0_u64.. {
         tokio::select! {
             _ = stopped.changed() => break,
             _ = ticks.tick() => {}
         }
-        let began = Instant::now();
-        match what {
+        let started = Instant::now();
+        match operation {
             "get a Deployment" => {
                 // The first one comes a moment later.
                 let _ = connection
@@ -478,11 +495,12 @@ async fn ask(
                 connection.call(Method::GET, &format!("{PODS}?limit=500"), &Value::Null).await?,
             ),
             _ => {
-                let object = json!({ "metadata": { "name": format!("asked-{number}") }, "data": { "a": "b" } });
+                let object = json!({ "metadata": { "name": format!("probe-{number}") }, "data": { "a": "b" } });
                 connection.call(Method::POST, CONFIG_MAPS, &object).await?;
             }
         }
-        times.saturating_record(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+        latencies
+            .saturating_record(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
-    Ok(Asked { what, times })
+    Ok(ProbeLatency { operation, latencies })
 }

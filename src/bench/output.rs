@@ -3,24 +3,24 @@
 use std::io::Write as _;
 
 /// Prints a line on standard output. A reader that has gone needs none.
-pub fn line(text: &str) {
+pub fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
 /// Lays out rows in columns: the first line is the head, numbers align right.
-pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let columns = head.len();
+pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let columns = header.len();
     let width = |column: usize| {
         rows.iter()
             .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count())
-            .chain([head[column].chars().count()])
+            .chain([header[column].chars().count()])
             .max()
             .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
-    let right: Vec<bool> = (0..columns)
-        .map(|c| rows.iter().all(|row| row.get(c).is_none_or(|t| numeric(t))))
+    let right_aligned: Vec<bool> = (0..columns)
+        .map(|c| rows.iter().all(|row| row.get(c).is_none_or(|t| is_numeric(t))))
         .collect();
     let mut text = String::new();
     let mut push = |cells: &[String]| {
@@ -28,7 +28,7 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
         for (column, cell) in cells.iter().enumerate().take(columns) {
             let (width, gap) = (widths[column], if column == 0 { "" } else { "  " });
             line.push_str(gap);
-            if right[column] {
+            if right_aligned[column] {
                 line.push_str(&format!("{cell:>width$}"));
             } else {
                 line.push_str(&format!("{cell:<width$}"));
@@ -37,7 +37,7 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
         text.push_str(line.trim_end());
         text.push('\n');
     };
-    push(&head.iter().map(|&cell| cell.to_owned()).collect::<Vec<_>>());
+    push(&header.iter().map(|&cell| cell.to_owned()).collect::<Vec<_>>());
     push(&widths.iter().map(|&width| "-".repeat(width)).collect::<Vec<_>>());
     for row in rows {
         push(row);
@@ -46,16 +46,16 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-fn numeric(text: &str) -> bool {
+fn is_numeric(text: &str) -> bool {
     text.is_empty() || text == "-" || text.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// A count with thousands separated.
-pub fn grouped(value: f64) -> String {
+pub fn format_thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -68,18 +68,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_align_right_and_words_left() {
+    fn right_aligns_numeric_columns() {
         let rows = vec![vec!["put".into(), "1,000".into()], vec!["get".into(), "7".into()]];
         let want = "op   per second\n---  ----------\nput       1,000\nget           7";
         assert_eq!(table(&["op", "per second"], &rows), want);
     }
 
     #[test]
-    fn thousands_are_separated() {
+    fn inserts_thousands_separators() {
         for (value, want) in
             [(0.0, "0"), (999.4, "999"), (1000.0, "1,000"), (1_234_567.0, "1,234,567")]
         {
-            assert_eq!(grouped(value), want);
+            assert_eq!(format_thousands(value), want);
         }
     }
 }

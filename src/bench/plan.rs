@@ -84,7 +84,7 @@ impl TlsFiles {
     /// The first file that cannot be used.
     fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, crate::net::tls::Error> {
         let trust = if self.skip_verify {
-            Trust::Anyone
+            Trust::Insecure
         } else if self.cacert.as_os_str().is_empty() {
             Trust::System
         } else {
@@ -105,14 +105,14 @@ impl TlsFiles {
 
 /// Connectors of a run with TLS; the server tells the protocols apart by what they negotiate.
 #[derive(Clone, Debug)]
-pub struct Encryption {
+pub struct TlsConnectors {
     /// For gRPC.
     pub grpc: Arc<Connector>,
     /// For JSON over HTTP/1.1.
     pub http: Arc<Connector>,
 }
 
-impl Encryption {
+impl TlsConnectors {
     /// Both connectors with these files.
     ///
     /// # Errors
@@ -123,7 +123,7 @@ impl Encryption {
     }
 
     /// The connector of a protocol.
-    pub fn of(&self, protocol: Protocol) -> &Arc<Connector> {
+    pub fn for_protocol(&self, protocol: Protocol) -> &Arc<Connector> {
         match protocol {
             Protocol::Grpc => &self.grpc,
             Protocol::Http => &self.http,
@@ -137,7 +137,7 @@ pub struct Plan {
     /// `host:port` of each endpoint; connections are spread over them in turn.
     pub endpoints: Vec<String>,
     /// How to encrypt; `None`: not at all.
-    pub tls: Option<Encryption>,
+    pub tls: Option<TlsConnectors>,
     /// Clients, each with one request in flight.
     pub clients: usize,
     /// Connections of the gRPC mode; `None`: one for ten clients.
@@ -208,12 +208,12 @@ pub enum PlanError {
     #[error("no endpoint given")]
     NoEndpoint,
     /// An endpoint we cannot talk to.
-    #[error("endpoint {endpoint:?}: {why}")]
+    #[error("endpoint {endpoint:?}: {reason}")]
     Endpoint {
         /// As given.
         endpoint: String,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// A rate that is no positive number.
     #[error("rate is {0}, it must be at least 1 request per second")]
@@ -226,22 +226,22 @@ impl Plan {
     /// # Errors
     /// The first value out of bounds.
     pub fn validate(&self) -> Result<(), PlanError> {
-        let range = |name, value: u128, min: u128, max: u128| {
+        let check_range = |name, value: u128, min: u128, max: u128| {
             if (min..=max).contains(&value) {
                 Ok(())
             } else {
                 Err(PlanError::OutOfRange { name, value, min, max })
             }
         };
-        range("clients", self.clients as u128, 1, CLIENTS_MAX as u128)?;
-        range("conns", self.connections.unwrap_or(1) as u128, 1, self.clients as u128)?;
-        range("threads", self.threads as u128, 1, THREADS_MAX as u128)?;
-        range("key-space", self.key_space.into(), 1, 1_000_000_000_000)?;
-        range("value-size", self.value_bytes as u128, 0, VALUE_BYTES_MAX as u128)?;
-        range("read-percent", self.read_percent.into(), 0, 100)?;
+        check_range("clients", self.clients as u128, 1, CLIENTS_MAX as u128)?;
+        check_range("conns", self.connections.unwrap_or(1) as u128, 1, self.clients as u128)?;
+        check_range("threads", self.threads as u128, 1, THREADS_MAX as u128)?;
+        check_range("key-space", self.key_space.into(), 1, 1_000_000_000_000)?;
+        check_range("value-size", self.value_bytes as u128, 0, VALUE_BYTES_MAX as u128)?;
+        check_range("read-percent", self.read_percent.into(), 0, 100)?;
         match self.stop {
-            Stop::Total(total) => range("total", total.into(), 1, u64::MAX.into())?,
-            Stop::After(time) => range("duration in ms", time.as_millis(), 100, 86_400_000)?,
+            Stop::Total(total) => check_range("total", total.into(), 1, u64::MAX.into())?,
+            Stop::After(time) => check_range("duration in ms", time.as_millis(), 100, 86_400_000)?,
         }
         if let Some(rate) = self.rate
             && !(rate >= 1.0 && rate.is_finite())
@@ -274,8 +274,9 @@ impl Plan {
 ///
 /// # Errors
 /// What is no endpoint, and names that do not resolve.
-pub fn authority(endpoint: &str) -> Result<String, PlanError> {
-    let fail = |why: &str| PlanError::Endpoint { endpoint: endpoint.into(), why: why.into() };
+pub fn parse_authority(endpoint: &str) -> Result<String, PlanError> {
+    let fail =
+        |reason: &str| PlanError::Endpoint { endpoint: endpoint.into(), reason: reason.into() };
     let rest = ["http://", "https://"]
         .iter()
         .find_map(|scheme| endpoint.strip_prefix(scheme))
@@ -286,7 +287,7 @@ pub fn authority(endpoint: &str) -> Result<String, PlanError> {
     }
     let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let authority = if has_port { rest.to_owned() } else { format!("{rest}:2379") };
-    match authority.to_socket_addrs().map(|mut found| found.next()) {
+    match authority.to_socket_addrs().map(|mut addrs| addrs.next()) {
         Ok(Some(_)) => Ok(authority),
         Ok(None) => Err(fail("the name has no address")),
         Err(error) => Err(fail(&error.to_string())),
@@ -298,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_become_host_and_port() {
+    fn normalizes_endpoints() {
         let cases = [
             ("http://127.0.0.1:2379", Some("127.0.0.1:2379")),
             ("127.0.0.1:1/", Some("127.0.0.1:1")),
@@ -310,12 +311,12 @@ mod tests {
             ("127.0.0.1:99999", None),
         ];
         for (endpoint, want) in cases {
-            assert_eq!(authority(endpoint).ok().as_deref(), want, "{endpoint}");
+            assert_eq!(parse_authority(endpoint).ok().as_deref(), want, "{endpoint}");
         }
     }
 
     #[test]
-    fn ten_clients_share_a_connection_and_json_clients_none() {
+    fn default_connection_count() {
         let plan = |clients, protocol, connections| {
             Plan { clients, protocol, connections, ..Plan::default() }.connection_count()
         };
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn values_out_of_bounds_are_named() {
+    fn validation_error_names_the_field() {
         let cases: [(Plan, &str); 6] = [
             (Plan { clients: 0, ..Plan::default() }, "clients"),
             (Plan { connections: Some(300), ..Plan::default() }, "conns"),

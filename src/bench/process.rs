@@ -22,7 +22,7 @@ pub(crate) struct Memory {
 }
 
 /// User and system time a process has used, exited threads included. Resolution 10 ms.
-pub(crate) fn cpu_of(pid: u32) -> Option<Duration> {
+pub(crate) fn cpu_time(pid: u32) -> Option<Duration> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
@@ -34,13 +34,13 @@ fn parse_stat(stat: &str) -> Option<Duration> {
 }
 
 /// CPU time of the calling thread, in nanoseconds' resolution.
-pub(crate) fn cpu_of_this_thread() -> Option<Duration> {
+pub(crate) fn thread_cpu_time() -> Option<Duration> {
     let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     Some(Duration::from_nanos(text.split_whitespace().next()?.parse().ok()?))
 }
 
 /// Memory of a process.
-pub(crate) fn memory_of(pid: u32) -> Option<Memory> {
+pub(crate) fn memory_usage(pid: u32) -> Option<Memory> {
     parse_status(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }
 
@@ -61,14 +61,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_is_read_behind_a_hostile_command_name() {
+    fn parses_stat_with_parentheses_in_command() {
         let stat = "12 (a) b (c) S 1 12 12 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1 2 3";
         assert_eq!(parse_stat(stat), Some(Duration::from_secs(3)));
         assert_eq!(parse_stat("12 (a"), None);
     }
 
     #[test]
-    fn status_is_read_in_bytes() {
+    fn parses_status_as_bytes() {
         let status = "Name:\tx\nVmHWM:\t  300 kB\nVmRSS:\t     200 kB\nRssAnon:\t 100 kB\n";
         let want =
             Memory { resident_bytes: 204_800, anonymous_bytes: 102_400, peak_bytes: 307_200 };
@@ -77,9 +77,9 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_visible() {
-        assert!(cpu_of(std::process::id()).is_some());
-        assert!(memory_of(std::process::id()).is_some_and(|m| m.resident_bytes > 100_000));
-        assert!(cpu_of_this_thread().is_some());
+    fn reads_current_process() {
+        assert!(cpu_time(std::process::id()).is_some());
+        assert!(memory_usage(std::process::id()).is_some_and(|m| m.resident_bytes > 100_000));
+        assert!(thread_cpu_time().is_some());
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Time between plain lines.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Shows how far something is.
 #[derive(Debug)]
@@ -40,18 +40,18 @@ impl Progress {
             bar.set_length(length);
             bar.set_position(position);
             bar.set_message(message());
-        } else if !self.quiet && self.last_line.elapsed() >= LINE_EVERY {
+        } else if !self.quiet && self.last_line.elapsed() >= LINE_INTERVAL {
             self.last_line = Instant::now();
-            plain(&format!("{position} of {length}: {}", message()));
+            print_line(&format!("{position} of {length}: {}", message()));
         }
     }
 
     /// Says something that must be seen.
-    pub fn note(&self, text: &str) {
+    pub fn println(&self, text: &str) {
         match &self.bar {
-            Some(bar) => bar.suspend(|| plain(text)),
+            Some(bar) => bar.suspend(|| print_line(text)),
             None if self.quiet => {}
-            None => plain(text),
+            None => print_line(text),
         }
     }
 
@@ -63,7 +63,7 @@ impl Progress {
     }
 }
 
-fn plain(text: &str) {
+fn print_line(text: &str) {
     // Nobody is left to tell if standard error is gone.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

@@ -56,7 +56,7 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    fn bytes(self) -> [u8; STAMP_BYTES] {
+    fn to_bytes(self) -> [u8; STAMP_BYTES] {
         let mut bytes = [0; STAMP_BYTES];
         bytes[..8].copy_from_slice(&self.key.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.sequence.to_be_bytes());
@@ -65,9 +65,13 @@ impl Stamp {
         bytes
     }
 
-    fn of(bytes: &[u8]) -> Option<Self> {
-        let u64_at = |at: usize| Some(u64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-        let u32_at = |at: usize| Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let u64_at = |offset: usize| {
+            Some(u64::from_be_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
+        };
+        let u32_at = |offset: usize| {
+            Some(u32::from_be_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
+        };
         Some(Self { key: u64_at(0)?, sequence: u64_at(8)?, client: u32_at(16)?, run: u32_at(20)? })
     }
 }
@@ -127,7 +131,7 @@ impl Renderer {
     }
 
     /// Decides what the next request does.
-    pub(crate) fn action(&self, rng: &mut Rng) -> Action {
+    pub(crate) fn next_action(&self, rng: &mut Rng) -> Action {
         match self.op {
             Op::Put => Action::Put,
             Op::Get => Action::Get,
@@ -144,7 +148,7 @@ impl Renderer {
     }
 
     /// Writes a request body into `body`, whose earlier content is dropped.
-    pub(crate) fn body(&self, body: &mut Vec<u8>, action: Action, stamp: Stamp) {
+    pub(crate) fn write_body(&self, body: &mut Vec<u8>, action: Action, stamp: Stamp) {
         body.clear();
         match self.protocol {
             Protocol::Grpc => self.protobuf(body, action, stamp),
@@ -157,7 +161,7 @@ impl Renderer {
         match action {
             Action::Put => self.put_message(body, &key, stamp),
             Action::Get | Action::Serializable => {
-                field(body, 1, &key);
+                encode_field(body, 1, &key);
                 if action == Action::Serializable {
                     body.extend_from_slice(&[7 << 3, 1]);
                 }
@@ -166,24 +170,24 @@ impl Renderer {
                 // compare { result: GREATER, target: VERSION, key, version: 0 }: both branches
                 // write, so that each transaction is one write whatever was there.
                 let mut compare = vec![1 << 3, 1];
-                field(&mut compare, 3, &key);
+                encode_field(&mut compare, 3, &key);
                 compare.extend_from_slice(&[4 << 3, 0]);
                 let mut put = vec![];
                 self.put_message(&mut put, &key, stamp);
                 let mut op = vec![];
-                field(&mut op, 2, &put);
-                field(body, 1, &compare);
-                field(body, 2, &op);
-                field(body, 3, &op);
+                encode_field(&mut op, 2, &put);
+                encode_field(body, 1, &compare);
+                encode_field(body, 2, &op);
+                encode_field(body, 3, &op);
             }
         }
     }
 
     fn put_message(&self, out: &mut Vec<u8>, key: &[u8], stamp: Stamp) {
-        field(out, 1, key);
+        encode_field(out, 1, key);
         out.push(2 << 3 | 2);
-        varint(out, self.value_bytes);
-        let stamp = stamp.bytes();
+        encode_varint(out, self.value_bytes);
+        let stamp = stamp.to_bytes();
         out.extend_from_slice(&stamp[..self.value_bytes.min(STAMP_BYTES)]);
         out.extend_from_slice(&self.filler);
     }
@@ -193,9 +197,9 @@ impl Renderer {
         base64(&key(stamp.key), &mut key_text);
         match action {
             Action::Put => self.put_object(body, &key_text, stamp),
-            Action::Get => join(body, &[b"{\"key\":\"", &key_text, b"\"}"]),
+            Action::Get => append_all(body, &[b"{\"key\":\"", &key_text, b"\"}"]),
             Action::Serializable => {
-                join(body, &[b"{\"key\":\"", &key_text, b"\",\"serializable\":true}"]);
+                append_all(body, &[b"{\"key\":\"", &key_text, b"\",\"serializable\":true}"]);
             }
             Action::Txn => {
                 let mut put = vec![];
@@ -209,18 +213,18 @@ impl Renderer {
                     &put,
                     b"}]}",
                 ];
-                join(body, &parts);
+                append_all(body, &parts);
             }
         }
     }
 
     fn put_object(&self, out: &mut Vec<u8>, key_text: &[u8], stamp: Stamp) {
-        join(out, &[b"{\"key\":\"", key_text, b"\",\"value\":\""]);
-        let stamp = stamp.bytes();
+        append_all(out, &[b"{\"key\":\"", key_text, b"\",\"value\":\""]);
+        let stamp = stamp.to_bytes();
         if self.value_bytes >= STAMP_BYTES {
             let mut text = [0; STAMP_BASE64_BYTES];
             base64(&stamp, &mut text);
-            join(out, &[&text, &self.filler_base64]);
+            append_all(out, &[&text, &self.filler_base64]);
         } else {
             out.extend_from_slice(STANDARD.encode(&stamp[..self.value_bytes]).as_bytes());
         }
@@ -233,7 +237,7 @@ impl Renderer {
             return Err(format!("{} bytes instead of {}", value.len(), self.value_bytes));
         }
         let Some((start, rest)) = value.split_at_checked(STAMP_BYTES) else { return Ok(None) };
-        let stamp = Stamp::of(start).ok_or("no stamp")?;
+        let stamp = Stamp::from_bytes(start).ok_or("no stamp")?;
         if stamp.key != key || stamp.run != self.run {
             return Err(format!("stamp of another key or run: {stamp:?}"));
         }
@@ -260,20 +264,20 @@ fn base64(input: &[u8], output: &mut [u8]) {
     STANDARD.encode_slice(input, output).expect("the output has the size of the input's base64");
 }
 
-fn join(out: &mut Vec<u8>, parts: &[&[u8]]) {
+fn append_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
     for part in parts {
         out.extend_from_slice(part);
     }
 }
 
 /// A length-delimited protobuf field with a number below 16.
-pub(crate) fn field(out: &mut Vec<u8>, number: u8, data: &[u8]) {
+pub(crate) fn encode_field(out: &mut Vec<u8>, number: u8, data: &[u8]) {
     out.push(number << 3 | 2);
-    varint(out, data.len());
+    encode_varint(out, data.len());
     out.extend_from_slice(data);
 }
 
-fn varint(out: &mut Vec<u8>, mut value: usize) {
+fn encode_varint(out: &mut Vec<u8>, mut value: usize) {
     while value >= 0x80 {
         out.push(u8::try_from(value & 0x7f).expect("seven bits") | 0x80);
         value >>= 7;
@@ -294,10 +298,10 @@ mod tests {
         Renderer::new(&Plan { op, protocol, value_bytes, ..Plan::default() })
     }
 
-    fn rendered(renderer: &Renderer, action: Action) -> (Vec<u8>, Stamp) {
+    fn render(renderer: &Renderer, action: Action) -> (Vec<u8>, Stamp) {
         let stamp = renderer.stamp(42, 7, 3);
         let mut body = b"old".to_vec();
-        renderer.body(&mut body, action, stamp);
+        renderer.write_body(&mut body, action, stamp);
         (body, stamp)
     }
 
@@ -305,13 +309,13 @@ mod tests {
     fn protobuf_bodies_decode_as_etcd_messages() {
         for value_bytes in [0, 5, 24, 256, 100_000] {
             let renderer = renderer(Op::Put, Protocol::Grpc, value_bytes);
-            let (body, stamp) = rendered(&renderer, Action::Put);
+            let (body, stamp) = render(&renderer, Action::Put);
             let put = PutRequest::decode(body.as_slice()).unwrap();
             assert_eq!(put.key, &b"bench/000000000042"[..]);
             let want = (value_bytes >= STAMP_BYTES).then_some(stamp);
             assert_eq!(renderer.check(42, &put.value), Ok(want), "{value_bytes}");
 
-            let (body, _) = rendered(&renderer, Action::Txn);
+            let (body, _) = render(&renderer, Action::Txn);
             let txn = TxnRequest::decode(body.as_slice()).unwrap();
             assert_eq!((txn.compare.len(), txn.compare[0].key.as_ref()), (1, &put.key[..]));
             for ops in [&txn.success, &txn.failure] {
@@ -319,7 +323,7 @@ mod tests {
             }
         }
         for (action, serializable) in [(Action::Get, false), (Action::Serializable, true)] {
-            let (body, _) = rendered(&renderer(Op::Get, Protocol::Grpc, 10), action);
+            let (body, _) = render(&renderer(Op::Get, Protocol::Grpc, 10), action);
             let range = RangeRequest::decode(body.as_slice()).unwrap();
             assert_eq!((range.key.len(), range.serializable), (KEY_BYTES, serializable));
         }
@@ -329,23 +333,23 @@ mod tests {
     fn json_bodies_carry_the_same_values() {
         for value_bytes in [0, 5, 24, 25, 256] {
             let renderer = renderer(Op::Put, Protocol::Http, value_bytes);
-            let (body, _) = rendered(&renderer, Action::Put);
+            let (body, _) = render(&renderer, Action::Put);
             let put: serde_json::Value = serde_json::from_slice(&body).unwrap();
             let value = STANDARD.decode(put["value"].as_str().unwrap()).unwrap();
             assert!(renderer.check(42, &value).is_ok(), "{value_bytes}");
-            let (body, _) = rendered(&renderer, Action::Txn);
+            let (body, _) = render(&renderer, Action::Txn);
             let txn: serde_json::Value = serde_json::from_slice(&body).unwrap();
             assert_eq!(txn["success"][0]["requestPut"], put);
         }
-        let (body, _) = rendered(&renderer(Op::Get, Protocol::Http, 0), Action::Serializable);
+        let (body, _) = render(&renderer(Op::Get, Protocol::Http, 0), Action::Serializable);
         let range: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(range["serializable"], true);
     }
 
     #[test]
-    fn a_wrong_value_is_recognised() {
+    fn detects_incorrect_value() {
         let renderer = renderer(Op::Put, Protocol::Grpc, 64);
-        let (body, _) = rendered(&renderer, Action::Put);
+        let (body, _) = render(&renderer, Action::Put);
         let mut value = PutRequest::decode(body.as_slice()).unwrap().value.to_vec();
         assert!(renderer.check(43, &value).is_err(), "value of another key");
         assert!(renderer.check(42, &value[1..]).is_err(), "wrong length");
@@ -354,10 +358,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mixed_workload_keeps_its_proportion() {
+    fn mixed_workload_honors_read_percent() {
         let plan = Plan { op: Op::Mixed, read_percent: 80, ..Plan::default() };
         let (renderer, mut rng) = (Renderer::new(&plan), Rng::new(1));
-        let reads = (0..10_000).filter(|_| renderer.action(&mut rng) == Action::Get).count();
+        let reads = (0..10_000).filter(|_| renderer.next_action(&mut rng) == Action::Get).count();
         assert!((7_800..8_200).contains(&reads), "{reads}");
     }
 }

@@ -6,7 +6,7 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    render::field,
+    render::encode_field,
     wire::{Event, Failure, Grpc, MESSAGE_PREFIX_BYTES, Method, Stream, WireError},
 };
 use crate::{
@@ -15,9 +15,9 @@ use crate::{
 };
 
 /// Calls in flight at a time on one session.
-const CALLS_AT_ONCE: usize = 64;
+const CONCURRENT_CALLS_MAX: usize = 64;
 /// Time an answer may take.
-const CALL_MAX: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 64 * 1024;
 
 /// Why a call failed.
@@ -33,12 +33,12 @@ pub enum RpcError {
         source: io::Error,
     },
     /// The server refused the call or broke the protocol.
-    #[error("{endpoint}: {why}")]
-    Refused {
+    #[error("{endpoint}: {reason}")]
+    Rejected {
         /// Which endpoint.
         endpoint: String,
         /// What it said.
-        why: String,
+        reason: String,
     },
 }
 
@@ -49,7 +49,7 @@ pub(crate) type Tls<'a> = Option<&'a Arc<Connector>>;
 pub(crate) struct Session {
     endpoint: String,
     stream: Stream,
-    pub(crate) wire: Grpc,
+    pub(crate) codec: Grpc,
     written: usize,
     input: Vec<u8>,
 }
@@ -57,7 +57,7 @@ pub(crate) struct Session {
 impl Session {
     /// Connects with room for the usual number of calls.
     pub(crate) async fn connect(endpoint: &str, tls: Tls<'_>) -> Result<Self, RpcError> {
-        Self::with_slots(endpoint, tls, CALLS_AT_ONCE).await
+        Self::with_slots(endpoint, tls, CONCURRENT_CALLS_MAX).await
     }
 
     /// Connects with room for `slots` streams.
@@ -68,27 +68,27 @@ impl Session {
     ) -> Result<Self, RpcError> {
         let io = |source| RpcError::Io { endpoint: endpoint.to_owned(), source };
         let stream = Stream::connect(endpoint, tls).await.map_err(io)?;
-        let wire = Grpc::new(endpoint).capturing(slots);
+        let codec = Grpc::new(endpoint).with_capture(slots);
         let endpoint = endpoint.to_owned();
-        Ok(Self { endpoint, stream, wire, written: 0, input: vec![0; READ_BYTES] })
+        Ok(Self { endpoint, stream, codec, written: 0, input: vec![0; READ_BYTES] })
     }
 
-    fn refused(&self, why: impl ToString) -> RpcError {
-        RpcError::Refused { endpoint: self.endpoint.clone(), why: why.to_string() }
+    fn rejection(&self, reason: impl ToString) -> RpcError {
+        RpcError::Rejected { endpoint: self.endpoint.clone(), reason: reason.to_string() }
     }
 
     /// Writes what there is, waits for input, adds what happened to `events`.
     pub(crate) async fn exchange(&mut self, events: &mut Vec<Event>) -> Result<(), RpcError> {
-        enum End {
+        enum ExchangeError {
             Io(io::Error),
             Wire(WireError),
         }
-        let result: Result<(), End> = poll_fn(|context| {
-            let output = &mut self.wire.output;
+        let result: Result<(), ExchangeError> = poll_fn(|context| {
+            let output = &mut self.codec.output;
             while self.written < output.len() {
                 match Pin::new(&mut self.stream).poll_write(context, &output[self.written..]) {
                     Poll::Ready(Ok(count)) => self.written += count,
-                    Poll::Ready(Err(error)) => return Poll::Ready(Err(End::Io(error))),
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err(ExchangeError::Io(error))),
                     Poll::Pending => break,
                 }
             }
@@ -96,25 +96,25 @@ impl Session {
                 output.clear();
                 self.written = 0;
                 if let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(context) {
-                    return Poll::Ready(Err(End::Io(error)));
+                    return Poll::Ready(Err(ExchangeError::Io(error)));
                 }
             }
             let mut buffer = ReadBuf::new(&mut self.input);
             match Pin::new(&mut self.stream).poll_read(context, &mut buffer) {
                 Poll::Pending => Poll::Pending,
-                Poll::Ready(Err(error)) => Poll::Ready(Err(End::Io(error))),
+                Poll::Ready(Err(error)) => Poll::Ready(Err(ExchangeError::Io(error))),
                 Poll::Ready(Ok(())) if buffer.filled().is_empty() => {
-                    Poll::Ready(Err(End::Io(io::ErrorKind::UnexpectedEof.into())))
+                    Poll::Ready(Err(ExchangeError::Io(io::ErrorKind::UnexpectedEof.into())))
                 }
-                Poll::Ready(Ok(())) => {
-                    Poll::Ready(self.wire.feed(buffer.filled(), events).map_err(End::Wire))
-                }
+                Poll::Ready(Ok(())) => Poll::Ready(
+                    self.codec.feed(buffer.filled(), events).map_err(ExchangeError::Wire),
+                ),
             }
         })
         .await;
-        result.map_err(|end| match end {
-            End::Io(source) => RpcError::Io { endpoint: self.endpoint.clone(), source },
-            End::Wire(error) => self.refused(error),
+        result.map_err(|error| match error {
+            ExchangeError::Io(source) => RpcError::Io { endpoint: self.endpoint.clone(), source },
+            ExchangeError::Wire(error) => self.rejection(error),
         })
     }
 
@@ -124,37 +124,39 @@ impl Session {
         method: Method,
         bodies: &[Vec<u8>],
     ) -> Result<Vec<Vec<u8>>, RpcError> {
-        let mut answers = Vec::with_capacity(bodies.len());
-        for chunk in bodies.chunks(CALLS_AT_ONCE) {
+        let mut responses = Vec::with_capacity(bodies.len());
+        for chunk in bodies.chunks(CONCURRENT_CALLS_MAX) {
             for (slot, body) in (0..).zip(chunk) {
-                self.wire.open(slot, method, body, true);
+                self.codec.open(slot, method, body, true);
             }
-            match tokio::time::timeout(CALL_MAX, self.collect(chunk.len())).await {
-                Ok(result) => answers.extend(result?),
-                Err(_) => return Err(self.refused("no answer in 30 s")),
+            match tokio::time::timeout(CALL_TIMEOUT, self.collect(chunk.len())).await {
+                Ok(result) => responses.extend(result?),
+                Err(_) => return Err(self.rejection("no answer in 30 s")),
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn collect(&mut self, count: usize) -> Result<Vec<Vec<u8>>, RpcError> {
-        let mut answers = vec![vec![]; count];
-        let mut open = count;
+        let mut responses = vec![vec![]; count];
+        let mut pending = count;
         let mut events = vec![];
-        while open > 0 {
+        while pending > 0 {
             self.exchange(&mut events).await?;
             for event in events.drain(..) {
                 let Event::Done { slot, outcome, .. } = event else { continue };
-                outcome.map_err(|failure: Box<Failure>| self.refused(failure))?;
-                let body = self.wire.captured(slot).map(std::mem::take).unwrap_or_default();
+                outcome.map_err(|failure: Box<Failure>| self.rejection(failure))?;
+                let body = self.codec.captured(slot).map(std::mem::take).unwrap_or_default();
                 let message = body.get(MESSAGE_PREFIX_BYTES..).unwrap_or_default();
-                if let Some(answer) = usize::try_from(slot).ok().and_then(|s| answers.get_mut(s)) {
-                    *answer = message.to_vec();
+                if let Some(response) =
+                    usize::try_from(slot).ok().and_then(|s| responses.get_mut(s))
+                {
+                    *response = message.to_vec();
                 }
-                open -= 1;
+                pending -= 1;
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
@@ -167,28 +169,31 @@ pub(crate) async fn read(
         .iter()
         .map(|key| {
             let mut body = vec![];
-            field(&mut body, 1, key.as_ref());
+            encode_field(&mut body, 1, key.as_ref());
             body
         })
         .collect();
-    let answers = session.call_all(Method::Range, &bodies).await?;
-    answers
+    let responses = session.call_all(Method::Range, &bodies).await?;
+    responses
         .iter()
-        .map(|answer| {
-            let response =
-                RangeResponse::decode(answer.as_slice()).map_err(|error| session.refused(error))?;
+        .map(|bytes| {
+            let response = RangeResponse::decode(bytes.as_slice())
+                .map_err(|error| session.rejection(error))?;
             Ok(response.kvs.into_iter().next().map(|kv| kv.value.to_vec()))
         })
         .collect()
 }
 
 /// The endpoint whose member leads, `None` if none of them says so.
-pub(crate) async fn leader(endpoints: &[String], tls: Tls<'_>) -> Result<Option<String>, RpcError> {
+pub(crate) async fn find_leader(
+    endpoints: &[String],
+    tls: Tls<'_>,
+) -> Result<Option<String>, RpcError> {
     for endpoint in endpoints {
         let mut session = Session::connect(endpoint, tls).await?;
-        let answers = session.call_all(Method::Status, &[vec![]]).await?;
-        let answer = answers.first().map(Vec::as_slice).unwrap_or_default();
-        let status = StatusResponse::decode(answer).map_err(|error| session.refused(error))?;
+        let responses = session.call_all(Method::Status, &[vec![]]).await?;
+        let response = responses.first().map(Vec::as_slice).unwrap_or_default();
+        let status = StatusResponse::decode(response).map_err(|error| session.rejection(error))?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             return Ok(Some(endpoint.clone()));
         }

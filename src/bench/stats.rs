@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     plan::{Op, Plan, Protocol},
-    verify::Verified,
+    verify::Verification,
     wire::{Failure, Outcome},
 };
 
@@ -16,11 +16,11 @@ const LATENCY_NS_MAX: u64 = 120_000_000_000;
 /// Decimal digits of a latency that are kept.
 const LATENCY_DIGITS: u8 = 3;
 /// Kinds of failure told apart; the rest is counted together.
-const KINDS_MAX: usize = 32;
+const FAILURE_KINDS_MAX: usize = 32;
 
 /// What one thread counted.
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub(crate) struct ThreadStats {
     /// Nanoseconds of successful measured requests.
     latency: Histogram<u64>,
     /// Measured requests that succeeded.
@@ -33,7 +33,7 @@ pub(crate) struct Tally {
     pub(crate) connections_lost: u64,
 }
 
-impl Default for Tally {
+impl Default for ThreadStats {
     fn default() -> Self {
         let latency = Histogram::new_with_bounds(1_000, LATENCY_NS_MAX, LATENCY_DIGITS)
             .expect("constant bounds in the order the histogram wants");
@@ -47,29 +47,29 @@ impl Default for Tally {
     }
 }
 
-impl Tally {
+impl ThreadStats {
     /// Counts a measured success.
-    pub(crate) fn succeed(&mut self, latency: Duration) {
+    pub(crate) fn record_success(&mut self, latency: Duration) {
         self.succeeded += 1;
         self.latency.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_NS_MAX));
     }
 
     /// Counts an outcome if it is a failure.
-    pub(crate) fn outcome(&mut self, outcome: &Outcome) {
+    pub(crate) fn record_outcome(&mut self, outcome: &Outcome) {
         if let Err(failure) = outcome {
             let kind = match failure.as_ref() {
                 Failure::Grpc(code, _) => format!("grpc-status {code}"),
                 Failure::Http(status, _) => format!("HTTP status {status}"),
                 Failure::Reset(code) => format!("stream reset {code}"),
-                Failure::Unfinished => "no status".into(),
+                Failure::MissingStatus => "no status".into(),
             };
-            self.fail(kind, 1, failure);
+            self.record_failure(kind, 1, failure);
         }
     }
 
     /// Counts failures of a kind.
-    pub(crate) fn fail(&mut self, kind: String, count: u64, example: &impl ToString) {
-        let full = self.failures.len() >= KINDS_MAX && !self.failures.contains_key(&kind);
+    pub(crate) fn record_failure(&mut self, kind: String, count: u64, example: &impl ToString) {
+        let full = self.failures.len() >= FAILURE_KINDS_MAX && !self.failures.contains_key(&kind);
         let kind = if full { "other".into() } else { kind };
         let entry = self.failures.entry(kind).or_insert_with(|| (0, example.to_string()));
         entry.0 += count;
@@ -82,14 +82,14 @@ impl Tally {
         self.short_reads += other.short_reads;
         self.connections_lost += other.connections_lost;
         for (kind, (count, example)) in other.failures {
-            self.fail(kind, count, &example);
+            self.record_failure(kind, count, &example);
         }
     }
 
-    fn failed(&self) -> Vec<Failed> {
+    fn failure_counts(&self) -> Vec<FailureCount> {
         self.failures
             .iter()
-            .map(|(kind, (count, example))| Failed {
+            .map(|(kind, (count, example))| FailureCount {
                 kind: kind.clone(),
                 count: *count,
                 example: example.clone(),
@@ -100,12 +100,12 @@ impl Tally {
     /// Percentiles of the successes.
     pub(crate) fn latencies(&self) -> Latency {
         let us = |ns: u64| Duration::from_nanos(ns).as_secs_f64() * 1e6;
-        let at = |quantile| us(self.latency.value_at_quantile(quantile));
+        let percentile = |quantile| us(self.latency.value_at_quantile(quantile));
         Latency {
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
-            p99_9: at(0.999),
+            p50: percentile(0.5),
+            p90: percentile(0.9),
+            p99: percentile(0.99),
+            p99_9: percentile(0.999),
             max: us(self.latency.max()),
             mean: self.latency.mean() / 1e3,
         }
@@ -114,7 +114,7 @@ impl Tally {
 
 /// Failures of one kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Failed {
+pub struct FailureCount {
     /// What went wrong.
     pub kind: String,
     /// How often.
@@ -169,7 +169,7 @@ pub struct Summary {
     /// Requests that failed, warm-up included.
     pub failed: u64,
     /// The same by kind.
-    pub failures: Vec<Failed>,
+    pub failures: Vec<FailureCount>,
     /// Reads whose answer was too short to hold a value.
     pub short_reads: u64,
     /// Connections that broke.
@@ -177,16 +177,21 @@ pub struct Summary {
     /// CPU time of the load threads per request in microseconds; `None` where the system does not tell.
     pub client_cpu_us_per_request: Option<f64>,
     /// Read-back of what was written.
-    pub verification: Option<Verified>,
+    pub verification: Option<Verification>,
 }
 
 impl Summary {
     /// Puts together what the threads counted.
-    pub(crate) fn new(plan: &Plan, tally: &Tally, window: Duration, cpu: Option<Duration>) -> Self {
+    pub(crate) fn new(
+        plan: &Plan,
+        stats: &ThreadStats,
+        window: Duration,
+        cpu: Option<Duration>,
+    ) -> Self {
         let seconds = window.as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-        let requests = tally.succeeded as f64;
-        let failures = tally.failed();
+        let requests = stats.succeeded as f64;
+        let failures = stats.failure_counts();
         Self {
             op: plan.op,
             protocol: plan.protocol,
@@ -199,22 +204,22 @@ impl Summary {
             sequential: plan.sequential,
             seed: plan.seed,
             seconds,
-            requests: tally.succeeded,
+            requests: stats.succeeded,
             per_second: if seconds > 0.0 { requests / seconds } else { 0.0 },
-            latency_us: tally.latencies(),
+            latency_us: stats.latencies(),
             failed: failures.iter().map(|f| f.count).sum(),
             failures,
-            short_reads: tally.short_reads,
-            connections_lost: tally.connections_lost,
+            short_reads: stats.short_reads,
+            connections_lost: stats.connections_lost,
             client_cpu_us_per_request: cpu
-                .filter(|_| tally.succeeded > 0)
+                .filter(|_| stats.succeeded > 0)
                 .map(|cpu| cpu.as_secs_f64() * 1e6 / requests),
             verification: None,
         }
     }
 
     /// Whether anything went wrong that makes the figures doubtful.
-    pub fn clean(&self) -> bool {
+    pub fn is_clean(&self) -> bool {
         self.failed == 0
             && self.short_reads == 0
             && self.connections_lost == 0
@@ -222,23 +227,23 @@ impl Summary {
     }
 
     /// What keeps the run from being [clean](Self::clean), one text each.
-    pub fn reasons(&self) -> Vec<String> {
-        let mut reasons: Vec<String> = self
+    pub fn faults(&self) -> Vec<String> {
+        let mut faults: Vec<String> = self
             .failures
             .iter()
-            .map(|Failed { kind, count, example }| format!("{count} x {kind} ({example})"))
+            .map(|FailureCount { kind, count, example }| format!("{count} x {kind} ({example})"))
             .collect();
         if self.short_reads > 0 {
-            reasons.push(format!("{} reads found no value", self.short_reads));
+            faults.push(format!("{} reads found no value", self.short_reads));
         }
         if self.connections_lost > 0 {
-            reasons.push(format!("{} connections lost", self.connections_lost));
+            faults.push(format!("{} connections lost", self.connections_lost));
         }
         if let Some(verified) = self.verification.as_ref().filter(|v| v.mismatches > 0) {
             let example = verified.example.as_deref().unwrap_or_default();
-            reasons.push(format!("{} wrong values read back ({example})", verified.mismatches));
+            faults.push(format!("{} wrong values read back ({example})", verified.mismatches));
         }
-        reasons
+        faults
     }
 }
 
@@ -273,16 +278,16 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_successes_and_merge_adds() {
-        let (mut a, mut b) = (Tally::default(), Tally::default());
+    fn summarizes_merged_stats() {
+        let (mut a, mut b) = (ThreadStats::default(), ThreadStats::default());
         for ms in 1..=500 {
-            a.succeed(Duration::from_millis(ms));
-            b.succeed(Duration::from_millis(500 + ms));
+            a.record_success(Duration::from_millis(ms));
+            b.record_success(Duration::from_millis(500 + ms));
         }
-        b.outcome(&Err(Box::new(Failure::Grpc(14, "first".into()))));
-        a.outcome(&Err(Box::new(Failure::Grpc(14, "second".into()))));
-        a.outcome(&Err(Box::new(Failure::Reset(7))));
-        a.outcome(&Ok(()));
+        b.record_outcome(&Err(Box::new(Failure::Grpc(14, "first".into()))));
+        a.record_outcome(&Err(Box::new(Failure::Grpc(14, "second".into()))));
+        a.record_outcome(&Err(Box::new(Failure::Reset(7))));
+        a.record_outcome(&Ok(()));
         a.merge(b);
         let summary = Summary::new(
             &Plan::default(),
@@ -290,30 +295,30 @@ mod tests {
             Duration::from_secs(2),
             Some(Duration::from_millis(5)),
         );
-        let close =
+        let assert_close =
             |got: f64, want: f64| assert!((got - want).abs() < want * 0.002, "{got} {want}");
-        close(summary.latency_us.p50, 500_000.0);
-        close(summary.latency_us.p90, 900_000.0);
-        close(summary.latency_us.p99_9, 999_000.0);
-        close(summary.latency_us.max, 1_000_000.0);
-        close(summary.per_second, 500.0);
-        close(summary.client_cpu_us_per_request.unwrap(), 5.0);
+        assert_close(summary.latency_us.p50, 500_000.0);
+        assert_close(summary.latency_us.p90, 900_000.0);
+        assert_close(summary.latency_us.p99_9, 999_000.0);
+        assert_close(summary.latency_us.max, 1_000_000.0);
+        assert_close(summary.per_second, 500.0);
+        assert_close(summary.client_cpu_us_per_request.unwrap(), 5.0);
         assert_eq!(summary.failed, 3);
         assert_eq!(
             (summary.failures[0].count, summary.failures[0].kind.as_str()),
             (2, "grpc-status 14")
         );
-        assert!(!summary.clean());
+        assert!(!summary.is_clean());
     }
 
     #[test]
-    fn kinds_of_failure_are_bounded() {
-        let mut tally = Tally::default();
+    fn failure_kinds_are_bounded() {
+        let mut stats = ThreadStats::default();
         for code in 0..1000 {
-            tally.outcome(&Err(Box::new(Failure::Reset(code))));
+            stats.record_outcome(&Err(Box::new(Failure::Reset(code))));
         }
-        let failed = tally.failed();
-        assert!(failed.len() <= KINDS_MAX + 1);
+        let failed = stats.failure_counts();
+        assert!(failed.len() <= FAILURE_KINDS_MAX + 1);
         assert_eq!(failed.iter().map(|f| f.count).sum::<u64>(), 1000);
     }
 }

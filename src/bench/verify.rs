@@ -17,11 +17,11 @@ use super::{
 /// Clients whose writes are checked; more are sampled evenly.
 const CLIENTS_MAX: usize = 1_000;
 /// Further keys that are read.
-const FURTHER_KEYS: u64 = 256;
+const RANDOM_KEYS: u64 = 256;
 
 /// What a client saw acknowledged.
 #[derive(Clone, Debug)]
-pub struct Witness {
+pub struct AckedWrites {
     /// Number of the client.
     pub(crate) client: u32,
     /// Its first acknowledged write.
@@ -30,9 +30,9 @@ pub struct Witness {
     pub(crate) last: Option<Stamp>,
 }
 
-impl Witness {
+impl AckedWrites {
     /// Notes a write the server acknowledged.
-    pub(crate) fn acknowledged(&mut self, stamp: Stamp) {
+    pub(crate) fn record(&mut self, stamp: Stamp) {
         self.first.get_or_insert(stamp);
         self.last = Some(stamp);
     }
@@ -40,7 +40,7 @@ impl Witness {
 
 /// What the read-back found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Verified {
+pub struct Verification {
     /// Keys read.
     pub checked: u64,
     /// Keys with a wrong, stale or missing value.
@@ -50,7 +50,7 @@ pub struct Verified {
 }
 
 /// What is asked of a key.
-struct Question {
+struct KeyCheck {
     key: u64,
     /// The write that must not be lost; `None`: the key need not exist.
     acknowledged: Option<Stamp>,
@@ -60,62 +60,62 @@ struct Question {
 ///
 /// # Errors
 /// The endpoints cannot be read.
-pub fn run(plan: &Plan, witnesses: &[Witness]) -> Result<Verified, RpcError> {
-    rpc::block_on(read_back(plan, witnesses))
+pub fn run(plan: &Plan, acked_writes: &[AckedWrites]) -> Result<Verification, RpcError> {
+    rpc::block_on(read_back(plan, acked_writes))
 }
 
 /// The endpoint of the plan whose member leads, `None` if none says that it does.
 ///
 /// # Errors
 /// An endpoint cannot be asked.
-pub fn leader(plan: &Plan) -> Result<Option<String>, RpcError> {
-    rpc::block_on(rpc::leader(&plan.endpoints, plan.tls.as_ref().map(|tls| &tls.grpc)))
+pub fn find_leader(plan: &Plan) -> Result<Option<String>, RpcError> {
+    rpc::block_on(rpc::find_leader(&plan.endpoints, plan.tls.as_ref().map(|tls| &tls.grpc)))
 }
 
-async fn read_back(plan: &Plan, witnesses: &[Witness]) -> Result<Verified, RpcError> {
+async fn read_back(plan: &Plan, acked_writes: &[AckedWrites]) -> Result<Verification, RpcError> {
     let renderer = Renderer::new(plan);
-    let step = witnesses.len().div_ceil(CLIENTS_MAX).max(1);
-    let mut questions: Vec<Question> = witnesses
+    let step = acked_writes.len().div_ceil(CLIENTS_MAX).max(1);
+    let mut checks: Vec<KeyCheck> = acked_writes
         .iter()
         .step_by(step)
-        .flat_map(|witness| [witness.first, witness.last])
+        .flat_map(|acked| [acked.first, acked.last])
         .flatten()
-        .map(|stamp| Question { key: stamp.key, acknowledged: Some(stamp) })
+        .map(|stamp| KeyCheck { key: stamp.key, acknowledged: Some(stamp) })
         .collect();
     let mut rng = Rng::new(!plan.seed);
-    questions.extend(
-        (0..FURTHER_KEYS.min(plan.key_space))
-            .map(|_| Question { key: rng.below(plan.key_space), acknowledged: None }),
+    checks.extend(
+        (0..RANDOM_KEYS.min(plan.key_space))
+            .map(|_| KeyCheck { key: rng.below(plan.key_space), acknowledged: None }),
     );
-    let mut verified = Verified::default();
+    let mut verification = Verification::default();
     // The questions are dealt out over the endpoints: every member must know the answers.
     let endpoints = plan.endpoints.len();
     for (index, endpoint) in plan.endpoints.iter().enumerate() {
         let mut session =
             Session::connect(endpoint, plan.tls.as_ref().map(|tls| &tls.grpc)).await?;
-        let mine: Vec<&Question> = questions.iter().skip(index).step_by(endpoints).collect();
-        let keys: Vec<[u8; 18]> = mine.iter().map(|question| key(question.key)).collect();
+        let assigned: Vec<&KeyCheck> = checks.iter().skip(index).step_by(endpoints).collect();
+        let keys: Vec<[u8; 18]> = assigned.iter().map(|check| key(check.key)).collect();
         let values = rpc::read(&mut session, &keys).await?;
-        for (question, value) in mine.into_iter().zip(values) {
-            verified.checked += 1;
-            if let Err(why) = judge(&renderer, question, value.as_deref()) {
-                verified.mismatches += 1;
-                verified.example.get_or_insert(format!("key {}: {why}", question.key));
+        for (check, value) in assigned.into_iter().zip(values) {
+            verification.checked += 1;
+            if let Err(reason) = check_value(&renderer, check, value.as_deref()) {
+                verification.mismatches += 1;
+                verification.example.get_or_insert(format!("key {}: {reason}", check.key));
             }
         }
     }
-    Ok(verified)
+    Ok(verification)
 }
 
-fn judge(renderer: &Renderer, question: &Question, value: Option<&[u8]>) -> Result<(), String> {
+fn check_value(renderer: &Renderer, check: &KeyCheck, value: Option<&[u8]>) -> Result<(), String> {
     let Some(value) = value else {
-        return match question.acknowledged {
-            Some(stamp) => Err(format!("acknowledged write {stamp:?} is gone")),
+        return match check.acknowledged {
+            Some(stamp) => Err(format!("acknowledged write {stamp:?} was lost")),
             None => Ok(()),
         };
     };
-    let found = renderer.check(question.key, value)?;
-    match (question.acknowledged, found) {
+    let found = renderer.check(check.key, value)?;
+    match (check.acknowledged, found) {
         (Some(acknowledged), Some(found))
             if found.client == acknowledged.client && found.sequence < acknowledged.sequence =>
         {
@@ -131,16 +131,16 @@ mod tests {
     use crate::bench::render::Action;
 
     #[test]
-    fn lost_stale_and_foreign_values_are_mismatches() {
+    fn detects_lost_stale_and_misplaced_values() {
         let plan = Plan::default();
         let renderer = Renderer::new(&plan);
         let value = |stamp| {
             let mut body = vec![];
-            renderer.body(&mut body, Action::Put, stamp);
+            renderer.write_body(&mut body, Action::Put, stamp);
             body[body.len() - plan.value_bytes..].to_vec()
         };
         let acknowledged = renderer.stamp(5, 10, 1);
-        let question = |acknowledged| Question { key: 5, acknowledged };
+        let check = |acknowledged| KeyCheck { key: 5, acknowledged };
         let cases = [
             ("the write itself", Some(value(acknowledged)), true),
             ("a later write of the client", Some(value(renderer.stamp(5, 11, 1))), true),
@@ -151,9 +151,12 @@ mod tests {
             ("nothing", None, false),
         ];
         for (name, found, want) in cases {
-            let got = judge(&renderer, &question(Some(acknowledged)), found.as_deref());
+            let got = check_value(&renderer, &check(Some(acknowledged)), found.as_deref());
             assert_eq!(got.is_ok(), want, "{name}: {got:?}");
         }
-        assert!(judge(&renderer, &question(None), None).is_ok(), "an unwritten key may be absent");
+        assert!(
+            check_value(&renderer, &check(None), None).is_ok(),
+            "an unwritten key may be absent"
+        );
     }
 }

@@ -15,22 +15,22 @@ use serde::Serialize;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::{
-    plan::{Encryption, Plan},
-    render::{Action, Renderer, Stamp, field, key},
+    plan::{Plan, TlsConnectors},
+    render::{Action, Renderer, Stamp, encode_field, key},
     rpc::{RpcError, Session, block_on},
-    stats::{Latency, Tally},
+    stats::{Latency, ThreadStats},
     wire::{Event, MESSAGE_PREFIX_BYTES, Method},
 };
 use crate::etcd::proto::etcdserverpb::WatchResponse;
 
 /// Time all watchers may take to be created.
-const CREATE_MAX: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rest between the phases.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time the last events may take to arrive.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between looks at what has arrived.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a fan-out run does.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub struct WatchPlan {
     /// `host:port` of each endpoint; connections are spread over them in turn.
     pub endpoints: Vec<String>,
     /// How to encrypt; `None`: not at all.
-    pub tls: Option<Encryption>,
+    pub tls: Option<TlsConnectors>,
     /// Watchers; watcher n watches key n modulo the number of keys.
     pub watchers: usize,
     /// Watchers that share a stream.
@@ -81,7 +81,7 @@ impl WatchPlan {
     }
 
     /// Watchers of a key.
-    fn watchers_of(&self, key: u64) -> u64 {
+    fn watcher_count(&self, key: u64) -> u64 {
         let (watchers, keys) = (u64::try_from(self.watchers).unwrap_or(u64::MAX), self.keys.max(1));
         watchers / keys + u64::from(key < watchers % keys)
     }
@@ -128,20 +128,20 @@ pub struct WatchSummary {
 
 impl WatchSummary {
     /// Figures by name, for a report.
-    pub(crate) fn figures(&self) -> Vec<(&'static str, f64)> {
+    pub(crate) fn metrics(&self) -> Vec<(&'static str, f64)> {
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
-        let mut figures = vec![
+        let mut metrics = vec![
             ("watchers", self.watchers as f64),
             ("streams", self.streams as f64),
             ("keys", self.keys as f64),
             ("delivered_per_second", self.delivered as f64 / self.seconds),
         ];
         let percent = |cpu: Option<f64>, seconds: f64| cpu.map(|cpu| cpu / seconds * 100.0);
-        let with = percent(self.server_cpu_s, self.seconds);
-        let without = percent(self.server_cpu_without_watchers_s, self.seconds_without_watchers);
-        figures.extend(with.map(|p| ("server_cpu_percent", p)));
-        figures.extend(without.map(|p| ("server_cpu_percent_without_watchers", p)));
-        figures
+        let with_watchers = percent(self.server_cpu_s, self.seconds);
+        let baseline = percent(self.server_cpu_without_watchers_s, self.seconds_without_watchers);
+        metrics.extend(with_watchers.map(|p| ("server_cpu_percent", p)));
+        metrics.extend(baseline.map(|p| ("server_cpu_percent_without_watchers", p)));
+        metrics
     }
 
     /// What went wrong.
@@ -155,7 +155,7 @@ impl WatchSummary {
         ]
         .into_iter()
         .filter(|(count, _)| *count > 0)
-        .map(|(count, what)| format!("{count} {what}"))
+        .map(|(count, label)| format!("{count} {label}"))
         .collect()
     }
 }
@@ -174,9 +174,9 @@ struct Shared {
     renderer: Renderer,
     created: Cell<usize>,
     delivered: Cell<u64>,
-    wrong: Cell<u64>,
-    ended: Cell<u64>,
-    latency: RefCell<Tally>,
+    invalid: Cell<u64>,
+    canceled: Cell<u64>,
+    latency: RefCell<ThreadStats>,
     /// When each put was sent: by round, by key.
     sent: RefCell<Vec<Instant>>,
     failure: RefCell<Option<RpcError>>,
@@ -191,13 +191,13 @@ async fn fan_out(
         renderer: plan.renderer(),
         created: Cell::new(0),
         delivered: Cell::new(0),
-        wrong: Cell::new(0),
-        ended: Cell::new(0),
+        invalid: Cell::new(0),
+        canceled: Cell::new(0),
         latency: RefCell::default(),
         sent: RefCell::default(),
         failure: RefCell::default(),
     });
-    let without = Phase::measure(&shared, cpu, 0).await?;
+    let baseline = Phase::measure(&shared, cpu, 0).await?;
     let mut tasks = JoinSet::new();
     for connection in 0..plan.connections() {
         let endpoint = &plan.endpoints[connection % plan.endpoints.len()];
@@ -207,26 +207,26 @@ async fn fan_out(
             plan.streams_per_connection,
         )
         .await?;
-        tasks.spawn_local(follow(shared.clone(), session, connection));
+        tasks.spawn_local(run_watchers(shared.clone(), session, connection));
     }
-    shared.wait(CREATE_MAX, || shared.created.get() >= plan.watchers).await?;
-    tokio::time::sleep(SETTLE).await;
+    shared.wait_until(CREATE_TIMEOUT, || shared.created.get() >= plan.watchers).await?;
+    tokio::time::sleep(SETTLE_TIME).await;
     let expected =
-        (0..plan.keys).map(|key| plan.watchers_of(key)).sum::<u64>() * u64::from(plan.seconds);
-    let with = Phase::measure(&shared, cpu, expected).await?;
+        (0..plan.keys).map(|key| plan.watcher_count(key)).sum::<u64>() * u64::from(plan.seconds);
+    let with_watchers = Phase::measure(&shared, cpu, expected).await?;
     tasks.shutdown().await;
-    Ok(summary(&shared, &without, &with, expected))
+    Ok(summary(&shared, &baseline, &with_watchers, expected))
 }
 
 impl Shared {
     /// Waits until something is so, at most for `limit`; whether it is is for the caller to see.
-    async fn wait(&self, limit: Duration, done: impl Fn() -> bool) -> Result<(), RpcError> {
-        let end = Instant::now() + limit;
-        while !done() && Instant::now() < end {
+    async fn wait_until(&self, timeout: Duration, done: impl Fn() -> bool) -> Result<(), RpcError> {
+        let deadline = Instant::now() + timeout;
+        while !done() && Instant::now() < deadline {
             if let Some(error) = self.failure.take() {
                 return Err(error);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -249,7 +249,7 @@ impl Phase {
         let (start, before) = (Instant::now(), cpu());
         shared.sent.borrow_mut().clear();
         let failed_puts = put_all(shared).await?;
-        shared.wait(DRAIN_MAX, || shared.delivered.get() >= events).await?;
+        shared.wait_until(DRAIN_TIMEOUT, || shared.delivered.get() >= events).await?;
         let used = cpu().zip(before).and_then(|(after, before)| after.checked_sub(before));
         Ok(Self { seconds: start.elapsed().as_secs_f64(), cpu: used, failed_puts })
     }
@@ -265,33 +265,33 @@ async fn put_all(shared: &Shared) -> Result<u64, RpcError> {
     let total = plan.keys * u64::from(plan.seconds);
     let interval = Duration::from_secs(1) / u32::try_from(plan.keys).unwrap_or(u32::MAX);
     let (mut body, mut events) = (vec![], vec![]);
-    let (mut sent, mut answered, mut failed) = (0, 0, 0);
+    let (mut sent, mut completed, mut failed) = (0, 0, 0);
     let start = Instant::now();
-    while answered < total {
+    while completed < total {
         let due = start + interval * u32::try_from(sent).unwrap_or(u32::MAX);
         let now = Instant::now();
         if sent < total && due <= now {
             // The sequence of a stamp is the round, so that watchers can tell order.
             let (key, round) = (sent % plan.keys, sent / plan.keys);
             let stamp = Stamp { key, ..shared.renderer.stamp(key, round, 0) };
-            shared.renderer.body(&mut body, Action::Put, stamp);
+            shared.renderer.write_body(&mut body, Action::Put, stamp);
             shared.sent.borrow_mut().push(now);
-            session.wire.open(u32::try_from(key).unwrap_or(u32::MAX), Method::Put, &body, true);
+            session.codec.open(u32::try_from(key).unwrap_or(u32::MAX), Method::Put, &body, true);
             sent += 1;
             continue;
         }
-        let wake = if sent < total { due } else { now + DRAIN_MAX };
-        match tokio::time::timeout_at(wake.into(), session.exchange(&mut events)).await {
+        let deadline = if sent < total { due } else { now + DRAIN_TIMEOUT };
+        match tokio::time::timeout_at(deadline.into(), session.exchange(&mut events)).await {
             Ok(result) => result?,
             Err(_) if sent < total => {}
-            Err(_) => return Ok(failed + total - answered),
+            Err(_) => return Ok(failed + total - completed),
         }
         for event in events.drain(..) {
             let Event::Done { slot, outcome, .. } = event else { continue };
-            if let Some(answer) = session.wire.captured(slot) {
-                answer.clear();
+            if let Some(response) = session.codec.captured(slot) {
+                response.clear();
             }
-            answered += 1;
+            completed += 1;
             failed += u64::from(outcome.is_err());
         }
     }
@@ -306,7 +306,7 @@ struct Watcher {
 }
 
 /// Creates the watchers of one connection and follows them until the task is ended.
-async fn follow(shared: Rc<Shared>, mut session: Session, connection: usize) {
+async fn run_watchers(shared: Rc<Shared>, mut session: Session, connection: usize) {
     let plan = &shared.plan;
     let per_connection = plan.streams_per_connection * plan.watchers_per_stream;
     let first = connection * per_connection;
@@ -321,8 +321,8 @@ async fn follow(shared: Rc<Shared>, mut session: Session, connection: usize) {
         for (watch_id, watcher) in (1..).zip(stream) {
             let body = create_request(watcher.key, watch_id);
             match id {
-                None => id = Some(session.wire.open(slot, Method::Watch, &body, false)),
-                Some(id) => session.wire.send(id, &body, false),
+                None => id = Some(session.codec.open(slot, Method::Watch, &body, false)),
+                Some(id) => session.codec.send(id, &body, false),
             }
         }
     }
@@ -336,20 +336,20 @@ async fn follow(shared: Rc<Shared>, mut session: Session, connection: usize) {
         for event in events.drain(..) {
             match event {
                 Event::Data { slot } => {
-                    let body = session.wire.captured(slot).map(std::mem::take).unwrap_or_default();
-                    let rest = messages(&shared, &mut watchers, slot, &body, now);
-                    if let Some(buffer) = session.wire.captured(slot) {
+                    let body = session.codec.captured(slot).map(std::mem::take).unwrap_or_default();
+                    let rest = handle_messages(&shared, &mut watchers, slot, &body, now);
+                    if let Some(buffer) = session.codec.captured(slot) {
                         *buffer = rest;
                     }
                 }
-                Event::Done { .. } => shared.ended.set(shared.ended.get() + 1),
+                Event::Done { .. } => shared.canceled.set(shared.canceled.get() + 1),
             }
         }
     }
 }
 
 /// Handles the whole messages in `body`; returns the start of the next one.
-fn messages(
+fn handle_messages(
     shared: &Shared,
     watchers: &mut [Watcher],
     slot: u32,
@@ -367,7 +367,7 @@ fn messages(
         // Bytes of one message are shared by its events instead of copied for each.
         match WatchResponse::decode(Bytes::copy_from_slice(message)) {
             Ok(response) => on_response(shared, watchers, slot, &response, now),
-            Err(_) => shared.wrong.set(shared.wrong.get() + 1),
+            Err(_) => shared.invalid.set(shared.invalid.get() + 1),
         }
     }
     rest.to_vec()
@@ -381,7 +381,7 @@ fn on_response(
     now: Instant,
 ) {
     if response.canceled {
-        shared.ended.set(shared.ended.get() + 1);
+        shared.canceled.set(shared.canceled.get() + 1);
     } else if response.created {
         shared.created.set(shared.created.get() + 1);
     }
@@ -390,7 +390,7 @@ fn on_response(
         .zip(usize::try_from(slot).ok())
         .map(|(id, slot)| slot * shared.plan.watchers_per_stream + id);
     let Some(watcher) = index.and_then(|index| watchers.get_mut(index)) else {
-        shared.wrong.set(shared.wrong.get() + 1);
+        shared.invalid.set(shared.invalid.get() + 1);
         return;
     };
     for event in &response.events {
@@ -399,14 +399,15 @@ fn on_response(
         match shared.renderer.check(watcher.key, value) {
             Ok(Some(stamp)) if stamp.sequence == watcher.next_round => {
                 watcher.next_round += 1;
-                let at = stamp.sequence * shared.plan.keys + stamp.key;
-                let sent =
-                    usize::try_from(at).ok().and_then(|at| shared.sent.borrow().get(at).copied());
+                let index = stamp.sequence * shared.plan.keys + stamp.key;
+                let sent = usize::try_from(index)
+                    .ok()
+                    .and_then(|index| shared.sent.borrow().get(index).copied());
                 if let Some(sent) = sent {
-                    shared.latency.borrow_mut().succeed(now.saturating_duration_since(sent));
+                    shared.latency.borrow_mut().record_success(now.saturating_duration_since(sent));
                 }
             }
-            _ => shared.wrong.set(shared.wrong.get() + 1),
+            _ => shared.invalid.set(shared.invalid.get() + 1),
         }
     }
 }
@@ -414,14 +415,19 @@ fn on_response(
 fn create_request(number: u64, watch_id: u8) -> Vec<u8> {
     // WatchCreateRequest { key = 1, watch_id = 7 } in WatchRequest { create_request = 1 }.
     let mut create = vec![];
-    field(&mut create, 1, &key(number));
+    encode_field(&mut create, 1, &key(number));
     create.extend_from_slice(&[7 << 3, watch_id & 0x7f]);
     let mut request = vec![];
-    field(&mut request, 1, &create);
+    encode_field(&mut request, 1, &create);
     request
 }
 
-fn summary(shared: &Shared, without: &Phase, with: &Phase, expected: u64) -> WatchSummary {
+fn summary(
+    shared: &Shared,
+    baseline: &Phase,
+    with_watchers: &Phase,
+    expected: u64,
+) -> WatchSummary {
     let plan = &shared.plan;
     let delivered = shared.delivered.get();
     let seconds = |cpu: Option<Duration>| cpu.map(|cpu| cpu.as_secs_f64());
@@ -434,18 +440,18 @@ fn summary(shared: &Shared, without: &Phase, with: &Phase, expected: u64) -> Wat
         keys: plan.keys,
         expected,
         delivered,
-        wrong: shared.wrong.get(),
-        ended: shared.ended.get(),
-        failed_puts: without.failed_puts + with.failed_puts,
-        seconds: with.seconds,
+        wrong: shared.invalid.get(),
+        ended: shared.canceled.get(),
+        failed_puts: baseline.failed_puts + with_watchers.failed_puts,
+        seconds: with_watchers.seconds,
         latency_us: shared.latency.borrow().latencies(),
-        server_cpu_s: seconds(with.cpu),
-        server_cpu_without_watchers_s: seconds(without.cpu),
-        seconds_without_watchers: without.seconds,
-        server_cpu_us_per_delivery: seconds(with.cpu)
-            .zip(seconds(without.cpu))
+        server_cpu_s: seconds(with_watchers.cpu),
+        server_cpu_without_watchers_s: seconds(baseline.cpu),
+        seconds_without_watchers: baseline.seconds,
+        server_cpu_us_per_delivery: seconds(with_watchers.cpu)
+            .zip(seconds(baseline.cpu))
             .filter(|_| delivered > 0)
-            .map(|(with, without)| per_delivery((with - without).max(0.0))),
+            .map(|(with_watchers, baseline)| per_delivery((with_watchers - baseline).max(0.0))),
     }
 }
 
@@ -462,10 +468,10 @@ mod tests {
     }
 
     #[test]
-    fn watchers_are_dealt_out_over_keys_and_streams() {
+    fn distributes_watchers_across_keys_and_streams() {
         let plan = WatchPlan { watchers: 25, keys: 10, ..WatchPlan::default() };
         assert_eq!((plan.streams(), plan.connections()), (3, 1));
-        assert_eq!((0..10).map(|key| plan.watchers_of(key)).sum::<u64>(), 25);
-        assert_eq!((plan.watchers_of(4), plan.watchers_of(5)), (3, 2));
+        assert_eq!((0..10).map(|key| plan.watcher_count(key)).sum::<u64>(), 25);
+        assert_eq!((plan.watcher_count(4), plan.watcher_count(5)), (3, 2));
     }
 }

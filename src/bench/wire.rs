@@ -1,6 +1,6 @@
 //! Lean client protocols without I/O (but for [`Stream`]): bytes in, [`Event`]s and bytes out.
 //!
-//! A [`Wire`] is one connection carrying up to `slots` requests at a time, each named by its slot
+//! A [`Codec`] is one connection carrying up to `slots` requests at a time, each named by its slot
 //! (the index of the client that waits for it). The caller reads and writes the socket, so
 //! parsing can be tested with input split anywhere, and one read or write serves many requests.
 //!
@@ -29,7 +29,7 @@ pub(crate) enum Failure {
     /// The server reset the stream with this HTTP/2 error code.
     Reset(u32),
     /// The answer ended without saying whether it succeeded.
-    Unfinished,
+    MissingStatus,
 }
 
 impl std::fmt::Display for Failure {
@@ -38,7 +38,7 @@ impl std::fmt::Display for Failure {
             Self::Grpc(code, message) => write!(f, "grpc-status {code}: {message}"),
             Self::Http(status, body) => write!(f, "HTTP status {status}: {}", body.trim_end()),
             Self::Reset(code) => write!(f, "stream reset with HTTP/2 error {code}"),
-            Self::Unfinished => write!(f, "answer without a status"),
+            Self::MissingStatus => write!(f, "answer without a status"),
         }
     }
 }
@@ -90,7 +90,7 @@ pub(crate) enum Method {
 }
 
 /// How many methods there are.
-pub(super) const METHODS: usize = 5;
+pub(super) const METHOD_COUNT: usize = 5;
 
 impl Method {
     /// Index into per-method tables.
@@ -129,18 +129,18 @@ impl Method {
 
 /// One connection of either protocol.
 #[derive(Debug)]
-pub(crate) enum Wire {
+pub(crate) enum Codec {
     /// gRPC over HTTP/2.
     Grpc(Box<Grpc>),
     /// JSON over HTTP/1.1.
     Json(Box<Json>),
 }
 
-impl Wire {
+impl Codec {
     /// Whether requests may be sent: the handshake, if any, is over.
     pub(crate) fn ready(&self) -> bool {
         match self {
-            Self::Grpc(wire) => wire.ready(),
+            Self::Grpc(codec) => codec.ready(),
             Self::Json(_) => true,
         }
     }
@@ -148,7 +148,7 @@ impl Wire {
     /// How many requests the server allows at a time.
     pub(crate) fn slots_max(&self) -> usize {
         match self {
-            Self::Grpc(wire) => wire.streams_max(),
+            Self::Grpc(codec) => codec.streams_max(),
             Self::Json(_) => 1,
         }
     }
@@ -156,26 +156,26 @@ impl Wire {
     /// Adds a request to the output.
     pub(crate) fn request(&mut self, slot: u32, method: Method, body: &[u8]) {
         match self {
-            Self::Grpc(wire) => {
-                wire.open(slot, method, body, true);
+            Self::Grpc(codec) => {
+                codec.open(slot, method, body, true);
             }
-            Self::Json(wire) => wire.request(slot, method, body),
+            Self::Json(codec) => codec.request(slot, method, body),
         }
     }
 
     /// Takes bytes from the server, adds what happened to `events`.
     pub(crate) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
         match self {
-            Self::Grpc(wire) => wire.feed(input, events),
-            Self::Json(wire) => wire.feed(input, events),
+            Self::Grpc(codec) => codec.feed(input, events),
+            Self::Json(codec) => codec.feed(input, events),
         }
     }
 
     /// Bytes to be written to the server; the caller drains them.
     pub(crate) fn output(&mut self) -> &mut Vec<u8> {
         match self {
-            Self::Grpc(wire) => &mut wire.output,
-            Self::Json(wire) => &mut wire.output,
+            Self::Grpc(codec) => &mut codec.output,
+            Self::Json(codec) => &mut codec.output,
         }
     }
 }

@@ -10,13 +10,13 @@
 //! | [`deploy`] | what each machine needs: its configuration and its systemd unit |
 //! | [`durability`] | how safe a write is before it is answered |
 //! | [`preference`] | who should lead, and whether it is time to hand over |
-//! | [`votes`] | the votes of a center that stays lost |
+//! | [`demotion`] | the votes of a center that stays lost |
 //!
 //! A *site* is a city, a *center* one data center in it.
 
+pub mod demotion;
 pub mod deploy;
 pub mod durability;
 pub mod manifest;
 pub mod plan;
 pub mod preference;
-pub mod votes;

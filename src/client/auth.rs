@@ -6,22 +6,22 @@
 
 use std::sync::Arc;
 
-use tripod_raft::Answer;
+use tripod_raft::ProposeResponse;
 use tripod_storage::{
     Rejected,
     apply::StateMachine,
-    auth::{Ask, AuthChange, Caller, PasswordHash, Permission},
+    auth::{AccessRequest, AuthChange, Caller, PasswordHash, Permission},
     command::Command,
 };
 
-use super::{Answered, Client, Error, Header, reserved};
+use super::{Client, ClientResult, Error, Header, reserved};
 use crate::auth::{Busy, Credentials, TokenError};
 
 /// Password checks of one login, each undone by a change of users meanwhile.
 const LOGIN_ATTEMPTS_MAX: usize = 10;
 /// Bytes below which a new password is warned of. It is taken all the same, as by etcd: clients of
 /// etcd rely on it, and a hash says nothing of its length.
-const PASSWORD_BYTES_ADVISED: usize = 8;
+const PASSWORD_BYTES_RECOMMENDED: usize = 8;
 /// Longest name of a user or role, as a key of etcd's database: a backup could not hold a longer one.
 const NAME_BYTES_MAX: usize = 32 << 10;
 
@@ -46,26 +46,26 @@ impl From<TokenError> for Error {
     }
 }
 
-fn refuse_long(name: &str) -> Result<(), Error> {
+fn check_name_length(name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX { Err(Error::TooLarge) } else { Ok(()) }
 }
 
 impl Client {
     /// The same client on behalf of somebody else.
     #[must_use]
-    pub fn acting_for(&self, caller: Caller) -> Self {
+    pub fn with_caller(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
 
     /// The same client, which keeps the orchestrator's keys from callers without proof if `reserves`.
     #[must_use]
-    pub(crate) fn reserving(&self, reserves: bool) -> Self {
-        Self { reserves, ..self.clone() }
+    pub(crate) fn with_reserved_keys(&self, protect_reserved: bool) -> Self {
+        Self { protect_reserved, ..self.clone() }
     }
 
     /// Who shows a certificate, or a user's token, is let to keys that others are not.
-    pub(crate) fn reserves(&self) -> bool {
-        self.reserves
+    pub(crate) fn protects_reserved_keys(&self) -> bool {
+        self.protect_reserved
     }
 
     /// On whose behalf this client acts.
@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Who shows these credentials.
-    pub(crate) async fn caller_of(&self, credentials: Credentials<'_>) -> Caller {
+    pub(crate) async fn resolve_caller(&self, credentials: Credentials<'_>) -> Caller {
         self.auth.caller(credentials).await
     }
 
@@ -89,26 +89,30 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Rejected`] as `tripod_storage::auth` decides.
-    pub(crate) fn permit(&self, ask: &Ask<'_>) -> Result<(), Error> {
-        self.authorize(&self.node.state().read(), ask)
+    pub(crate) fn check_permission(&self, access: &AccessRequest<'_>) -> Result<(), Error> {
+        self.authorize(&self.node.state().read(), access)
     }
 
     /// As [`Client::permit`], in a state that is read already.
-    pub(super) fn authorize(&self, machine: &StateMachine, ask: &Ask<'_>) -> Result<(), Error> {
-        machine.authorize(&self.caller, ask)?;
-        let holds = |id, prefix: &str| {
-            machine.lease_keys(id).iter().any(|key| key.starts_with(prefix.as_bytes()))
+    pub(super) fn authorize(
+        &self,
+        state: &StateMachine,
+        access: &AccessRequest<'_>,
+    ) -> Result<(), Error> {
+        state.authorize(&self.caller, access)?;
+        let lease_has_prefix = |id, prefix: &str| {
+            state.lease_keys(id).iter().any(|key| key.starts_with(prefix.as_bytes()))
         };
-        if self.reserves && reserved::touches(ask, &holds) {
-            self.refuse_reserved()
+        if self.protect_reserved && reserved::is_restricted(access, &lease_has_prefix) {
+            self.check_reserved_access()
         } else {
             Ok(())
         }
     }
 
     /// Refuses what shows or changes the orchestrator's own, to whom has not proven who he is.
-    pub(super) fn refuse_reserved(&self) -> Result<(), Error> {
-        if self.reserves && !reserved::is_known(&self.caller) {
+    pub(super) fn check_reserved_access(&self) -> Result<(), Error> {
+        if self.protect_reserved && !reserved::is_authenticated(&self.caller) {
             Err(Error::Reserved)
         } else {
             Ok(())
@@ -117,36 +121,42 @@ impl Client {
 
     /// As [`Client::permit`], but what this member would refuse is decided again after it has
     /// caught up with the cluster: the right may have been given on another member.
-    pub(super) async fn permit_caught_up(&self, ask: &Ask<'_>) -> Result<(), Error> {
-        if self.permit(ask).is_ok() {
+    pub(super) async fn check_permission_synced(
+        &self,
+        access: &AccessRequest<'_>,
+    ) -> Result<(), Error> {
+        if self.check_permission(access).is_ok() {
             return Ok(());
         }
         self.submitter.read_index().await?;
-        self.permit(ask)
+        self.check_permission(access)
     }
 
     /// Puts the envelope around a command: always for the system, otherwise while
     /// authentication is on. What would be refused takes no log entry.
-    pub(super) async fn signed(&self, command: Command) -> Result<Command, Error> {
+    pub(super) async fn attach_caller(&self, command: Command) -> Result<Command, Error> {
         if self.caller != Caller::System {
             if !self.auth.is_enabled() {
-                if self.reserves {
-                    self.permit(&Ask::Command(&command))?;
+                if self.protect_reserved {
+                    self.check_permission(&AccessRequest::Command(&command))?;
                 }
                 return Ok(command);
             }
-            self.permit_caught_up(&Ask::Command(&command)).await?;
+            self.check_permission_synced(&AccessRequest::Command(&command)).await?;
         }
         Ok(Command::As { caller: self.caller.clone(), command: Box::new(command) })
     }
 
     /// Proposes what this member does by itself, whoever the client acts for.
-    pub(super) async fn propose_as_system(&self, command: Command) -> Result<Answer, Error> {
+    pub(super) async fn propose_as_system(
+        &self,
+        command: Command,
+    ) -> Result<ProposeResponse, Error> {
         let command = Command::As { caller: Caller::System, command: Box::new(command) };
         Ok(self.submitter.propose(command).await?)
     }
 
-    async fn change_auth(&self, change: AuthChange) -> Answered<()> {
+    async fn change_auth(&self, change: AuthChange) -> ClientResult<()> {
         let (header, _) = self.propose(Command::Auth(change)).await?;
         Ok((header, ()))
     }
@@ -154,24 +164,24 @@ impl Client {
     /// Reads the auth tables after a majority confirmed that this member is up to date.
     async fn read_auth<T>(
         &self,
-        ask: Ask<'_>,
+        access: AccessRequest<'_>,
         read: impl FnOnce(&StateMachine) -> Result<T, Rejected>,
-    ) -> Answered<T> {
-        self.refuse_learner()?;
+    ) -> ClientResult<T> {
+        self.check_not_learner()?;
         self.submitter.read_index().await?;
-        let (revision, answer) = {
-            let machine = self.node.state().read();
-            machine.authorize(&self.caller, &ask)?;
-            (machine.revision(), read(&machine))
+        let (revision, response) = {
+            let state = self.node.state().read();
+            state.authorize(&self.caller, &access)?;
+            (state.revision(), read(&state))
         };
-        Ok((self.header(revision), answer?))
+        Ok((self.header(revision), response?))
     }
 
     /// Switches authentication on; user and role root must be there.
     ///
     /// # Errors
     /// [`Rejected::RootUserMissing`], [`Rejected::RootRoleMissing`], the availability errors.
-    pub async fn auth_enable(&self) -> Answered<()> {
+    pub async fn auth_enable(&self) -> ClientResult<()> {
         self.change_auth(AuthChange::Enable).await
     }
 
@@ -179,7 +189,7 @@ impl Client {
     ///
     /// # Errors
     /// The availability errors.
-    pub async fn auth_disable(&self) -> Answered<()> {
+    pub async fn auth_disable(&self) -> ClientResult<()> {
         self.change_auth(AuthChange::Disable).await
     }
 
@@ -187,12 +197,12 @@ impl Client {
     ///
     /// # Errors
     /// The availability errors.
-    pub async fn auth_status(&self) -> Answered<AuthStatus> {
-        let status = |machine: &StateMachine| {
-            let (enabled, revision) = (machine.is_auth_enabled(), machine.auth_revision());
+    pub async fn auth_status(&self) -> ClientResult<AuthStatus> {
+        let status = |state: &StateMachine| {
+            let (enabled, revision) = (state.is_auth_enabled(), state.auth_revision());
             Ok(AuthStatus { enabled, revision })
         };
-        self.read_auth(Ask::Admin, status).await
+        self.read_auth(AccessRequest::Admin, status).await
     }
 
     /// Checks a password and makes a token, good on every member.
@@ -200,26 +210,26 @@ impl Client {
     /// # Errors
     /// [`Rejected::AuthFailed`], [`Rejected::AuthNotEnabled`], [`Rejected::NoPasswordUser`],
     /// [`Error::TooManyRequests`] while many log in, the availability errors.
-    pub async fn authenticate(&self, name: &str, password: &str) -> Answered<String> {
-        self.refuse_learner()?;
+    pub async fn authenticate(&self, name: &str, password: &str) -> ClientResult<String> {
+        self.check_not_learner()?;
         self.submitter.read_index().await?;
         let (name, password): (Arc<str>, Arc<str>) = (name.into(), password.into());
         for _ in 0..LOGIN_ATTEMPTS_MAX {
             let (auth_revision, hash) = {
-                let machine = self.node.state().read();
-                (machine.auth_revision(), machine.password(&name)?)
+                let state = self.node.state().read();
+                (state.auth_revision(), state.password(&name)?)
             };
             if !self.auth.hasher().verify(password.clone(), hash).await? {
                 return Err(Rejected::AuthFailed.into());
             }
-            let ticket = self.auth.issue(&name, auth_revision)?;
-            let (name, token) = (name.clone(), ticket.digest);
+            let pending = self.auth.issue(&name, auth_revision)?;
+            let (name, token) = (name.clone(), pending.digest);
             let login = Command::Auth(AuthChange::Login { name, auth_revision, token });
-            let Answer { applied, term, index } = self.submitter.propose(login).await?;
+            let ProposeResponse { applied, term, index } = self.submitter.propose(login).await?;
             match applied.outcome {
                 Ok(_) => {
                     let header = Header { raft_term: term, ..self.header(applied.revision) };
-                    return Ok((header, ticket.token(index)));
+                    return Ok((header, pending.token(index)));
                 }
                 Err(Rejected::AuthOldRevision) => {}
                 Err(rejected) => return Err(rejected.into()),
@@ -232,8 +242,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::UserExists`], [`Rejected::UserEmpty`], [`Error::TooLarge`], the availability errors.
-    pub async fn user_add(&self, name: &str, password: Option<&str>) -> Answered<()> {
-        refuse_long(name)?;
+    pub async fn user_add(&self, name: &str, password: Option<&str>) -> ClientResult<()> {
+        check_name_length(name)?;
         let password = match password {
             Some(password) => Some(self.hash_password(name, password).await?),
             None => None,
@@ -245,7 +255,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::UserNotFound`], the availability errors.
-    pub async fn user_change_password(&self, name: &str, password: &str) -> Answered<()> {
+    pub async fn user_change_password(&self, name: &str, password: &str) -> ClientResult<()> {
         let hash = self.hash_password(name, password).await?;
         self.user_set_password_hash(name, Some(hash)).await
     }
@@ -260,17 +270,17 @@ impl Client {
         &self,
         name: &str,
         password: Option<PasswordHash>,
-    ) -> Answered<()> {
+    ) -> ClientResult<()> {
         self.change_auth(AuthChange::UserChangePassword { name: name.to_owned(), password }).await
     }
 
     /// Only for whom may change users: others must not make the processor work.
     async fn hash_password(&self, name: &str, password: &str) -> Result<PasswordHash, Error> {
-        self.permit_caught_up(&Ask::Admin).await?;
-        if password.len() < PASSWORD_BYTES_ADVISED {
+        self.check_permission_synced(&AccessRequest::Admin).await?;
+        if password.len() < PASSWORD_BYTES_RECOMMENDED {
             tracing::warn!(
                 name,
-                "this user's new password is easy to guess: choose one of {PASSWORD_BYTES_ADVISED} \
+                "this user's new password is easy to guess: choose one of {PASSWORD_BYTES_RECOMMENDED} \
                  bytes or more"
             );
         }
@@ -282,7 +292,7 @@ impl Client {
     /// # Errors
     /// [`Rejected::UserNotFound`], [`Rejected::InvalidAuthManagement`] for root while
     /// authentication is on, the availability errors.
-    pub async fn user_delete(&self, name: &str) -> Answered<()> {
+    pub async fn user_delete(&self, name: &str) -> ClientResult<()> {
         self.change_auth(AuthChange::UserDelete { name: name.to_owned() }).await
     }
 
@@ -290,23 +300,23 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::UserNotFound`], the availability errors.
-    pub async fn user_get(&self, name: &str) -> Answered<Vec<String>> {
-        self.read_auth(Ask::User(name), |machine| machine.user_roles(name)).await
+    pub async fn user_get(&self, name: &str) -> ClientResult<Vec<String>> {
+        self.read_auth(AccessRequest::User(name), |state| state.user_roles(name)).await
     }
 
     /// All users by name.
     ///
     /// # Errors
     /// The availability errors.
-    pub async fn user_list(&self) -> Answered<Vec<String>> {
-        self.read_auth(Ask::Admin, |machine| Ok(machine.users())).await
+    pub async fn user_list(&self) -> ClientResult<Vec<String>> {
+        self.read_auth(AccessRequest::Admin, |state| Ok(state.users())).await
     }
 
     /// Gives a user a role.
     ///
     /// # Errors
     /// [`Rejected::UserNotFound`], [`Rejected::RoleNotFound`], the availability errors.
-    pub async fn user_grant_role(&self, user: &str, role: &str) -> Answered<()> {
+    pub async fn user_grant_role(&self, user: &str, role: &str) -> ClientResult<()> {
         let (user, role) = (user.to_owned(), role.to_owned());
         self.change_auth(AuthChange::UserGrantRole { user, role }).await
     }
@@ -316,7 +326,7 @@ impl Client {
     /// # Errors
     /// [`Rejected::UserNotFound`], [`Rejected::RoleNotGranted`],
     /// [`Rejected::InvalidAuthManagement`], the availability errors.
-    pub async fn user_revoke_role(&self, user: &str, role: &str) -> Answered<()> {
+    pub async fn user_revoke_role(&self, user: &str, role: &str) -> ClientResult<()> {
         let (user, role) = (user.to_owned(), role.to_owned());
         self.change_auth(AuthChange::UserRevokeRole { user, role }).await
     }
@@ -325,8 +335,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::RoleExists`], [`Rejected::RoleEmpty`], [`Error::TooLarge`], the availability errors.
-    pub async fn role_add(&self, name: &str) -> Answered<()> {
-        refuse_long(name)?;
+    pub async fn role_add(&self, name: &str) -> ClientResult<()> {
+        check_name_length(name)?;
         self.change_auth(AuthChange::RoleAdd { name: name.to_owned() }).await
     }
 
@@ -334,7 +344,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::RoleNotFound`], [`Rejected::InvalidAuthManagement`], the availability errors.
-    pub async fn role_delete(&self, name: &str) -> Answered<()> {
+    pub async fn role_delete(&self, name: &str) -> ClientResult<()> {
         self.change_auth(AuthChange::RoleDelete { name: name.to_owned() }).await
     }
 
@@ -342,16 +352,16 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::RoleNotFound`], the availability errors.
-    pub async fn role_get(&self, name: &str) -> Answered<Vec<Permission>> {
-        self.read_auth(Ask::Role(name), |machine| machine.role_permissions(name)).await
+    pub async fn role_get(&self, name: &str) -> ClientResult<Vec<Permission>> {
+        self.read_auth(AccessRequest::Role(name), |state| state.role_permissions(name)).await
     }
 
     /// All roles by name.
     ///
     /// # Errors
     /// The availability errors.
-    pub async fn role_list(&self) -> Answered<Vec<String>> {
-        self.read_auth(Ask::Admin, |machine| Ok(machine.roles())).await
+    pub async fn role_list(&self) -> ClientResult<Vec<String>> {
+        self.read_auth(AccessRequest::Admin, |state| Ok(state.roles())).await
     }
 
     /// Gives a role a right; `None` stands for a request without one.
@@ -363,7 +373,7 @@ impl Client {
         &self,
         name: &str,
         permission: Option<Permission>,
-    ) -> Answered<()> {
+    ) -> ClientResult<()> {
         let name = name.to_owned();
         self.change_auth(AuthChange::RoleGrantPermission { name, permission }).await
     }
@@ -377,7 +387,7 @@ impl Client {
         name: &str,
         key: impl Into<bytes::Bytes>,
         range_end: impl Into<bytes::Bytes>,
-    ) -> Answered<()> {
+    ) -> ClientResult<()> {
         let (name, key, range_end) = (name.to_owned(), key.into(), range_end.into());
         self.change_auth(AuthChange::RoleRevokePermission { name, key, range_end }).await
     }

@@ -25,7 +25,7 @@ mod lock;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use election::{LeaderKey, Observer};
+pub use election::{ElectionObserver, LeaderKey};
 use tripod_storage::{
     KeyValue, LeaseId, Revision,
     auth::Caller,
@@ -35,8 +35,8 @@ use tripod_storage::{
 };
 
 use super::{
-    Answered, Client, Error, Header, prefix_end,
-    watch::{WatchEnd, WatchRequest, Watched, dispatcher::Filters},
+    Client, ClientResult, Error, Header, prefix_end,
+    watch::{WatchError, WatchRequest, WatchUpdate, dispatcher::Filters},
 };
 use crate::durability::Durability;
 
@@ -44,7 +44,7 @@ use crate::durability::Durability;
 const DEFAULT_TTL_S: i64 = 60;
 /// How long the key of a waiter that went away is tried to be taken back; its lease ends it in
 /// any case.
-const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// etcd's numbers of comparison and order.
 const EQUAL: i32 = 0;
 const ASCEND: i32 = 1;
@@ -53,33 +53,33 @@ const BY_CREATION: i32 = 2;
 
 /// A caller's place in a queue.
 #[derive(Clone, Debug)]
-struct Place {
+struct QueueEntry {
     /// `NAME/`.
     prefix: Bytes,
     /// `NAME/LEASE`.
     key: Bytes,
     /// Revision that made the key.
-    created: Revision,
+    create_revision: Revision,
 }
 
 /// What taking a place found.
-struct Taken {
+struct Enqueued {
     header: Header,
-    place: Place,
+    entry: QueueEntry,
     /// The key that was there before, of the same lease.
-    before: Option<KeyValue>,
+    existing: Option<KeyValue>,
     /// The key at the head of the queue.
     first: Option<KeyValue>,
 }
 
-fn prefix_of(name: &[u8]) -> Bytes {
+fn queue_prefix(name: &[u8]) -> Bytes {
     let mut prefix = name.to_vec();
     prefix.push(b'/');
     prefix.into()
 }
 
 /// The key of `lease` under `prefix`; negative ids have a sign, as Go prints them.
-fn key_of(prefix: &[u8], lease: LeaseId) -> Bytes {
+fn queue_key(prefix: &[u8], lease: LeaseId) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let mut key = prefix.to_vec();
     key.extend_from_slice(format!("{sign}{:x}", lease.unsigned_abs()).as_bytes());
@@ -100,7 +100,7 @@ fn get(key: &Bytes) -> TxnOp {
 }
 
 /// The oldest key under `prefix`.
-fn first_under(prefix: &Bytes) -> Range {
+fn queue_head(prefix: &Bytes) -> Range {
     Range {
         key: prefix.clone(),
         range_end: prefix_end(prefix),
@@ -112,13 +112,13 @@ fn first_under(prefix: &Bytes) -> Range {
 }
 
 /// The youngest key under `prefix` that is older than `created`.
-fn last_before(prefix: &Bytes, created: Revision) -> Range {
-    Range { sort_order: DESCEND, max_create_revision: created - 1, ..first_under(prefix) }
+fn predecessor(prefix: &Bytes, create_revision: Revision) -> Range {
+    Range { sort_order: DESCEND, max_create_revision: create_revision - 1, ..queue_head(prefix) }
 }
 
 /// The pair that the `at`th operation read.
-fn pair(response: &TxnResponse, at: usize) -> Option<KeyValue> {
-    match response.responses.get(at) {
+fn first_kv(response: &TxnResponse, index: usize) -> Option<KeyValue> {
+    match response.responses.get(index) {
         Some(TxnOpResponse::Range(range)) => range.kvs.first().cloned(),
         _ => None,
     }
@@ -135,28 +135,28 @@ impl Client {
     }
 
     /// Puts the caller's key unless it is there, and reads the head of the queue.
-    async fn take_place(&self, name: &[u8], lease: LeaseId, value: Bytes) -> Result<Taken, Error> {
-        let prefix = prefix_of(name);
-        let key = key_of(&prefix, lease);
+    async fn enqueue(&self, name: &[u8], lease: LeaseId, value: Bytes) -> Result<Enqueued, Error> {
+        let prefix = queue_prefix(name);
+        let key = queue_key(&prefix, lease);
         let put = Put { key: key.clone(), value, lease, ..Put::default() };
-        let first = TxnOp::Range(first_under(&prefix));
+        let first = TxnOp::Range(queue_head(&prefix));
         let txn = Txn {
             compare: vec![created_at(&key, 0)],
             success: vec![TxnOp::Put(put), first.clone()],
             failure: vec![get(&key), first],
         };
-        let (header, response) = self.queue().txn(txn).await?;
-        let before = pair(&response, 0);
-        let created = before.as_ref().map_or(header.revision, |kv| kv.create_revision);
-        let first = pair(&response, 1);
-        Ok(Taken { header, place: Place { prefix, key, created }, before, first })
+        let (header, response) = self.quorum_client().txn(txn).await?;
+        let existing = first_kv(&response, 0);
+        let create_revision = existing.as_ref().map_or(header.revision, |kv| kv.create_revision);
+        let first = first_kv(&response, 1);
+        Ok(Enqueued { header, entry: QueueEntry { prefix, key, create_revision }, existing, first })
     }
 
     /// Waits until no older key is in the queue.
-    async fn wait_for_turn(&self, place: &Place) -> Result<(), Error> {
+    async fn wait_for_turn(&self, entry: &QueueEntry) -> Result<(), Error> {
         loop {
             let (header, older) =
-                self.range(last_before(&place.prefix, place.created), false).await?;
+                self.range(predecessor(&entry.prefix, entry.create_revision), false).await?;
             let Some(older) = older.kvs.into_iter().next() else { return Ok(()) };
             self.wait_for_change(older.key, header.revision + 1, true).await?;
         }
@@ -167,22 +167,22 @@ impl Client {
         &self,
         key: Bytes,
         from: Revision,
-        deletion: bool,
+        delete_only: bool,
     ) -> Result<(), Error> {
         let mut watcher = self.watch(WatchRequest {
             key,
             start_revision: from,
-            filters: Filters { no_put: deletion, no_delete: false },
+            filters: Filters { no_put: delete_only, no_delete: false },
             ..WatchRequest::default()
         });
         loop {
             match watcher.next().await {
-                Ok(Watched::Events(_)) => return Ok(()),
-                Ok(Watched::Progress(_)) => {}
+                Ok(WatchUpdate::Events(_)) => return Ok(()),
+                Ok(WatchUpdate::Progress(_)) => {}
                 // Compacted meanwhile: the caller reads the present state again.
-                Err(WatchEnd::Compacted { .. }) => return Ok(()),
-                Err(WatchEnd::Stopped) => return Err(Error::Stopped),
-                Err(WatchEnd::Refused(reason)) => {
+                Err(WatchError::Compacted { .. }) => return Ok(()),
+                Err(WatchError::Stopped) => return Err(Error::Stopped),
+                Err(WatchError::Rejected(reason)) => {
                     tracing::warn!(reason, "a waiter's watch was refused");
                     return Err(Error::TooManyRequests);
                 }
@@ -191,62 +191,66 @@ impl Client {
     }
 
     /// The caller's key, if it is still the one that waited.
-    async fn own_key(&self, place: &Place) -> Result<(Header, Option<KeyValue>), Error> {
-        let range = Range { key: place.key.clone(), ..Range::default() };
+    async fn get_entry(&self, entry: &QueueEntry) -> Result<(Header, Option<KeyValue>), Error> {
+        let range = Range { key: entry.key.clone(), ..Range::default() };
         let (header, response) = self.range(range, false).await?;
-        let own = response.kvs.into_iter().next();
-        let is_own = |kv: &KeyValue| kv.create_revision == place.created;
-        Ok((header, own.filter(is_own)))
+        let current = response.kvs.into_iter().next();
+        let is_same_entry = |kv: &KeyValue| kv.create_revision == entry.create_revision;
+        Ok((header, current.filter(is_same_entry)))
     }
 
     /// This client, for places in queues: they are taken and given back without asking another site, since whoever could
     /// not give his back would hold up all others.
-    fn queue(&self) -> Self {
+    fn quorum_client(&self) -> Self {
         self.with_durability(Durability::Quorum)
     }
 
     /// Deletes `key` if it was made by revision `created`.
-    async fn delete_created(&self, key: &Bytes, created: Revision) -> Answered<bool> {
+    async fn delete_if_created_at(
+        &self,
+        key: &Bytes,
+        create_revision: Revision,
+    ) -> ClientResult<bool> {
         let delete = DeleteRange { key: key.clone(), ..DeleteRange::default() };
         let txn = Txn {
-            compare: vec![created_at(key, created)],
+            compare: vec![created_at(key, create_revision)],
             success: vec![TxnOp::DeleteRange(delete)],
             failure: Vec::new(),
         };
-        let (header, response) = self.queue().txn(txn).await?;
+        let (header, response) = self.quorum_client().txn(txn).await?;
         Ok((header, response.succeeded))
     }
 }
 
 /// Takes a waiter's key back unless told that it was kept: the caller may be gone at any await.
-struct Withdrawal<'a> {
+struct EntryGuard<'a> {
     client: &'a Client,
-    place: &'a Place,
-    kept: bool,
+    entry: &'a QueueEntry,
+    is_disarmed: bool,
 }
 
-impl<'a> Withdrawal<'a> {
-    fn new(client: &'a Client, place: &'a Place) -> Self {
-        Self { client, place, kept: false }
+impl<'a> EntryGuard<'a> {
+    fn new(client: &'a Client, entry: &'a QueueEntry) -> Self {
+        Self { client, entry, is_disarmed: false }
     }
 
     /// The key stays, or is gone already.
-    fn keep(mut self) {
-        self.kept = true;
+    fn disarm(mut self) {
+        self.is_disarmed = true;
     }
 }
 
-impl Drop for Withdrawal<'_> {
+impl Drop for EntryGuard<'_> {
     fn drop(&mut self) {
-        if self.kept {
+        if self.is_disarmed {
             return;
         }
         // It takes back what it wrote itself, whatever became of the caller's rights meanwhile.
-        let (client, place) = (self.client.acting_for(Caller::System), self.place.clone());
+        let (client, entry) = (self.client.with_caller(Caller::System), self.entry.clone());
         let task = move || -> futures::future::LocalBoxFuture<'static, ()> {
             Box::pin(async move {
-                let delete = client.delete_created(&place.key, place.created);
-                match tokio::time::timeout(WITHDRAW_TIMEOUT, delete).await {
+                let delete = client.delete_if_created_at(&entry.key, entry.create_revision);
+                match tokio::time::timeout(CLEANUP_TIMEOUT, delete).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => {
                         tracing::debug!(%error, "a waiter's key stays until its lease ends");
@@ -266,10 +270,10 @@ mod tests {
 
     /// Keys of etcd 3.5.1 for these leases.
     #[test]
-    fn keys_carry_the_lease_as_go_prints_it() {
+    fn formats_lease_id_like_go() {
         let cases = [(1001, "L/3e9"), (-1001, "L/-3e9"), (i64::MIN, "L/-8000000000000000")];
         for (lease, want) in cases {
-            assert_eq!(key_of(&prefix_of(b"L"), lease), want, "{lease}");
+            assert_eq!(queue_key(&queue_prefix(b"L"), lease), want, "{lease}");
         }
     }
 }

@@ -7,10 +7,10 @@
 //! Source: etcd `DowngradeRequest`, observed on 3.5.1 (whose ENABLE and CANCEL take effect but
 //! run into the request's time limit; these answer).
 
-use tripod_raft::Answer;
-use tripod_storage::{auth::Ask, command::Command};
+use tripod_raft::ProposeResponse;
+use tripod_storage::{auth::AccessRequest, command::Command};
 
-use super::{Answered, Client, DowngradeRefused, Error, Header};
+use super::{Client, ClientResult, DowngradeError, Error, Header};
 
 /// Stands for the cluster in the table of members; ids of members are never 0.
 const CLUSTER: u64 = 0;
@@ -19,22 +19,22 @@ impl Client {
     /// Whether the cluster of version `from` may be downgraded to `target`.
     ///
     /// # Errors
-    /// [`DowngradeRefused`], the availability errors.
-    pub async fn downgrade_validate(&self, from: &str, target: &str) -> Answered<()> {
+    /// [`DowngradeError`], the availability errors.
+    pub async fn downgrade_validate(&self, from: &str, target: &str) -> ClientResult<()> {
         check_target(from, target)?;
-        self.permit(&Ask::Admin)?;
+        self.check_permission(&AccessRequest::Admin)?;
         self.submitter().read_index().await?;
         if self.downgrade_target().is_some() {
-            return Err(DowngradeRefused::InProgress.into());
+            return Err(DowngradeError::InProgress.into());
         }
-        Ok((self.header_now(), ()))
+        Ok((self.current_header(), ()))
     }
 
     /// Prepares a downgrade to `target`.
     ///
     /// # Errors
     /// As [`Client::downgrade_validate`].
-    pub async fn downgrade_enable(&self, from: &str, target: &str) -> Answered<()> {
+    pub async fn downgrade_enable(&self, from: &str, target: &str) -> ClientResult<()> {
         self.downgrade_validate(from, target).await?;
         self.set_downgrade_target(target).await
     }
@@ -42,28 +42,28 @@ impl Client {
     /// Forgets a downgrade that was prepared.
     ///
     /// # Errors
-    /// [`DowngradeRefused::NoneInProgress`], the availability errors.
-    pub async fn downgrade_cancel(&self) -> Answered<()> {
-        self.permit(&Ask::Admin)?;
+    /// [`DowngradeError::NotInProgress`], the availability errors.
+    pub async fn downgrade_cancel(&self) -> ClientResult<()> {
+        self.check_permission(&AccessRequest::Admin)?;
         self.submitter().read_index().await?;
         if self.downgrade_target().is_none() {
-            return Err(DowngradeRefused::NoneInProgress.into());
+            return Err(DowngradeError::NotInProgress.into());
         }
         self.set_downgrade_target("").await
     }
 
     fn downgrade_target(&self) -> Option<String> {
-        let machine = self.node().state().read();
-        let target = machine.member_attributes(CLUSTER)?.name.clone();
+        let state = self.node().state().read();
+        let target = state.member_attributes(CLUSTER)?.name.clone();
         (!target.is_empty()).then_some(target)
     }
 
-    async fn set_downgrade_target(&self, target: &str) -> Answered<()> {
+    async fn set_downgrade_target(&self, target: &str) -> ClientResult<()> {
         let (name, client_urls) = (target.to_owned(), Vec::new());
         let command = Command::MemberAttributes { member_id: CLUSTER, name, client_urls };
         // Attributes are the members' own business, whoever asked: no envelope.
-        self.refuse_learner()?;
-        let Answer { applied, term, .. } = self.submitter().propose(command).await?;
+        self.check_not_learner()?;
+        let ProposeResponse { applied, term, .. } = self.submitter().propose(command).await?;
         applied.outcome?;
         Ok((Header { raft_term: term, ..self.header(applied.revision) }, ()))
     }
@@ -71,13 +71,14 @@ impl Client {
 
 /// The target must be one minor version below.
 fn check_target(from: &str, target: &str) -> Result<(), Error> {
-    let target = minor_of(target).ok_or(DowngradeRefused::Format)?;
-    let allowed = minor_of(from).and_then(|(major, minor)| Some((major, minor.checked_sub(1)?)));
-    if Some(target) == allowed { Ok(()) } else { Err(DowngradeRefused::Target.into()) }
+    let target = parse_major_minor(target).ok_or(DowngradeError::Format)?;
+    let allowed =
+        parse_major_minor(from).and_then(|(major, minor)| Some((major, minor.checked_sub(1)?)));
+    if Some(target) == allowed { Ok(()) } else { Err(DowngradeError::Target.into()) }
 }
 
 /// Major and minor number of `3.5` or `3.5.2`.
-fn minor_of(version: &str) -> Option<(u64, u64)> {
+fn parse_major_minor(version: &str) -> Option<(u64, u64)> {
     let mut numbers = version.split('.').map(|part| {
         let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         is_number.then(|| part.parse::<u64>().ok()).flatten()
@@ -95,20 +96,20 @@ mod tests {
 
     /// Verdicts of etcd 3.5.1 on the same distances.
     #[test]
-    fn only_the_minor_version_below_is_a_target() {
+    fn accepts_only_previous_minor_version() {
         let cases = [
             ("3.5", Ok(())),
             ("3.5.9", Ok(())),
-            ("3.6.0", Err(DowngradeRefused::Target)),
-            ("3.4.0", Err(DowngradeRefused::Target)),
-            ("3.7.0", Err(DowngradeRefused::Target)),
-            ("4.5.0", Err(DowngradeRefused::Target)),
-            ("", Err(DowngradeRefused::Format)),
-            ("abc", Err(DowngradeRefused::Format)),
-            ("v3.5.0", Err(DowngradeRefused::Format)),
-            ("3", Err(DowngradeRefused::Format)),
-            ("3.5.0.0", Err(DowngradeRefused::Format)),
-            ("3.-5", Err(DowngradeRefused::Format)),
+            ("3.6.0", Err(DowngradeError::Target)),
+            ("3.4.0", Err(DowngradeError::Target)),
+            ("3.7.0", Err(DowngradeError::Target)),
+            ("4.5.0", Err(DowngradeError::Target)),
+            ("", Err(DowngradeError::Format)),
+            ("abc", Err(DowngradeError::Format)),
+            ("v3.5.0", Err(DowngradeError::Format)),
+            ("3", Err(DowngradeError::Format)),
+            ("3.5.0.0", Err(DowngradeError::Format)),
+            ("3.-5", Err(DowngradeError::Format)),
         ];
         for (target, want) in cases {
             let want = want.map_err(Error::from);

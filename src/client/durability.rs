@@ -12,12 +12,12 @@ use tripod_storage::{
 
 use super::{Client, Error};
 use crate::{
-    centers::durability::{CALL_SITE, REACHED, SitePolicy, remote},
+    centers::durability::{CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids},
     durability::{Durability, WhenSiteLost},
 };
 
 /// Pause before the leader is asked again, where a write may wait for ever.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 impl Client {
     /// The same client, whose writes wait for this much.
@@ -27,46 +27,46 @@ impl Client {
     }
 
     /// The same client, whose writes wait for what the configuration says.
-    pub(crate) fn with_usual_durability(&self) -> Self {
+    pub(crate) fn with_default_durability(&self) -> Self {
         Self { durability: None, ..self.clone() }
     }
 
     /// Does for writes what the configuration says.
-    pub(crate) fn under(self, sites: Arc<SitePolicy>) -> Self {
-        Self { sites, ..self }
+    pub(crate) fn with_site_policy(self, site_policy: Arc<SitePolicy>) -> Self {
+        Self { site_policy, ..self }
     }
 
     /// What writes of clients wait for that do not say it themselves.
-    pub(crate) fn usual_durability(&self) -> Durability {
-        self.sites.usual
+    pub(crate) fn default_durability(&self) -> Durability {
+        self.site_policy.default_durability
     }
 
     /// Somebody has said which center should lead.
-    pub(crate) fn has_several_centers(&self) -> bool {
-        !self.sites.order.is_empty()
+    pub(crate) fn is_multi_center(&self) -> bool {
+        !self.site_policy.leader_preference.is_empty()
     }
 
     /// What a write waits for now. Refuses what could never be reached, before anything has changed.
-    pub(super) fn durability_now(&self, command: &Command) -> Result<Durability, Error> {
+    pub(super) fn effective_durability(&self, command: &Command) -> Result<Durability, Error> {
         let is_data =
             matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
         match self.durability {
             // The cluster's word is for data: compaction, users and alarms are to work in any case.
-            None if self.sites.usual == Durability::Quorum || !is_data => {
+            None if self.site_policy.default_durability == Durability::Quorum || !is_data => {
                 return Ok(Durability::Quorum);
             }
             Some(Durability::Quorum) => return Ok(Durability::Quorum),
             Some(Durability::Unknown) => return Err(Error::UnknownDurability),
             None | Some(Durability::Site) => {}
         }
-        let falls_back = self.sites.when_lost == WhenSiteLost::FallBack;
-        if self.has_no_other_site() {
+        let falls_back = self.site_policy.when_lost == WhenSiteLost::FallBack;
+        if self.is_single_site() {
             return if falls_back { Ok(Durability::Quorum) } else { Err(Error::NoRemoteSite) };
         }
         let state = self.node.state().read();
         let is_ready = !state.remote_members().is_empty();
         let is_lost = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
-        match self.sites.when_lost {
+        match self.site_policy.when_lost {
             WhenSiteLost::Fail if !is_ready => Err(Error::RemoteSiteNotReady),
             WhenSiteLost::Fail if is_lost => Err(Error::RemoteSiteLost),
             WhenSiteLost::FallBack if is_lost || !is_ready => Ok(Durability::Quorum),
@@ -74,35 +74,35 @@ impl Client {
         }
     }
 
-    fn has_no_other_site(&self) -> bool {
-        remote(&self.node.status(), &self.sites.order).is_empty()
+    fn is_single_site(&self) -> bool {
+        remote_member_ids(&self.node.status(), &self.site_policy.leader_preference).is_empty()
     }
 
     /// Waits until the write at `index` is as safe as its caller wants; how safe it is then.
-    pub(super) async fn reach_durability(
+    pub(super) async fn wait_for_durability(
         &self,
-        wanted: Durability,
+        requested: Durability,
         index: u64,
         revision: Revision,
     ) -> Result<Durability, Error> {
-        if wanted != Durability::Site {
-            return Ok(wanted);
+        if requested != Durability::Site {
+            return Ok(requested);
         }
         loop {
-            let question = Bytes::copy_from_slice(&index.to_le_bytes());
-            let answer = self.node.call_leader(CALL_SITE, question).await;
-            if answer.as_deref() == Ok(REACHED) {
+            let request = Bytes::copy_from_slice(&index.to_le_bytes());
+            let response = self.node.call_leader(CALL_SITE, request).await;
+            if response.as_deref() == Ok(CONFIRMED) {
                 return Ok(Durability::Site);
             }
             // Whatever went wrong: the write is there, and the remote site may not have it.
-            match self.sites.when_lost {
+            match self.site_policy.when_lost {
                 WhenSiteLost::FallBack => return Ok(Durability::Quorum),
                 WhenSiteLost::Block
-                    if !matches!(answer, Err(CallError::Stopped)) && !self.has_no_other_site() =>
+                    if !matches!(response, Err(CallError::Stopped)) && !self.is_single_site() =>
                 {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
-                _ => return Err(Error::SiteNotReached { revision }),
+                _ => return Err(Error::RemoteSiteUnconfirmed { revision }),
             }
         }
     }
@@ -110,11 +110,15 @@ impl Client {
     /// What the loss of each site would take with it, as the leader knows it; without a leader, what the silent home site
     /// has most likely taken.
     pub(crate) fn site_losses(&self) -> Vec<SiteLoss> {
-        let now = self.node.site_losses();
-        if !now.is_empty() || self.node.live_leader().is_some() {
-            return now;
+        let losses = self.node.site_losses();
+        if !losses.is_empty() || self.node.live_leader().is_some() {
+            return losses;
         }
-        let own = self.node.status().last_log_index;
-        self.sites.heard.lack(own, Instant::now()).into_iter().collect()
+        let last_log_index = self.node.status().last_log_index;
+        self.site_policy
+            .last_watermark
+            .estimate_loss(last_log_index, Instant::now())
+            .into_iter()
+            .collect()
     }
 }

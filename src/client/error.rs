@@ -1,7 +1,7 @@
 //! Why a request to the store did not go well, with etcd's texts (clients match them).
 
 use tripod_raft::{CallError, MemberError, ProposeError, ReadError};
-use tripod_storage::{Rejected, Revision, mvcc::validate::Invalid};
+use tripod_storage::{Rejected, Revision, mvcc::validate::ValidationError};
 
 use crate::auth::TokenError;
 
@@ -11,7 +11,7 @@ use crate::auth::TokenError;
 pub enum Error {
     /// The request itself is wrong; nothing was changed.
     #[error(transparent)]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     /// The state machine refused it; nothing was changed.
     #[error(transparent)]
     Rejected(#[from] Rejected),
@@ -47,7 +47,7 @@ pub enum Error {
         "etcdserver: the write has taken effect at revision {revision}, but the remote site has not confirmed it in \
          time: do not repeat it"
     )]
-    SiteNotReached {
+    RemoteSiteUnconfirmed {
         /// Where it is.
         revision: Revision,
     },
@@ -92,10 +92,10 @@ pub enum Error {
     NotElected,
     /// Nobody leads this election.
     #[error("election: no leader")]
-    NobodyElected,
+    NoElectionLeader,
     /// A downgrade request was refused.
     #[error(transparent)]
-    Downgrade(#[from] DowngradeRefused),
+    Downgrade(#[from] DowngradeError),
     /// This member could not write a snapshot; its log says why.
     #[error("etcdserver: snapshot failed; see the member's log, or ask another member")]
     Snapshot,
@@ -104,7 +104,7 @@ pub enum Error {
     Defragment,
     /// A membership change was refused.
     #[error(transparent)]
-    Member(#[from] MemberRefused),
+    Member(#[from] MembershipError),
     /// The password was right, but a token cannot be made.
     #[error(transparent)]
     Token(TokenError),
@@ -113,7 +113,7 @@ pub enum Error {
 /// Why a downgrade request was refused; nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum DowngradeRefused {
+pub enum DowngradeError {
     /// The target is no version.
     #[error("etcdserver: wrong downgrade target version format")]
     Format,
@@ -125,16 +125,16 @@ pub enum DowngradeRefused {
     InProgress,
     /// No downgrade is prepared.
     #[error("etcdserver: no inflight downgrade job")]
-    NoneInProgress,
+    NotInProgress,
 }
 
 /// Why a membership change was refused; nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum MemberRefused {
+pub enum MembershipError {
     /// A URL without scheme http or https, or without host and port, or with a path.
     #[error("etcdserver: given member URLs are invalid")]
-    BadUrls,
+    InvalidUrls,
     /// A member of that id is or was in the cluster.
     #[error("etcdserver: member ID already exist")]
     IdExists,
@@ -203,19 +203,19 @@ impl From<MemberError> for Error {
     fn from(error: MemberError) -> Self {
         match error {
             MemberError::NotLeader { .. } => Self::NotLeader,
-            MemberError::IdExists => MemberRefused::IdExists.into(),
-            MemberError::PeerUrlExists => MemberRefused::PeerUrlExists.into(),
-            MemberError::NotFound => MemberRefused::NotFound.into(),
-            MemberError::NotLearner => MemberRefused::NotLearner.into(),
-            MemberError::LearnerNotReady => MemberRefused::LearnerNotReady.into(),
-            MemberError::NotEnoughStarted => MemberRefused::NotEnoughStarted.into(),
-            MemberError::Unhealthy => MemberRefused::Unhealthy.into(),
-            MemberError::TooManyLearners => MemberRefused::TooManyLearners.into(),
-            MemberError::InProgress => MemberRefused::Busy.into(),
+            MemberError::IdExists => MembershipError::IdExists.into(),
+            MemberError::PeerUrlExists => MembershipError::PeerUrlExists.into(),
+            MemberError::NotFound => MembershipError::NotFound.into(),
+            MemberError::NotLearner => MembershipError::NotLearner.into(),
+            MemberError::LearnerNotReady => MembershipError::LearnerNotReady.into(),
+            MemberError::NotEnoughStarted => MembershipError::NotEnoughStarted.into(),
+            MemberError::Unhealthy => MembershipError::Unhealthy.into(),
+            MemberError::TooManyLearners => MembershipError::TooManyLearners.into(),
+            MemberError::InProgress => MembershipError::Busy.into(),
             MemberError::TransfereeNotReady(_) => Self::BadLeaderTransferee,
             MemberError::TransferTimeout => Self::LeaderTransferTimeout,
             MemberError::Stopped => Self::Stopped,
-            MemberError::TooLong => MemberRefused::BadUrls.into(),
+            MemberError::TooLong => MembershipError::InvalidUrls.into(),
             _ => Self::Timeout,
         }
     }

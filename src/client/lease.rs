@@ -18,15 +18,15 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tripod_raft::{MemberStatus, Node, Submitter};
+use tripod_raft::{MemberStatus, RaftNode, Submitter};
 use tripod_storage::{
     LeaseId, Rejected,
-    auth::Ask,
+    auth::AccessRequest,
     command::{Command, Response},
     lease::{Lessor, Renewal},
 };
 
-use super::{Answered, Client, Error, unexpected};
+use super::{Client, ClientResult, Error, unexpected};
 
 /// Longest TTL of a lease in seconds, as etcd.
 const TTL_S_MAX: i64 = 9_000_000_000;
@@ -39,17 +39,17 @@ const CHECKPOINTS_MAX: usize = 1000;
 /// Ids tried for a lease that asks the server to choose.
 const ID_ATTEMPTS_MAX: usize = 8;
 /// How long a renewal waits for the end of a lease that has expired.
-const REVOKE_WAIT_MAX: Duration = Duration::from_secs(5);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Kinds of calls to the leader (see [`Node::call_leader`]).
+/// Kinds of calls to the leader (see [`RaftNode::call_leader`]).
 const CALL_RENEW: u8 = 1;
 const CALL_REMAINING: u8 = 2;
 /// "No such lease" in an answer of the leader. An empty answer: it could not tell.
-const UNKNOWN: i64 = -1;
+const NOT_FOUND: i64 = -1;
 
 /// What is left of a lease (etcd `LeaseTimeToLiveResponse`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeaseRemaining {
+pub struct LeaseTimeToLive {
     /// Whole seconds left, rounded down.
     pub remaining_s: i64,
     /// TTL granted in seconds.
@@ -61,14 +61,14 @@ pub struct LeaseRemaining {
 /// Keeps the deadlines of all leases while this member leads.
 #[derive(Debug)]
 pub struct LeaseService {
-    node: Node,
+    node: RaftNode,
     submitter: Submitter,
     lessor: Mutex<Lessor>,
     started: Instant,
     /// Least TTL in seconds: 1.5 election timeouts, rounded up.
     ttl_s_min: i64,
     /// A member that is silent for longer is lost.
-    silence_max: Duration,
+    peer_timeout: Duration,
     checkpoint: bool,
     renewals: AtomicU64,
 }
@@ -78,7 +78,7 @@ impl LeaseService {
     /// remaining times, so that a new leader does not restart full TTLs.
     #[must_use]
     pub fn new(
-        node: Node,
+        node: RaftNode,
         submitter: Submitter,
         election_timeout: Duration,
         checkpoint: bool,
@@ -91,7 +91,7 @@ impl LeaseService {
             lessor: Mutex::new(Lessor::new(extend_ms)),
             started: Instant::now(),
             ttl_s_min,
-            silence_max: election_timeout,
+            peer_timeout: election_timeout,
             checkpoint,
             renewals: AtomicU64::new(0),
         });
@@ -105,10 +105,10 @@ impl LeaseService {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !self.node.is_stopped() {
             ticks.tick().await;
-            if self.lead() && self.has_quorum() {
-                self.end_expired().await;
+            if self.sync_lessor() && self.has_quorum() {
+                self.revoke_expired().await;
                 if self.checkpoint {
-                    self.replicate_remaining().await;
+                    self.checkpoint_ttls().await;
                 }
             }
         }
@@ -129,15 +129,15 @@ impl LeaseService {
     }
 
     /// Brings the lessor in line with leadership and the table; whether this member leads.
-    fn lead(&self) -> bool {
+    fn sync_lessor(&self) -> bool {
         let mut lessor = self.lessor.lock();
-        let leads_in = self.node.is_leader().then(|| self.node.term());
-        if leads_in != lessor.leads_in() || self.node.state().read().has_lease_changes() {
-            let mut machine = self.node.state().write();
-            let changes = machine.take_lease_changes();
-            lessor.follow(leads_in, self.now_ms(), changes, || machine.leases());
+        let leader_term = self.node.is_leader().then(|| self.node.term());
+        if leader_term != lessor.leader_term() || self.node.state().read().has_lease_changes() {
+            let mut state = self.node.state().write();
+            let changes = state.take_lease_changes();
+            lessor.sync(leader_term, self.now_ms(), changes, || state.leases());
         }
-        leads_in.is_some()
+        leader_term.is_some()
     }
 
     /// Whether holders can renew at all. Where they could not, all leases have their time again afterwards, as after an
@@ -145,39 +145,39 @@ impl LeaseService {
     fn has_quorum(&self) -> bool {
         let status = self.node.status();
         let voters = || status.members.iter().filter(|(_, member)| !member.is_learner);
-        let is_heard = |(id, member): &(&u64, &MemberStatus)| {
+        let is_active = |(id, member): &(&u64, &MemberStatus)| {
             **id == self.node.config().node_id
-                || member.acknowledged_ago.is_some_and(|ago| ago < self.silence_max)
+                || member.acknowledged_ago.is_some_and(|ago| ago < self.peer_timeout)
         };
-        let has_quorum = 2 * voters().filter(is_heard).count() > voters().count();
+        let has_quorum = 2 * voters().filter(is_active).count() > voters().count();
         if !has_quorum {
-            self.lessor.lock().follow(None, self.now_ms(), None, Vec::new);
+            self.lessor.lock().sync(None, self.now_ms(), None, Vec::new);
         }
         has_quorum
     }
 
     /// Term for commands that count only while this member leads in it.
     fn term(&self) -> u64 {
-        self.lessor.lock().leads_in().unwrap_or_default()
+        self.lessor.lock().leader_term().unwrap_or_default()
     }
 
-    async fn end_expired(&self) {
+    async fn revoke_expired(&self) {
         let expired = self.lessor.lock().expired(self.now_ms(), EXPIRED_MAX);
         if expired.is_empty() {
             return;
         }
         let term = self.term();
-        let ended =
+        let revocations =
             expired.into_iter().map(|id| self.submitter.propose(Command::LeaseExpire { id, term }));
-        for answer in futures::future::join_all(ended).await {
+        for result in futures::future::join_all(revocations).await {
             // Failed: the lessor shows the lease again.
-            if let Err(error) = answer {
+            if let Err(error) = result {
                 tracing::warn!(%error, "an expired lease could not be ended yet");
             }
         }
     }
 
-    async fn replicate_remaining(&self) {
+    async fn checkpoint_ttls(&self) {
         let remaining_s = self.lessor.lock().checkpoints_due(self.now_ms(), CHECKPOINTS_MAX);
         if remaining_s.is_empty() {
             return;
@@ -190,9 +190,9 @@ impl LeaseService {
     }
 
     /// Renews on this member, which must be the leader: seconds, or none for no such lease.
-    async fn renew_here(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+    async fn renew_local(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.submitter.read_index().await?;
-        if !self.lead() {
+        if !self.sync_lessor() {
             return Err(Error::NotLeader);
         }
         let renewal = self.lessor.lock().renew(id, self.now_ms());
@@ -206,25 +206,25 @@ impl LeaseService {
                 Ok(Some(ttl_s))
             }
             Renewal::Expired => {
-                self.wait_until_gone(id).await;
+                self.wait_until_revoked(id).await;
                 Ok(None)
             }
             Renewal::Unknown => Ok(None),
         }
     }
 
-    async fn wait_until_gone(&self, id: LeaseId) {
+    async fn wait_until_revoked(&self, id: LeaseId) {
         let mut applied = self.node.applied();
-        let gone = async {
+        let revoked = async {
             while self.node.state().read().lease(id).is_some() && applied.changed().await.is_ok() {}
         };
-        let _ = tokio::time::timeout(REVOKE_WAIT_MAX, gone).await;
+        let _ = tokio::time::timeout(REVOKE_TIMEOUT, revoked).await;
     }
 
     /// Seconds left by this member's deadlines, which must be the leader.
-    async fn remaining_here(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+    async fn remaining_local(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.submitter.read_index().await?;
-        if !self.lead() {
+        if !self.sync_lessor() {
             return Err(Error::NotLeader);
         }
         Ok(self.lessor.lock().remaining_s(id, self.now_ms()))
@@ -236,61 +236,62 @@ impl LeaseService {
         self.node.on_call(CALL_RENEW, move |request| {
             let service = service.clone();
             Box::pin(async move {
-                let answer = async {
-                    let ttl = service.upgrade()?.renew_here(decode(&request)?).await.ok()?;
-                    Some(encode(ttl.unwrap_or(UNKNOWN)))
+                let response = async {
+                    let ttl = service.upgrade()?.renew_local(decode(&request)?).await.ok()?;
+                    Some(encode(ttl.unwrap_or(NOT_FOUND)))
                 };
-                answer.await.unwrap_or_default()
+                response.await.unwrap_or_default()
             })
         });
         let service = Arc::downgrade(self);
         self.node.on_call(CALL_REMAINING, move |request| {
             let service = service.clone();
             Box::pin(async move {
-                let answer = async {
-                    let left = service.upgrade()?.remaining_here(decode(&request)?).await.ok()?;
-                    Some(encode(left.unwrap_or(UNKNOWN)))
+                let response = async {
+                    let remaining =
+                        service.upgrade()?.remaining_local(decode(&request)?).await.ok()?;
+                    Some(encode(remaining.unwrap_or(NOT_FOUND)))
                 };
-                answer.await.unwrap_or_default()
+                response.await.unwrap_or_default()
             })
         });
     }
 
-    async fn ask_leader(&self, kind: u8, id: LeaseId) -> Result<Option<i64>, Error> {
-        let answer = self.node.call_leader(kind, encode(id)).await?;
-        let seconds = decode(&answer).ok_or(Error::Timeout)?;
-        Ok((seconds != UNKNOWN).then_some(seconds))
+    async fn call_leader(&self, kind: u8, id: LeaseId) -> Result<Option<i64>, Error> {
+        let response = self.node.call_leader(kind, encode(id)).await?;
+        let seconds = decode(&response).ok_or(Error::Timeout)?;
+        Ok((seconds != NOT_FOUND).then_some(seconds))
     }
 
     async fn renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         if self.node.is_leader() {
-            match self.renew_here(id).await {
+            match self.renew_local(id).await {
                 Err(Error::NotLeader) => {}
-                answer => return answer,
+                result => return result,
             }
         }
-        self.ask_leader(CALL_RENEW, id).await
+        self.call_leader(CALL_RENEW, id).await
     }
 
     async fn remaining(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         if self.node.is_leader() {
-            match self.remaining_here(id).await {
+            match self.remaining_local(id).await {
                 Err(Error::NotLeader) => {}
-                answer => return answer,
+                result => return result,
             }
         }
-        self.ask_leader(CALL_REMAINING, id).await
+        self.call_leader(CALL_REMAINING, id).await
     }
 
     /// A positive id that is hard to meet twice.
-    fn choose_id(&self) -> LeaseId {
-        let drawn = self.node.config().platform.random() & (u64::MAX >> 1);
-        LeaseId::try_from(drawn).unwrap_or(1).max(1)
+    fn random_id(&self) -> LeaseId {
+        let random = self.node.config().platform.random() & (u64::MAX >> 1);
+        LeaseId::try_from(random).unwrap_or(1).max(1)
     }
 
     /// Leases by expiry on the leader, by id elsewhere.
     fn list(&self) -> Vec<LeaseId> {
-        if self.lead() {
+        if self.sync_lessor() {
             return self.lessor.lock().by_expiry();
         }
         self.node.state().read().leases().into_iter().map(|lease| lease.id).collect()
@@ -313,19 +314,19 @@ impl Client {
     /// [`Error::LeaseTtlTooLarge`], [`Rejected::LeaseExists`], the availability errors.
     ///
     /// Source: etcd `LeaseGrantRequest`.
-    pub async fn lease_grant(&self, id: LeaseId, ttl_s: i64) -> Answered<(LeaseId, i64)> {
+    pub async fn lease_grant(&self, id: LeaseId, ttl_s: i64) -> ClientResult<(LeaseId, i64)> {
         if ttl_s > TTL_S_MAX {
             // What would stop any grant comes first.
-            self.permit(&Ask::Known)?;
-            self.refuse_under_alarm(&Command::LeaseGrant { id, ttl_s }).await?;
+            self.check_permission(&AccessRequest::Authenticated)?;
+            self.check_alarms(&Command::LeaseGrant { id, ttl_s }).await?;
             return Err(Error::LeaseTtlTooLarge);
         }
         let ttl_s = ttl_s.max(self.leases.ttl_s_min);
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let chosen = if id == 0 { self.leases.choose_id() } else { id };
-            match self.propose(Command::LeaseGrant { id: chosen, ttl_s }).await {
+            let lease_id = if id == 0 { self.leases.random_id() } else { id };
+            match self.propose(Command::LeaseGrant { id: lease_id, ttl_s }).await {
                 Ok((header, Response::LeaseGrant { id, ttl_s })) => {
                     return Ok((header, (id, ttl_s)));
                 }
@@ -341,7 +342,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejected::LeaseNotFound`], the availability errors.
-    pub async fn lease_revoke(&self, id: LeaseId) -> Answered<()> {
+    pub async fn lease_revoke(&self, id: LeaseId) -> ClientResult<()> {
         let (header, _) = self.propose(Command::LeaseRevoke { id }).await?;
         Ok((header, ()))
     }
@@ -351,8 +352,8 @@ impl Client {
     /// # Errors
     /// The availability errors: the leader must be reached and confirmed.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        self.refuse_learner()?;
-        self.permit_caught_up(&Ask::LeaseRenew(id)).await?;
+        self.check_not_learner()?;
+        self.check_permission_synced(&AccessRequest::LeaseRenew(id)).await?;
         self.leases.renew(id).await
     }
 
@@ -364,19 +365,20 @@ impl Client {
         &self,
         id: LeaseId,
         with_keys: bool,
-    ) -> Answered<Option<LeaseRemaining>> {
-        self.refuse_learner()?;
-        let ask = if with_keys { Ask::LeaseKeys(id) } else { Ask::Known };
-        self.permit_caught_up(&ask).await?;
+    ) -> ClientResult<Option<LeaseTimeToLive>> {
+        self.check_not_learner()?;
+        let access =
+            if with_keys { AccessRequest::LeaseKeys(id) } else { AccessRequest::Authenticated };
+        self.check_permission_synced(&access).await?;
         let remaining_s = self.leases.remaining(id).await?;
         self.submitter.read_index().await?;
-        let machine = self.node.state().read();
-        self.authorize(&machine, &ask)?;
-        let header = self.header(machine.revision());
-        let lease = machine.lease(id).zip(remaining_s).map(|(lease, remaining_s)| LeaseRemaining {
+        let state = self.node.state().read();
+        self.authorize(&state, &access)?;
+        let header = self.header(state.revision());
+        let lease = state.lease(id).zip(remaining_s).map(|(lease, remaining_s)| LeaseTimeToLive {
             remaining_s,
             granted_s: lease.ttl_s,
-            keys: if with_keys { machine.lease_keys(id) } else { Vec::new() },
+            keys: if with_keys { state.lease_keys(id) } else { Vec::new() },
         });
         Ok((header, lease))
     }
@@ -385,10 +387,10 @@ impl Client {
     ///
     /// # Errors
     /// The availability errors.
-    pub async fn lease_list(&self) -> Answered<Vec<LeaseId>> {
-        self.refuse_learner()?;
+    pub async fn lease_list(&self) -> ClientResult<Vec<LeaseId>> {
+        self.check_not_learner()?;
         self.submitter.read_index().await?;
-        self.permit(&Ask::LeaseList)?;
-        Ok((self.header_now(), self.leases.list()))
+        self.check_permission(&AccessRequest::LeaseList)?;
+        Ok((self.current_header(), self.leases.list()))
     }
 }

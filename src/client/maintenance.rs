@@ -4,18 +4,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tripod_raft::{Node, SiteLoss};
+use tripod_raft::{RaftNode, SiteLoss};
 use tripod_storage::{
     Revision,
-    auth::Ask,
+    auth::AccessRequest,
     command::{AlarmAction, AlarmKind, Command, Response},
 };
 
-use super::{Answered, Client, Error, unexpected};
+use super::{Client, ClientResult, Error, unexpected};
 
 /// What a store without keys has in use, about: the rows of format, mark and members. etcd never
 /// says 0 either.
-const BOOKKEEPING_BYTES: u64 = 512;
+const METADATA_BYTES: u64 = 512;
 
 /// One member of the cluster (etcd `Member`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,14 +74,14 @@ pub struct KvHash {
 const HASH_STEP_CHANGES: u64 = 2_000;
 
 /// See [`Client::hash_kv`].
-pub(crate) async fn hash_of(node: &Node, revision: Revision) -> Result<KvHash, Error> {
+pub(crate) async fn compute_kv_hash(node: &RaftNode, revision: Revision) -> Result<KvHash, Error> {
     if node.is_installing_snapshot() {
         return Err(Error::Timeout);
     }
     let snapshots = node.metrics().snapshots_received;
-    let mut hashing = node.state().read().begin_hash(revision)?;
+    let mut hasher = node.state().read().begin_hash(revision)?;
     loop {
-        let step = hashing.step(&node.state().read(), HASH_STEP_CHANGES);
+        let step = hasher.step(&node.state().read(), HASH_STEP_CHANGES);
         match step {
             Ok(None) => tokio::task::yield_now().await,
             Ok(Some((hash, revision, compact_revision))) => {
@@ -100,16 +100,16 @@ pub(crate) async fn hash_of(node: &Node, revision: Revision) -> Result<KvHash, E
 }
 
 /// One more of something for as long as this lives.
-struct UnderWay<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl<'a> UnderWay<'a> {
-    fn begin(count: &'a AtomicUsize) -> Self {
+impl<'a> InFlightGuard<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -120,14 +120,14 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Rejected`] for callers that are no user.
-    pub fn status(&self) -> Answered<Status> {
-        self.permit(&Ask::Known)?;
+    pub fn status(&self) -> ClientResult<Status> {
+        self.check_permission(&AccessRequest::Authenticated)?;
         let raft = self.node.status();
         let (revision, in_use, alarms) = {
-            let machine = self.node.state().read();
-            (machine.revision(), machine.size_in_use_bytes(), machine.alarms())
+            let state = self.node.state().read();
+            (state.revision(), state.size_in_use_bytes(), state.alarms())
         };
-        let in_use = in_use + BOOKKEEPING_BYTES;
+        let in_use = in_use + METADATA_BYTES;
         // What the engine has not been given yet is in the log.
         let on_disk = self.engine.size_bytes().unwrap_or(0).max(in_use);
         let status = Status {
@@ -150,17 +150,17 @@ impl Client {
     /// # Errors
     /// [`Error::Rejected`] for a compacted or future revision; [`Error::Timeout`] where a
     /// snapshot replaces the state meanwhile.
-    pub async fn hash_kv(&self, revision: Revision) -> Answered<KvHash> {
-        let began = Instant::now();
-        let answer = self.hash_at(revision).await?;
-        self.upkeep().hash_revision.observe_time(began.elapsed());
-        Ok(answer)
+    pub async fn hash_kv(&self, revision: Revision) -> ClientResult<KvHash> {
+        let start = Instant::now();
+        let response = self.hash_at(revision).await?;
+        self.maintenance_metrics().hash_revision.observe_time(start.elapsed());
+        Ok(response)
     }
 
-    async fn hash_at(&self, revision: Revision) -> Answered<KvHash> {
-        self.permit(&Ask::Admin)?;
-        let hash = hash_of(&self.node, revision).await?;
-        Ok((self.header_now(), hash))
+    async fn hash_at(&self, revision: Revision) -> ClientResult<KvHash> {
+        self.check_permission(&AccessRequest::Admin)?;
+        let hash = compute_kv_hash(&self.node, revision).await?;
+        Ok((self.current_header(), hash))
     }
 
     /// Hash of everything here, users and roles included. Local; members that have applied the
@@ -168,11 +168,11 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::hash_kv`].
-    pub async fn hash_state(&self) -> Answered<u32> {
-        let began = Instant::now();
+    pub async fn hash_state(&self) -> ClientResult<u32> {
+        let start = Instant::now();
         let (header, keys) = self.hash_at(0).await?;
         let users = self.node.state().read().auth_hash();
-        self.upkeep().hash.observe_time(began.elapsed());
+        self.maintenance_metrics().hash.observe_time(start.elapsed());
         Ok((header, keys.hash ^ users))
     }
 
@@ -183,40 +183,40 @@ impl Client {
     /// [`Error::Stopped`] when the member stops meanwhile, [`Error::Defragment`] where the disk
     /// has no room for the copy or refuses it; nothing is lost then.
     pub async fn defragment(&self) -> Result<(), Error> {
-        self.permit(&Ask::Admin)?;
-        let began = Instant::now();
-        let under_way = UnderWay::begin(&self.upkeep().defragmenting);
-        self.node.compaction_done().await;
-        let mut left = usize::MAX;
+        self.check_permission(&AccessRequest::Admin)?;
+        let start = Instant::now();
+        let in_flight = InFlightGuard::new(&self.maintenance_metrics().defragmenting);
+        self.node.wait_compacted().await;
+        let mut previous = usize::MAX;
         loop {
             if !self.node.flush().await {
                 return Err(Error::Stopped);
             }
-            let now = self.node.state().read().maintenance_left();
+            let remaining = self.node.state().read().pending_maintenance();
             // A snapshot under way holds some of it back.
-            if now == 0 || now >= left {
+            if remaining == 0 || remaining >= previous {
                 break;
             }
-            left = now;
+            previous = remaining;
         }
         let engine = self.engine.clone();
         let rewrite = move || {
             // Whether the store can still be written, after a fault that it does not get over.
-            engine.give_back_space().map_err(|error| (error, engine.sync().err()))
+            engine.defragment().map_err(|error| (error, engine.sync().err()))
         };
         let rewritten = tokio::task::spawn_blocking(rewrite).await;
-        rewritten.map_err(|_| Error::Stopped)?.map_err(|(error, lasting)| {
+        rewritten.map_err(|_| Error::Stopped)?.map_err(|(error, sync_error)| {
             if self.node.is_stopped() {
                 return Error::Stopped;
             }
             tracing::warn!(%error, "the engine was not rewritten");
-            if let Some(error) = lasting {
+            if let Some(error) = sync_error {
                 self.node.fail(&error);
             }
             Error::Defragment
         })?;
-        drop(under_way);
-        self.upkeep().defragment.observe_time(began.elapsed());
+        drop(in_flight);
+        self.maintenance_metrics().defragment.observe_time(start.elapsed());
         Ok(())
     }
 
@@ -229,12 +229,12 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Rejected`] for callers that are no user.
-    pub fn alarms(&self, kind: Option<AlarmKind>) -> Answered<Vec<(u64, AlarmKind)>> {
-        let machine = self.node.state().read();
-        machine.authorize(&self.caller, &Ask::Known)?;
-        let mut alarms = machine.alarms();
+    pub fn alarms(&self, kind: Option<AlarmKind>) -> ClientResult<Vec<(u64, AlarmKind)>> {
+        let state = self.node.state().read();
+        state.authorize(&self.caller, &AccessRequest::Authenticated)?;
+        let mut alarms = state.alarms();
         alarms.retain(|(_, alarm)| kind.is_none_or(|kind| kind == *alarm));
-        Ok((self.header(machine.revision()), alarms))
+        Ok((self.header(state.revision()), alarms))
     }
 
     /// Raises or clears an alarm; the alarms changed.
@@ -246,7 +246,7 @@ impl Client {
         action: AlarmAction,
         member_id: u64,
         alarm: AlarmKind,
-    ) -> Answered<Vec<(u64, AlarmKind)>> {
+    ) -> ClientResult<Vec<(u64, AlarmKind)>> {
         let (header, response) = self.propose(Command::Alarm { action, member_id, alarm }).await?;
         match response {
             Response::Alarm(alarms) => Ok((header, alarms)),
@@ -258,21 +258,21 @@ impl Client {
     ///
     /// # Errors
     /// The availability errors for a linearizable list.
-    pub async fn member_list(&self, linearizable: bool) -> Answered<Vec<MemberInfo>> {
+    pub async fn member_list(&self, linearizable: bool) -> ClientResult<Vec<MemberInfo>> {
         if linearizable {
             self.submitter.read_index().await?;
         }
-        self.permit(&Ask::Known)?;
-        Ok((self.header_now(), self.members()))
+        self.check_permission(&AccessRequest::Authenticated)?;
+        Ok((self.current_header(), self.members()))
     }
 
     pub(crate) fn members(&self) -> Vec<MemberInfo> {
         let raft = self.node.status();
-        let machine = self.node.state().read();
+        let state = self.node.state().read();
         raft.members
             .into_iter()
             .map(|(id, member)| {
-                let attributes = machine.member_attributes(id).cloned().unwrap_or_default();
+                let attributes = state.member_attributes(id).cloned().unwrap_or_default();
                 MemberInfo {
                     id,
                     name: attributes.name,
@@ -293,7 +293,7 @@ impl Client {
     /// [`Error::NotLeader`], [`Error::BadLeaderTransferee`] for a learner or unknown member,
     /// [`Error::Timeout`] if it does not come about.
     pub async fn move_leader(&self, target: u64) -> Result<(), Error> {
-        self.permit(&Ask::Admin)?;
+        self.check_permission(&AccessRequest::Admin)?;
         let raft = self.node.status();
         if raft.leader != Some(self.identity.member_id) {
             return Err(Error::NotLeader);

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use tripod_raft::Peer;
-use tripod_storage::auth::Ask;
+use tripod_storage::auth::AccessRequest;
 
-use super::{Answered, Client, Error, MemberInfo, error::MemberRefused};
+use super::{Client, ClientResult, Error, MemberInfo, error::MembershipError};
 use crate::config::{URLS_MAX, Url, member_id};
 
 impl Client {
@@ -14,15 +14,15 @@ impl Client {
     /// Answers the new member and all members.
     ///
     /// # Errors
-    /// [`MemberRefused`], the availability errors.
+    /// [`MembershipError`], the availability errors.
     pub async fn member_add(
         &self,
         peer_urls: Vec<String>,
         is_learner: bool,
-    ) -> Answered<(MemberInfo, Vec<MemberInfo>)> {
-        let peer = peer(peer_urls)?;
-        self.permit(&Ask::Admin)?;
-        let now_s = self.node.since_1970().as_secs();
+    ) -> ClientResult<(MemberInfo, Vec<MemberInfo>)> {
+        let peer = parse_peer(peer_urls)?;
+        self.check_permission(&AccessRequest::Admin)?;
+        let now_s = self.node.unix_time().as_secs();
         let id = member_id::added_member_id(&peer.peer_urls, now_s);
         if is_learner {
             self.node().add_learner(id, peer).await?;
@@ -31,17 +31,17 @@ impl Client {
         }
         let members = self.members();
         let added = members.iter().find(|member| member.id == id).cloned().unwrap_or_default();
-        Ok((self.header_now(), (added, members)))
+        Ok((self.current_header(), (added, members)))
     }
 
     /// Removes a member for ever.
     ///
     /// # Errors
     /// As [`Client::member_add`].
-    pub async fn member_remove(&self, id: u64) -> Answered<Vec<MemberInfo>> {
-        self.permit(&Ask::Admin)?;
+    pub async fn member_remove(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
+        self.check_permission(&AccessRequest::Admin)?;
         self.node().remove(id).await?;
-        Ok((self.header_now(), self.members()))
+        Ok((self.current_header(), self.members()))
     }
 
     /// Changes where a member is reached; the member keeps its vote or the lack of it.
@@ -52,36 +52,36 @@ impl Client {
         &self,
         id: u64,
         peer_urls: Vec<String>,
-    ) -> Answered<Vec<MemberInfo>> {
-        self.permit(&Ask::Admin)?;
+    ) -> ClientResult<Vec<MemberInfo>> {
+        self.check_permission(&AccessRequest::Admin)?;
         // As in etcd, which does not look at the URLs of a member it does not have.
         if !self.members().iter().any(|member| member.id == id) {
-            return Err(MemberRefused::NotFound.into());
+            return Err(MembershipError::NotFound.into());
         }
         // As they were sent: only those of a new member are put in order.
-        peer(peer_urls.clone())?;
+        parse_peer(peer_urls.clone())?;
         self.node().update_urls(id, peer_urls).await?;
-        Ok((self.header_now(), self.members()))
+        Ok((self.current_header(), self.members()))
     }
 
     /// Gives a learner that has caught up a vote.
     ///
     /// # Errors
     /// As [`Client::member_add`].
-    pub async fn member_promote(&self, id: u64) -> Answered<Vec<MemberInfo>> {
-        self.permit(&Ask::Admin)?;
+    pub async fn member_promote(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
+        self.check_permission(&AccessRequest::Admin)?;
         self.node().promote(id).await?;
-        self.upkeep().promotions.fetch_add(1, Ordering::Relaxed);
-        Ok((self.header_now(), self.members()))
+        self.maintenance_metrics().promotions.fetch_add(1, Ordering::Relaxed);
+        Ok((self.current_header(), self.members()))
     }
 }
 
 /// Checks peer URLs as etcd does.
-fn peer(peer_urls: Vec<String>) -> Result<Peer, Error> {
+fn parse_peer(peer_urls: Vec<String>) -> Result<Peer, Error> {
     let urls: Result<Vec<Url>, _> = peer_urls.iter().map(|url| url.parse()).collect();
-    let mut urls = urls.map_err(|_| MemberRefused::BadUrls)?;
+    let mut urls = urls.map_err(|_| MembershipError::InvalidUrls)?;
     if urls.is_empty() || urls.len() > URLS_MAX {
-        return Err(MemberRefused::BadUrls.into());
+        return Err(MembershipError::InvalidUrls.into());
     }
     urls.sort();
     Ok(Peer {

@@ -7,10 +7,10 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tripod_raft::{Node, SiteLoss};
-use tripod_storage::{auth::Ask, codec};
+use tripod_raft::{RaftNode, SiteLoss};
+use tripod_storage::{auth::AccessRequest, codec};
 
-use super::{Answered, Client, Error};
+use super::{Client, ClientResult, Error};
 
 /// Number of this question among the leader's.
 const CALL_OVERVIEW: u8 = 4;
@@ -40,11 +40,11 @@ pub struct Workload {
 }
 
 /// Counts what runs where.
-type Count = Box<dyn Fn() -> Vec<Workload> + Send + Sync>;
+type WorkloadCounter = Box<dyn Fn() -> Vec<Workload> + Send + Sync>;
 
 /// Counts, once Kubernetes' API is served.
 #[derive(Clone, Default)]
-pub(crate) struct Workloads(Arc<OnceLock<Count>>);
+pub(crate) struct Workloads(Arc<OnceLock<WorkloadCounter>>);
 
 impl fmt::Debug for Workloads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -66,9 +66,9 @@ pub struct MemberOverview {
     /// It has no vote.
     pub is_learner: bool,
     /// Log entries that it does not have on disk yet.
-    pub behind: u64,
+    pub lag_entries: u64,
     /// Milliseconds since it answered.
-    pub silent_ms: u64,
+    pub last_contact_ms: u64,
 }
 
 impl Client {
@@ -76,47 +76,50 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Rejected`] for callers that are no user; [`Error::NoLeader`] after a while without one.
-    pub async fn overview(&self) -> Answered<Overview> {
-        self.permit(&Ask::Known)?;
-        let answer =
+    pub async fn overview(&self) -> ClientResult<Overview> {
+        self.check_permission(&AccessRequest::Authenticated)?;
+        let response =
             self.node.call_leader(CALL_OVERVIEW, Bytes::new()).await.map_err(Error::from)?;
         // Only members of another version would answer otherwise.
-        let overview: Overview = codec::decode(&answer).map_err(|_| Error::NoLeader)?;
+        let overview: Overview = codec::decode(&response).map_err(|_| Error::NoLeader)?;
         let workloads = self.workloads.0.get().map(|count| count()).unwrap_or_default();
-        Ok((self.header_now(), Overview { workloads, ..overview }))
+        Ok((self.current_header(), Overview { workloads, ..overview }))
     }
 
     /// Has all clients of this member tell what runs where.
-    pub(crate) fn count_workloads(&self, count: Count) {
+    pub(crate) fn set_workload_counter(&self, count: WorkloadCounter) {
         // The API is served once.
         let _ = self.workloads.0.set(count);
     }
 }
 
 /// Answers the question on the leader.
-pub(crate) fn answer_members(node: &Node) {
+pub(crate) fn register_handler(node: &RaftNode) {
     let weak = node.downgrade();
     node.on_call(CALL_OVERVIEW, move |_| {
-        let overview = weak.upgrade().map(|node| codec::encode(&seen_by(&node)));
+        let overview = weak.upgrade().map(|node| codec::encode(&local_overview(&node)));
         Box::pin(async move { overview.unwrap_or_default().into() })
     });
 }
 
-fn seen_by(node: &Node) -> Overview {
+fn local_overview(node: &RaftNode) -> Overview {
     let status = node.status();
     let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let state = node.state().read();
     let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| {
         let is_self = *id == status.node_id;
-        let behind = status.last_log_index.saturating_sub(member.match_index.unwrap_or(0));
+        let lag_entries = status.last_log_index.saturating_sub(member.match_index.unwrap_or(0));
         MemberOverview {
             id: *id,
-            name: state.member_attributes(*id).map(|found| found.name.clone()).unwrap_or_default(),
+            name: state
+                .member_attributes(*id)
+                .map(|attributes| attributes.name.clone())
+                .unwrap_or_default(),
             center: member.peer.center.clone(),
             site: member.peer.site.clone(),
             is_learner: member.is_learner,
-            behind: if is_self { 0 } else { behind },
-            silent_ms: if is_self { 0 } else { member.acknowledged_ago.map_or(u64::MAX, ms) },
+            lag_entries: if is_self { 0 } else { lag_entries },
+            last_contact_ms: if is_self { 0 } else { member.acknowledged_ago.map_or(u64::MAX, ms) },
         }
     };
     Overview {

@@ -8,10 +8,10 @@
 //! Absent: members and users. Who may reach the store's port without proof can still add himself to either; networks
 //! with strangers in them need certificates there.
 
-use tripod_control_plane::{authority, store::ROOT};
+use tripod_control_plane::{ca, store::ROOT};
 use tripod_storage::{
     LeaseId,
-    auth::{Ask, Caller},
+    auth::{AccessRequest, Caller},
     command::{Command, Compare, DeleteRange, Range, Txn, TxnOp},
 };
 
@@ -19,58 +19,66 @@ use tripod_storage::{
 const SECRETS: &str = "/registry/secrets/";
 
 /// He has proven who he is; what he may is decided elsewhere.
-pub(super) fn is_known(caller: &Caller) -> bool {
+pub(super) fn is_authenticated(caller: &Caller) -> bool {
     matches!(caller, Caller::System | Caller::User { .. })
 }
 
 /// Whether `ask` would write one of the orchestrator's keys, or show a secret one. `holds` says whether a lease has a
 /// key that begins so.
-pub(super) fn touches(ask: &Ask<'_>, holds: &dyn Fn(LeaseId, &str) -> bool) -> bool {
-    match ask {
-        Ask::Command(command) => writes(command, holds),
-        Ask::Range(range) => shows(range),
-        Ask::Txn(txn) => in_txn(txn),
-        Ask::Watch { key, range_end } => is_secret(key, range_end),
-        Ask::LeaseKeys(id) => holds(*id, SECRETS),
+pub(super) fn is_restricted(
+    access: &AccessRequest<'_>,
+    lease_has_prefix: &dyn Fn(LeaseId, &str) -> bool,
+) -> bool {
+    match access {
+        AccessRequest::Command(command) => is_restricted_command(command, lease_has_prefix),
+        AccessRequest::Range(range) => reads_secret(range),
+        AccessRequest::Txn(txn) => is_restricted_txn(txn),
+        AccessRequest::Watch { key, range_end } => is_secret(key, range_end),
+        AccessRequest::LeaseKeys(id) => lease_has_prefix(*id, SECRETS),
         _ => false,
     }
 }
 
-fn writes(command: &Command, holds: &dyn Fn(LeaseId, &str) -> bool) -> bool {
+fn is_restricted_command(
+    command: &Command,
+    lease_has_prefix: &dyn Fn(LeaseId, &str) -> bool,
+) -> bool {
     match command {
-        Command::As { command, .. } | Command::InTerm { command, .. } => writes(command, holds),
+        Command::As { command, .. } | Command::InTerm { command, .. } => {
+            is_restricted_command(command, lease_has_prefix)
+        }
         Command::Put(put) => put.key.starts_with(ROOT.as_bytes()),
-        Command::DeleteRange(delete) => deletes(delete),
-        Command::Txn(txn) => in_txn(txn),
-        Command::LeaseRevoke { id } => holds(*id, ROOT),
+        Command::DeleteRange(delete) => deletes_reserved(delete),
+        Command::Txn(txn) => is_restricted_txn(txn),
+        Command::LeaseRevoke { id } => lease_has_prefix(*id, ROOT),
         _ => false,
     }
 }
 
-fn deletes(delete: &DeleteRange) -> bool {
+fn deletes_reserved(delete: &DeleteRange) -> bool {
     overlaps(&delete.key, &delete.range_end, ROOT.as_bytes())
 }
 
-fn shows(range: &Range) -> bool {
+fn reads_secret(range: &Range) -> bool {
     !range.count_only && is_secret(&range.key, &range.range_end)
 }
 
 /// Validation bounds how deep transactions are nested.
-fn in_txn(txn: &Txn) -> bool {
-    let compares = |compare: &Compare| is_secret(&compare.key, &compare.range_end);
-    txn.compare.iter().any(compares)
+fn is_restricted_txn(txn: &Txn) -> bool {
+    let compares_secret = |compare: &Compare| is_secret(&compare.key, &compare.range_end);
+    txn.compare.iter().any(compares_secret)
         || txn.success.iter().chain(&txn.failure).any(|operation| match operation {
-            TxnOp::Range(range) => shows(range),
+            TxnOp::Range(range) => reads_secret(range),
             TxnOp::Put(put) => put.key.starts_with(ROOT.as_bytes()),
-            TxnOp::DeleteRange(delete) => deletes(delete),
-            TxnOp::Txn(nested) => in_txn(nested),
+            TxnOp::DeleteRange(delete) => deletes_reserved(delete),
+            TxnOp::Txn(nested) => is_restricted_txn(nested),
             TxnOp::Empty => false,
         })
 }
 
 fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
     overlaps(key, range_end, SECRETS.as_bytes())
-        || overlaps(key, range_end, authority::KEY.as_bytes())
+        || overlaps(key, range_end, ca::STORAGE_KEY.as_bytes())
 }
 
 /// Whether a range of etcd's convention has keys that begin with `prefix`.
@@ -98,13 +106,13 @@ mod tests {
         }
     }
 
-    fn asks(ask: &Ask<'_>) -> bool {
-        touches(ask, &|id, prefix| id == 7 && "/registry/events/a".starts_with(prefix))
+    fn is_denied(access: &AccessRequest<'_>) -> bool {
+        is_restricted(access, &|id, prefix| id == 7 && "/registry/events/a".starts_with(prefix))
     }
 
     #[test]
-    fn secrets_are_not_shown_and_the_rest_is() {
-        for (key, end, refused) in [
+    fn denies_reads_of_secrets_only() {
+        for (key, end, denied) in [
             ("/registry/secrets/default/a", "", true),
             ("/registry/secrets/", "/registry/secrets0", true),
             ("/registry/", "/registry0", true),
@@ -120,17 +128,17 @@ mod tests {
             ("foo", "\0", false),
             ("z", "a", false),
         ] {
-            let asked = range(key, end);
-            assert_eq!(asks(&Ask::Range(&asked)), refused, "get {key:?} {end:?}");
-            let watch = Ask::Watch { key: key.as_bytes(), range_end: end.as_bytes() };
-            assert_eq!(asks(&watch), refused, "watch {key:?} {end:?}");
-            let count = Range { count_only: true, ..asked };
-            assert!(!asks(&Ask::Range(&count)), "counts tell nothing");
+            let request = range(key, end);
+            assert_eq!(is_denied(&AccessRequest::Range(&request)), denied, "get {key:?} {end:?}");
+            let watch = AccessRequest::Watch { key: key.as_bytes(), range_end: end.as_bytes() };
+            assert_eq!(is_denied(&watch), denied, "watch {key:?} {end:?}");
+            let count = Range { count_only: true, ..request };
+            assert!(!is_denied(&AccessRequest::Range(&count)), "counts tell nothing");
         }
     }
 
     #[test]
-    fn nothing_of_the_orchestrator_is_written_on_any_way() {
+    fn denies_all_writes_to_reserved_keys() {
         let put = |key: &str| Put { key: key.to_owned().into(), ..Put::default() };
         let delete = |key: &str, end: &str| DeleteRange {
             key: key.to_owned().into(),
@@ -145,7 +153,7 @@ mod tests {
             key: "/registry/secrets/default/a".into(),
             range_end: "".into(),
         };
-        for (command, refused) in [
+        for (command, denied) in [
             (Command::Put(put("/registry/pods/default/a")), true),
             (Command::Put(put("/registry")), false),
             (Command::Put(put("foo")), false),
@@ -170,14 +178,14 @@ mod tests {
             (Command::LeaseRevoke { id: 7 }, true),
             (Command::LeaseRevoke { id: 8 }, false),
         ] {
-            assert_eq!(asks(&Ask::Command(&command)), refused, "{command:?}");
+            assert_eq!(is_denied(&AccessRequest::Command(&command)), denied, "{command:?}");
         }
     }
 
     proptest! {
         /// Against the definition: some key of the range begins with the prefix.
         #[test]
-        fn a_range_overlaps_where_one_of_its_keys_has_the_prefix(
+        fn overlaps_matches_brute_force(
             key in "[abc]{1,3}", end in prop_oneof![Just(String::new()), Just("\0".to_owned()), "[abc]{1,3}"],
         ) {
             let prefix = "ab";
@@ -189,13 +197,13 @@ mod tests {
                     keys.iter().flat_map(|key| letters.map(|letter| format!("{key}{letter}"))).collect();
                 keys.extend(longer);
             }
-            let is_in = |one: &&String| match &*end {
-                "" => **one == key,
-                "\0" => **one >= key,
-                end => **one >= key && one.as_str() < end,
+            let in_range = |candidate: &&String| match &*end {
+                "" => **candidate == key,
+                "\0" => **candidate >= key,
+                end => **candidate >= key && candidate.as_str() < end,
             };
-            let found = keys.iter().filter(is_in).any(|one| one.starts_with(prefix));
-            prop_assert_eq!(overlaps(key.as_bytes(), end.as_bytes(), prefix.as_bytes()), found);
+            let expected = keys.iter().filter(in_range).any(|candidate| candidate.starts_with(prefix));
+            prop_assert_eq!(overlaps(key.as_bytes(), end.as_bytes(), prefix.as_bytes()), expected);
         }
     }
 }

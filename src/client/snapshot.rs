@@ -23,13 +23,13 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
-use tripod_raft::Node;
+use tripod_raft::RaftNode;
 use tripod_storage::{
     Revision,
-    auth::Ask,
+    auth::AccessRequest,
     bbolt,
-    disk::private_file,
-    etcd::{About, Backup, BackupMember, BackupWriter},
+    disk::create_private_file,
+    etcd::{Backup, BackupMember, BackupMetadata, BackupWriter},
 };
 
 use super::{Client, Error};
@@ -48,12 +48,12 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct Slots {
     free: Arc<Semaphore>,
-    names: Arc<AtomicU64>,
+    next_id: Arc<AtomicU64>,
 }
 
 impl Default for Slots {
     fn default() -> Self {
-        Self { free: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), names: Arc::default() }
+        Self { free: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), next_id: Arc::default() }
     }
 }
 
@@ -63,7 +63,7 @@ pub struct Snapshot {
     file: File,
     revision: Revision,
     size_bytes: u64,
-    left: u64,
+    remaining: u64,
     hash: Sha256,
     _slot: OwnedSemaphorePermit,
 }
@@ -87,14 +87,14 @@ impl Snapshot {
     /// [`Error::Snapshot`]: the file cannot be read.
     pub async fn next(mut self) -> Result<(Self, Vec<u8>), Error> {
         let read = tokio::task::spawn_blocking(move || {
-            let len = usize::try_from(self.left).unwrap_or(READ_BYTES).min(READ_BYTES);
+            let len = usize::try_from(self.remaining).unwrap_or(READ_BYTES).min(READ_BYTES);
             let mut bytes = vec![0; len];
             self.file.read_exact(&mut bytes)?;
             self.hash.update(&bytes);
-            self.left -= len as u64;
+            self.remaining -= len as u64;
             Ok::<_, io::Error>((self, bytes))
         });
-        read.await.map_err(|_| Error::Stopped)?.map_err(|error| failed(&error))
+        read.await.map_err(|_| Error::Stopped)?.map_err(|error| snapshot_error(&error))
     }
 
     /// SHA-256 of what was read so far: of all of it, at the end.
@@ -113,103 +113,113 @@ impl Client {
     /// key and password hash; [`Error::Reserved`] for the same reason. [`Error::TooManyRequests`] while [`SNAPSHOTS_MAX`] are under way,
     /// [`Error::Snapshot`] where the file cannot be written.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        self.permit(&Ask::Admin)?;
-        self.refuse_reserved()?;
-        let began = Instant::now();
+        self.check_permission(&AccessRequest::Admin)?;
+        self.check_reserved_access()?;
+        let start = Instant::now();
         let slot = self.snapshots.free.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
-        let name = self.snapshots.names.fetch_add(1, Ordering::Relaxed);
+        let id = self.snapshots.next_id.fetch_add(1, Ordering::Relaxed);
         let node = self.node.clone();
-        let wanted = Arc::new(AtomicBool::new(true));
-        let guard = Unwanted(wanted.clone());
-        let written = tokio::task::spawn_blocking(move || write(&node, name, &wanted, slot));
-        let snapshot = written.await.map_err(|_| Error::Stopped)?;
+        let is_active = Arc::new(AtomicBool::new(true));
+        let guard = CancelOnDrop(is_active.clone());
+        let task = tokio::task::spawn_blocking(move || write(&node, id, &is_active, slot));
+        let snapshot = task.await.map_err(|_| Error::Stopped)?;
         drop(guard);
         if snapshot.is_ok() {
-            self.upkeep().snapshot.observe_time(began.elapsed());
+            self.maintenance_metrics().snapshot.observe_time(start.elapsed());
         }
         snapshot
     }
 }
 
 /// Tells the writer that nobody waits for it any more.
-struct Unwanted(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for Unwanted {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
 }
 
-fn failed(error: &dyn std::error::Error) -> Error {
+fn snapshot_error(error: &dyn std::error::Error) -> Error {
     tracing::warn!(%error, "a snapshot failed");
     Error::Snapshot
 }
 
 /// Writes the file. Blocks.
 fn write(
-    node: &Node,
-    name: u64,
-    wanted: &AtomicBool,
+    node: &RaftNode,
+    id: u64,
+    is_active: &AtomicBool,
     slot: OwnedSemaphorePermit,
 ) -> Result<Snapshot, Error> {
     if node.is_installing_snapshot() {
         return Err(Error::Snapshot);
     }
-    let file = nameless(&node.config().data_dir, name).map_err(|error| failed(&error))?;
-    let about = about(node);
+    let file =
+        create_unlinked(&node.config().data_dir, id).map_err(|error| snapshot_error(&error))?;
+    let metadata = backup_metadata(node);
     let mut backup = node.state().write().backup();
     let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, file);
-    let mut writer = BackupWriter::begin(out, &backup, &about).map_err(|e| failed(&e))?;
+    let mut writer =
+        BackupWriter::begin(out, &backup, &metadata).map_err(|e| snapshot_error(&e))?;
     while let Some(page) = next_page(node, &mut backup)? {
-        if !wanted.load(Ordering::Relaxed) || node.is_stopped() {
+        if !is_active.load(Ordering::Relaxed) || node.is_stopped() {
             return Err(Error::Stopped);
         }
-        writer.page(&page).map_err(|error| failed(&error))?;
+        writer.write_page(&page).map_err(|error| snapshot_error(&error))?;
     }
-    let (out, size_bytes) = writer.finish(&backup, &about).map_err(|error| failed(&error))?;
-    let rewound = |out: BufWriter<File>| {
+    let (out, size_bytes) =
+        writer.finish(&backup, &metadata).map_err(|error| snapshot_error(&error))?;
+    let rewind = |out: BufWriter<File>| {
         let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.flush()?;
         file.seek(SeekFrom::Start(0))?;
         Ok::<_, io::Error>(file)
     };
-    let file = rewound(out).map_err(|error| failed(&bbolt::Error::from(error)))?;
+    let file = rewind(out).map_err(|error| snapshot_error(&bbolt::Error::from(error)))?;
     let revision = backup.revision();
-    Ok(Snapshot { file, revision, size_bytes, left: size_bytes, hash: Sha256::new(), _slot: slot })
+    Ok(Snapshot {
+        file,
+        revision,
+        size_bytes,
+        remaining: size_bytes,
+        hash: Sha256::new(),
+        _slot: slot,
+    })
 }
 
 fn next_page(
-    node: &Node,
+    node: &RaftNode,
     backup: &mut Backup,
 ) -> Result<Option<tripod_storage::etcd::Page>, Error> {
-    let machine = node.state().read();
-    if !backup.is_of(&machine) {
+    let state = node.state().read();
+    if !backup.belongs_to(&state) {
         // The leader's snapshot has replaced the state under way.
         return Err(Error::Snapshot);
     }
-    backup.next_page(&machine).map_err(|error| {
+    backup.next_page(&state).map_err(|error| {
         node.fail(&error);
         Error::Stopped
     })
 }
 
 /// A file in `dir` without a name, which was never anybody else's to open.
-fn nameless(dir: &Path, name: u64) -> io::Result<File> {
-    let path = dir.join(format!("backup-{name}.part"));
-    let file = private_file(&path)?;
+fn create_unlinked(dir: &Path, id: u64) -> io::Result<File> {
+    let path = dir.join(format!("backup-{id}.part"));
+    let file = create_private_file(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
 }
 
-fn about(node: &Node) -> About {
+fn backup_metadata(node: &RaftNode) -> BackupMetadata {
     let status = node.status();
     let members = status.members.into_iter().map(|(id, member)| BackupMember {
         id,
         peer_urls: member.peer.peer_urls,
         is_learner: member.is_learner,
     });
-    About {
+    BackupMetadata {
         term: status.term,
         cluster_version: CLUSTER_VERSION.to_owned(),
         members: members.collect(),
@@ -227,28 +237,28 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_whole_state_is_its_owners_from_its_first_moment() {
+    fn snapshot_file_is_private_from_creation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.part");
-        assert_eq!(mode(&private_file(&path).unwrap()), 0o600);
+        assert_eq!(mode(&create_private_file(&path).unwrap()), 0o600);
         // The remains of an earlier attempt, open to all and still held open by somebody.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o666)).unwrap();
-        let mut eve = File::open(&path).unwrap();
-        let mut file = private_file(&path).unwrap();
+        let mut attacker = File::open(&path).unwrap();
+        let mut file = create_private_file(&path).unwrap();
         assert_eq!(mode(&file), 0o600);
         file.write_all(b"secret").unwrap();
         let mut seen = Vec::new();
-        eve.read_to_end(&mut seen).unwrap();
+        attacker.read_to_end(&mut seen).unwrap();
         assert!(seen.is_empty(), "the old file was written into");
         // A link that somebody has put there is not followed.
         let victim = dir.path().join("victim");
         fs::write(&victim, "kept").unwrap();
         fs::remove_file(&path).unwrap();
         std::os::unix::fs::symlink(&victim, &path).unwrap();
-        private_file(&path).unwrap().write_all(b"secret").unwrap();
+        create_private_file(&path).unwrap().write_all(b"secret").unwrap();
         assert_eq!(fs::read(&victim).unwrap(), b"kept");
-        let nameless = nameless(dir.path(), 7).unwrap();
-        assert_eq!(mode(&nameless), 0o600);
+        let unlinked = create_unlinked(dir.path(), 7).unwrap();
+        assert_eq!(mode(&unlinked), 0o600);
         assert!(!dir.path().join("backup-7.part").exists());
     }
 }

@@ -9,11 +9,11 @@ use super::Client;
 
 impl Client {
     /// A client whose answers and watches have a thread of their own, which ends with the member.
-    pub(crate) fn on_own_thread(&self) -> io::Result<(Self, thread::JoinHandle<()>)> {
+    pub(crate) fn spawn_thread(&self) -> io::Result<(Self, thread::JoinHandle<()>)> {
         let client = self.fork();
         let (driver, dispatcher) = (client.submitter().drive(), client.dispatcher().clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-        let carry = move || {
+        let run = move || {
             runtime.block_on(async {
                 let dispatching = async {
                     dispatcher.run().await;
@@ -26,7 +26,7 @@ impl Client {
                 }
             });
         };
-        let thread = self.node.config().platform.spawn("tripod-clients", Box::new(carry))?;
+        let thread = self.node.config().platform.spawn("tripod-clients", Box::new(run))?;
         Ok((client, thread))
     }
 }
@@ -44,24 +44,24 @@ mod tests {
     use crate::Tripod;
 
     /// Tells the name of the thread that wakes it.
-    struct Witness(mpsc::Sender<Option<String>>);
+    struct ThreadNameWaker(mpsc::Sender<Option<String>>);
 
-    impl Wake for Witness {
+    impl Wake for ThreadNameWaker {
         fn wake(self: Arc<Self>) {
             drop(self.0.send(thread::current().name().map(str::to_owned)));
         }
     }
 
     #[tokio::test]
-    async fn answers_inside_the_process_come_from_a_thread_that_ends_with_the_member() {
+    async fn wakes_callers_from_client_thread() {
         let tripod = Tripod::builder().in_memory().start().await.unwrap();
         let woken_by = (0..100).find_map(|_| {
-            let (tell, told) = mpsc::channel();
-            let waker = Waker::from(Arc::new(Witness(tell)));
+            let (sender, receiver) = mpsc::channel();
+            let waker = Waker::from(Arc::new(ThreadNameWaker(sender)));
             let put = pin!(tripod.client().set("k", "v"));
             // An answer that is there at once wakes nobody.
-            let waits = put.poll(&mut Context::from_waker(&waker)).is_pending();
-            waits.then(|| told.recv_timeout(Duration::from_secs(30)).unwrap())
+            let is_pending = put.poll(&mut Context::from_waker(&waker)).is_pending();
+            is_pending.then(|| receiver.recv_timeout(Duration::from_secs(30)).unwrap())
         });
         assert_eq!(woken_by.flatten().as_deref(), Some("tripod-clients"));
         // It waits for that thread.

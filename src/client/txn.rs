@@ -1,14 +1,14 @@
 //! Transactions, and the memory that their reads' answers may take.
 
 use tripod_storage::{
-    auth::Ask,
+    auth::AccessRequest,
     command::{Command, CompareTarget, Response, Txn, TxnOp, TxnResponse},
-    mvcc::{answer::may_be_long, validate},
+    mvcc::{response_size::may_be_large, validate},
 };
 
 use super::{
-    Answered, Client, Error,
-    budget::{Budgeted, Share},
+    Client, ClientResult, Error,
+    budget::{Budgeted, MemoryPermit},
     unexpected,
 };
 
@@ -16,7 +16,7 @@ use super::{
 const OPERATION_BYTES: usize = 16;
 
 /// About the encoded size of a transaction.
-fn bytes_of(txn: &Txn) -> usize {
+fn estimated_size(txn: &Txn) -> usize {
     let compares = txn.compare.iter().map(|compare| {
         let value = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
         OPERATION_BYTES + compare.key.len() + compare.range_end.len() + value
@@ -27,7 +27,7 @@ fn bytes_of(txn: &Txn) -> usize {
                 TxnOp::Range(range) => range.key.len() + range.range_end.len(),
                 TxnOp::Put(put) => put.key.len() + put.value.len(),
                 TxnOp::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
-                TxnOp::Txn(nested) => bytes_of(nested),
+                TxnOp::Txn(nested) => estimated_size(nested),
                 TxnOp::Empty => 0,
             }
     });
@@ -40,28 +40,28 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::put`], [`Error::Invalid`] for too many or overlapping operations, and
-    /// [`tripod_storage::Rejected::AnswerTooLarge`] for reads and previous values
+    /// [`tripod_storage::Rejected::ResponseTooLarge`] for reads and previous values
     /// that would answer too much together.
     ///
     /// Source: etcd `TxnRequest`.
-    pub async fn txn(&self, txn: Txn) -> Answered<TxnResponse> {
-        let size = bytes_of(&txn);
-        let (header, Budgeted { answer, .. }) = self.txn_budgeted(txn, false, size).await?;
-        Ok((header, answer))
+    pub async fn txn(&self, txn: Txn) -> ClientResult<TxnResponse> {
+        let size = estimated_size(&txn);
+        let (header, Budgeted { response, .. }) = self.txn_budgeted(txn, false, size).await?;
+        Ok((header, response))
     }
 
     /// As [`Client::txn`], for what the leader of a term decided: in any other term it is refused
-    /// with [`tripod_storage::Rejected::OtherTerm`] and changes nothing.
+    /// with [`tripod_storage::Rejected::StaleTerm`] and changes nothing.
     ///
     /// # Errors
     /// As [`Client::txn`].
-    pub async fn txn_in_term(&self, txn: Txn, term: u64) -> Answered<TxnResponse> {
+    pub async fn txn_in_term(&self, txn: Txn, term: u64) -> ClientResult<TxnResponse> {
         validate::txn(&txn, self.limits.max_txn_ops)?;
-        self.check_size(bytes_of(&txn))?;
+        self.check_size(estimated_size(&txn))?;
         let command = Box::new(Command::Txn(txn));
         let (header, response) = self.propose(Command::InTerm { term, command }).await?;
         match response {
-            Response::Txn(answer) => Ok((header, answer)),
+            Response::Txn(response) => Ok((header, response)),
             other => unexpected(&other),
         }
     }
@@ -74,34 +74,34 @@ impl Client {
         txn: Txn,
         serializable: bool,
         size: usize,
-    ) -> Answered<Budgeted<TxnResponse>> {
+    ) -> ClientResult<Budgeted<TxnResponse>> {
         validate::txn(&txn, self.limits.max_txn_ops)?;
         if validate::is_read_only(&txn) {
             return self.read_only_txn(&txn, serializable).await;
         }
         self.check_size(size)?;
-        let mut share = None;
-        if may_be_long(&txn) {
-            self.refuse_learner()?;
+        let mut permit = None;
+        if may_be_large(&txn) {
+            self.check_not_learner()?;
             // Who may not read learns nothing about sizes either.
-            self.permit_caught_up(&Ask::Txn(&txn)).await?;
-            share = self.share_of(&txn).await?;
+            self.check_permission_synced(&AccessRequest::Txn(&txn)).await?;
+            permit = self.reserve_for_txn(&txn).await?;
         }
         let (header, response) = self.propose(Command::Txn(txn)).await?;
         match response {
-            Response::Txn(answer) => Ok((header, Budgeted { answer, share })),
+            Response::Txn(response) => Ok((header, Budgeted { response, permit })),
             other => unexpected(&other),
         }
     }
 
     /// The part of the memory for long answers that the reads of `txn` need, in the branches that
     /// it would take now.
-    async fn share_of(&self, txn: &Txn) -> Result<Option<Share>, Error> {
-        let counted = self.node.state().read().txn_answer_bytes(txn);
-        match counted {
+    async fn reserve_for_txn(&self, txn: &Txn) -> Result<Option<MemoryPermit>, Error> {
+        let estimate = self.node.state().read().txn_response_bytes(txn);
+        match estimate {
             Ok(bytes) => {
                 let bytes = usize::try_from(bytes?).unwrap_or(usize::MAX);
-                Ok(self.answers.take_if_long(bytes).await)
+                Ok(self.response_budget.acquire_if_large(bytes).await)
             }
             Err(error) => {
                 self.node.fail(&error);
@@ -114,26 +114,26 @@ impl Client {
         &self,
         txn: &Txn,
         serializable: bool,
-    ) -> Answered<Budgeted<TxnResponse>> {
-        self.refuse_learner()?;
+    ) -> ClientResult<Budgeted<TxnResponse>> {
+        self.check_not_learner()?;
         if !serializable {
             self.submitter.read_index().await?;
         }
-        let mut share = None;
-        if may_be_long(txn) {
-            self.permit(&Ask::Txn(txn))?;
-            share = self.share_of(txn).await?;
+        let mut permit = None;
+        if may_be_large(txn) {
+            self.check_permission(&AccessRequest::Txn(txn))?;
+            permit = self.reserve_for_txn(txn).await?;
         }
         let read = {
-            let machine = self.node.state().read();
-            self.authorize(&machine, &Ask::Txn(txn))?;
-            machine.read_txn(txn).map(|answer| (machine.revision(), answer))
+            let state = self.node.state().read();
+            self.authorize(&state, &AccessRequest::Txn(txn))?;
+            state.read_txn(txn).map(|response| (state.revision(), response))
         };
         match read {
-            Ok((revision, answer)) => {
-                let answer = answer?;
-                self.meters.count_ranges(answer.responses.len());
-                Ok((self.header(revision), Budgeted { answer, share }))
+            Ok((revision, response)) => {
+                let response = response?;
+                self.metrics.count_ranges(response.responses.len());
+                Ok((self.header(revision), Budgeted { response, permit }))
             }
             Err(error) => {
                 self.node.fail(&error);

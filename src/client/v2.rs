@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tripod_raft::{Answer, Node, Submitter};
+use tripod_raft::{ProposeResponse, RaftNode, Submitter};
 use tripod_storage::{
     command::{Command, Response},
     v2::{self, Change, Op, Write},
@@ -19,14 +19,14 @@ use super::{Client, Error};
 
 /// Between two looks for nodes that are due, as etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
-const NS_OF_S: i64 = 1_000_000_000;
+const NANOS_PER_SEC: i64 = 1_000_000_000;
 
 /// Why a v2 call did not go well.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum V2Error {
     /// The tree refused it; nothing was changed.
     #[error(transparent)]
-    Refused(#[from] v2::Error),
+    Rejected(#[from] v2::Error),
     /// It did not get to the tree, or its fate is unknown.
     #[error(transparent)]
     Failed(#[from] Error),
@@ -71,7 +71,7 @@ impl Client {
             Op::Delete { .. } | Op::CompareAndDelete { .. } => 0,
         };
         self.check_size(key.len() + value_len)?;
-        self.refuse_learner()?;
+        self.check_not_learner()?;
         let now_ns = now_ns(&self.node);
         let expires_ns = ttl_s.map(|ttl_s| deadline_ns(now_ns, ttl_s));
         let write = Write { key, op, expires_ns, refresh, now_ns };
@@ -80,8 +80,8 @@ impl Client {
         }
         let command = Command::V2(Box::new(Change::Write(write)));
         // Without a caller: while authentication is on, apply refuses it whatever the front did.
-        let answer = self.submitter.propose(command).await.map_err(Error::from)?;
-        let Answer { applied, term, index } = answer;
+        let response = self.submitter.propose(command).await.map_err(Error::from)?;
+        let ProposeResponse { applied, term, index } = response;
         match applied.outcome.map_err(Error::from)? {
             Response::V2(outcome) => {
                 let event = (*outcome)?;
@@ -109,17 +109,17 @@ impl Client {
         quorum: bool,
     ) -> Result<(v2::Event, V2Position), V2Error> {
         if quorum {
-            self.refuse_learner()?;
+            self.check_not_learner()?;
             self.submitter.read_index().await.map_err(Error::from)?;
         } else {
-            self.refuse_removed()?;
+            self.check_running()?;
         }
-        let (index, answer) = {
-            let machine = self.node.state().read();
-            let tree = machine.v2();
+        let (index, response) = {
+            let state = self.node.state().read();
+            let tree = state.v2();
             (tree.index(), tree.get(key, recursive, now_ns(&self.node)))
         };
-        Ok((answer?, self.v2_position(index)))
+        Ok((response?, self.v2_position(index)))
     }
 
     /// Waits for events; see [`v2::Tree::watch`].
@@ -133,7 +133,7 @@ impl Client {
         stream: bool,
         wait_index: u64,
     ) -> Result<(v2::Watch, V2Position), V2Error> {
-        self.refuse_removed()?;
+        self.check_running()?;
         let watch = self.node.state().read().v2().watch(key, recursive, stream, wait_index)?;
         let index = watch.start_index();
         Ok((watch, self.v2_position(index)))
@@ -152,19 +152,19 @@ impl Client {
 }
 
 /// Now, in nanoseconds since 1970.
-pub(crate) fn now_ns(node: &Node) -> i64 {
-    i64::try_from(node.since_1970().as_nanos()).unwrap_or(i64::MAX)
+pub(crate) fn now_ns(node: &RaftNode) -> i64 {
+    i64::try_from(node.unix_time().as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Runs over as etcd's does.
 fn deadline_ns(now_ns: i64, ttl_s: u64) -> i64 {
-    now_ns.wrapping_add(ttl_s.cast_signed().wrapping_mul(NS_OF_S))
+    now_ns.wrapping_add(ttl_s.cast_signed().wrapping_mul(NANOS_PER_SEC))
 }
 
 /// Ends what is due while this member leads, and remembers since when who leads.
 #[derive(Debug)]
 pub struct V2Service {
-    node: Node,
+    node: RaftNode,
     submitter: Submitter,
     started_ns: i64,
     leader: Mutex<(Option<u64>, i64)>,
@@ -173,7 +173,7 @@ pub struct V2Service {
 impl V2Service {
     /// A service over `node`; `submitter` must be driven by the caller.
     #[must_use]
-    pub fn new(node: Node, submitter: Submitter) -> Arc<Self> {
+    pub fn new(node: RaftNode, submitter: Submitter) -> Arc<Self> {
         let started_ns = now_ns(&node);
         Arc::new(Self { node, submitter, started_ns, leader: Mutex::new((None, started_ns)) })
     }
@@ -186,8 +186,8 @@ impl V2Service {
             ticks.tick().await;
             let _ = self.leader(); // remembers a change
             let cutoff_ns = now_ns(&self.node);
-            let due = self.node.state().read().v2().next_deadline_ns();
-            if !self.node.is_leader() || due.is_none_or(|due_ns| due_ns > cutoff_ns) {
+            let deadline = self.node.state().read().v2().next_deadline_ns();
+            if !self.node.is_leader() || deadline.is_none_or(|expires_ns| expires_ns > cutoff_ns) {
                 continue;
             }
             let command = Command::V2(Box::new(Change::Expire { cutoff_ns }));
@@ -211,12 +211,12 @@ impl V2Service {
     /// The leader, and since when this member has known it to lead, to half a second.
     #[must_use]
     pub fn leader(&self) -> (Option<u64>, i64) {
-        let now = self.node.leader();
-        let mut known = self.leader.lock();
-        if known.0 != now {
-            *known = (now, now_ns(&self.node));
+        let current = self.node.leader();
+        let mut last_seen = self.leader.lock();
+        if last_seen.0 != current {
+            *last_seen = (current, now_ns(&self.node));
         }
-        *known
+        *last_seen
     }
 }
 
@@ -225,10 +225,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_run_over_as_etcds() {
-        let now = 1_700_000_000 * NS_OF_S;
-        assert_eq!(deadline_ns(now, 5), now + 5 * NS_OF_S);
-        assert_eq!(deadline_ns(now, u64::MAX), now - NS_OF_S);
+    fn deadline_wraps_like_etcd() {
+        let now = 1_700_000_000 * NANOS_PER_SEC;
+        assert_eq!(deadline_ns(now, 5), now + 5 * NANOS_PER_SEC);
+        assert_eq!(deadline_ns(now, u64::MAX), now - NANOS_PER_SEC);
         assert!(deadline_ns(now, 9_223_372_036) < 0);
     }
 }

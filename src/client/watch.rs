@@ -23,7 +23,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// Why a [`Watcher`] ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum WatchEnd {
+pub enum WatchError {
     /// The history it needs is gone: read the present state and watch from there.
     #[error(
         "required revision has been compacted; watch from revision {compact_revision} or later"
@@ -34,7 +34,7 @@ pub enum WatchEnd {
     },
     /// The request was refused.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The member stopped.
     #[error("the member has stopped")]
     Stopped,
@@ -42,7 +42,7 @@ pub enum WatchEnd {
 
 /// What a [`Watcher`] sees next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Watched {
+pub enum WatchUpdate {
     /// Changes in order, whole revisions.
     Events(Vec<Event>),
     /// Nothing happened; everything up to this revision has been delivered.
@@ -61,21 +61,23 @@ impl Watcher {
     /// Waits for the next changes. Cancel safe.
     ///
     /// # Errors
-    /// [`WatchEnd`]; after it nothing more comes.
-    pub async fn next(&mut self) -> Result<Watched, WatchEnd> {
+    /// [`WatchError`]; after it nothing more comes.
+    pub async fn next(&mut self) -> Result<WatchUpdate, WatchError> {
         loop {
             let message = tokio::select! {
                 biased;
                 message = self.session.next() => message,
-                () = ended(&mut self.leadership) => return Err(WatchEnd::Stopped),
+                () = wait_stopped(&mut self.leadership) => return Err(WatchError::Stopped),
             };
             match message {
                 Message::Created { .. } => {}
-                Message::Refused { reason, .. } => return Err(WatchEnd::Refused(reason.into())),
-                Message::Canceled { compact_revision, .. } => {
-                    return Err(WatchEnd::Compacted { compact_revision });
+                Message::Rejected { reason, .. } => {
+                    return Err(WatchError::Rejected(reason.into()));
                 }
-                Message::Progress { revision, .. } => return Ok(Watched::Progress(revision)),
+                Message::Canceled { compact_revision, .. } => {
+                    return Err(WatchError::Compacted { compact_revision });
+                }
+                Message::Progress { revision, .. } => return Ok(WatchUpdate::Progress(revision)),
                 Message::Events { events, prev_kvs, .. } => {
                     let mut prev_kvs = VecDeque::from(prev_kvs);
                     let events = events
@@ -85,7 +87,7 @@ impl Watcher {
                             ..Event::clone(&shared.event)
                         })
                         .collect();
-                    return Ok(Watched::Events(events));
+                    return Ok(WatchUpdate::Events(events));
                 }
             }
         }
@@ -93,7 +95,7 @@ impl Watcher {
 }
 
 /// Waits until the member stops.
-pub(super) async fn ended(leadership: &mut Leadership) {
+pub(super) async fn wait_stopped(leadership: &mut Leadership) {
     while leadership.next().await.is_some() {}
 }
 
@@ -111,7 +113,7 @@ impl Client {
     pub fn watch_session(&self, progress_interval: Duration) -> Session {
         let (node, dispatcher) = (self.node.clone(), Arc::clone(&self.dispatcher));
         let mut session = Session::new(node, dispatcher, progress_interval, self.caller.clone());
-        session.set_reserves(self.reserves);
+        session.set_protect_reserved(self.protect_reserved);
         session
     }
 }

@@ -82,8 +82,8 @@ mod tests {
         assert_eq!(options.priv_key, "a.pem");
         assert_eq!(options.ttl, Duration::from_secs(600));
         assert_eq!("simple".parse(), Ok(AuthToken::Simple));
-        for wrong in ["foo", "jwt", "jwt,sign-method=RS256", "jwt,pub-key=a,sign-method=x,y=z"] {
-            assert_eq!(wrong.parse::<AuthToken>(), Err(AuthTokenError), "{wrong}");
+        for invalid in ["foo", "jwt", "jwt,sign-method=RS256", "jwt,pub-key=a,sign-method=x,y=z"] {
+            assert_eq!(invalid.parse::<AuthToken>(), Err(AuthTokenError), "{invalid}");
         }
     }
 }

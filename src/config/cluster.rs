@@ -77,28 +77,28 @@ impl InitialCluster {
         if self.is_empty() {
             return Err(ClusterError::Unset);
         }
-        let Some(own) = self.peer_urls(name) else {
+        let Some(local) = self.peer_urls(name) else {
             return Err(ClusterError::NoLocalName(name.to_owned()));
         };
         self.check_duplicates()?;
-        let equal = own.len() == advertised.len()
-            && own.iter().all(|url| advertised.iter().any(|other| same_address(url, other)));
+        let equal = local.len() == advertised.len()
+            && local.iter().all(|url| advertised.iter().any(|other| same_address(url, other)));
         if equal {
             return Ok(());
         }
-        let missing = |of: &Urls, from: &Urls, prefix: &str| {
-            let texts: Vec<String> = of
+        let missing = |urls: &Urls, other: &Urls, prefix: &str| {
+            let parts: Vec<String> = urls
                 .iter()
-                .filter(|url| !from.contains(url))
+                .filter(|url| !other.contains(url))
                 .map(|url| format!("{prefix}{url}"))
                 .collect();
-            texts.join(",")
+            parts.join(",")
         };
-        let not_advertised = missing(own, advertised, &format!("{name}="));
+        let not_advertised = missing(local, advertised, &format!("{name}="));
         if not_advertised.is_empty() {
             return Err(ClusterError::NotInCluster {
-                missing: missing(advertised, own, ""),
-                initial: Self::single(name, own.clone()).to_string(),
+                missing: missing(advertised, local, ""),
+                initial: Self::single(name, local.clone()).to_string(),
             });
         }
         Err(ClusterError::NotAdvertised {
@@ -130,12 +130,12 @@ fn same_address(a: &Url, b: &Url) -> bool {
     if a.scheme() != b.scheme() || a.port() != b.port() || a.scheme().is_unix() {
         return false;
     }
-    let first = |url: &Url| {
-        let mut found: Vec<_> = url.authority().to_socket_addrs().ok()?.collect();
-        found.sort_by_key(|address| !address.is_ipv4());
-        found.first().copied()
+    let resolve = |url: &Url| {
+        let mut addrs: Vec<_> = url.authority().to_socket_addrs().ok()?.collect();
+        addrs.sort_by_key(|address| !address.is_ipv4());
+        addrs.first().copied()
     };
-    match (first(a), first(b)) {
+    match (resolve(a), resolve(b)) {
         (Some(a), Some(b)) => a == b,
         _ => false,
     }
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_local_member_must_be_in_the_initial_cluster_with_its_urls() {
+    fn checks_local_member_and_urls() {
         let cases = [
             ("default=http://localhost:2380", "http://localhost:2380", ""),
             ("default=http://localhost:2380", "http://127.0.0.1:2380", ""),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_entries_fail() {
+    fn rejects_invalid_entries() {
         let cases = [
             (
                 "default",

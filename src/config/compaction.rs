@@ -47,33 +47,33 @@ impl AutoCompaction {
     /// Reads a retention. A bare number is hours in periodic mode, revisions in revision mode; a
     /// duration in revision mode counts its nanoseconds, as etcd does. Zero is off.
     pub(super) fn parse(mode: CompactionMode, text: &str) -> Result<Option<Self>, ConfigError> {
-        let wrong = |why| ConfigError::CompactionRetention { why };
-        let kept = match (text.parse::<i64>(), mode) {
+        let invalid = |reason| ConfigError::CompactionRetention { reason };
+        let retention = match (text.parse::<i64>(), mode) {
             (Ok(0), _) => return Ok(None),
             (Ok(number), _) if number < 0 => {
-                return Err(wrong(duration::DurationError::Invalid(text.to_owned())));
+                return Err(invalid(duration::DurationError::Invalid(text.to_owned())));
             }
             (Ok(number), CompactionMode::Revision) => Self::Revision(number.unsigned_abs()),
             (Ok(hours), CompactionMode::Periodic) => {
                 let seconds = hours
                     .unsigned_abs()
                     .checked_mul(3600)
-                    .ok_or_else(|| wrong(duration::DurationError::Invalid(text.to_owned())))?;
+                    .ok_or_else(|| invalid(duration::DurationError::Invalid(text.to_owned())))?;
                 Self::Periodic(Duration::from_secs(seconds))
             }
             (Err(_), _) => {
-                let kept = duration::parse(text).map_err(wrong)?;
+                let retention = duration::parse(text).map_err(invalid)?;
                 match mode {
-                    _ if kept.is_zero() => return Ok(None),
-                    CompactionMode::Periodic => Self::Periodic(kept),
+                    _ if retention.is_zero() => return Ok(None),
+                    CompactionMode::Periodic => Self::Periodic(retention),
                     CompactionMode::Revision => {
-                        let ns = u64::try_from(kept.as_nanos()).unwrap_or(u64::MAX);
+                        let ns = u64::try_from(retention.as_nanos()).unwrap_or(u64::MAX);
                         Self::Revision(ns)
                     }
                 }
             }
         };
-        Ok(Some(kept))
+        Ok(Some(retention))
     }
 }
 

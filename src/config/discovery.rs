@@ -34,7 +34,7 @@ pub enum Error {
     #[error("cannot read the system's DNS settings ({0}); name a DNS server to ask")]
     Settings(std::io::Error),
     /// Neither kind of service has records.
-    #[error("dns lookup errors: {secure} and {cleartext}; are the SRV records there?")]
+    #[error("dns lookup errors: {secure} and {cleartext}; check that the SRV records exist")]
     NoRecords {
         /// What became of the question for TLS.
         secure: String,
@@ -43,7 +43,7 @@ pub enum Error {
     },
     /// None of the records is this member.
     #[error(
-        "cannot find local etcd member {name:?} in SRV records: none of {found} is at \
+        "cannot find local etcd member {name:?} in SRV records: none of {found} matches \
          --initial-advertise-peer-urls={advertised}"
     )]
     NotListed {
@@ -89,12 +89,12 @@ impl fmt::Display for Record {
 pub async fn initial_cluster(config: &Config) -> Result<InitialCluster, Error> {
     let dns = Dns::new(config.dns_resolver).map_err(Error::Settings)?;
     let (domain, suffix) = (&config.discovery_srv, &config.discovery_srv_name);
-    let records = records(&dns, "etcd-server", domain, suffix).await?;
+    let records = lookup_records(&dns, "etcd-server", domain, suffix).await?;
     let advertised = &config.initial_advertise_peer_urls;
     let hosts = records.iter().map(|record| record.host.as_str());
     let hosts = hosts.chain(advertised.iter().map(crate::config::Url::host));
-    let addresses = addresses(&dns, hosts).await;
-    assemble(&config.name, advertised, &records, &addresses)
+    let addresses = resolve_hosts(&dns, hosts).await;
+    build_cluster(&config.name, advertised, &records, &addresses)
 }
 
 /// URLs of the servers that a domain's records name, those with TLS first.
@@ -107,42 +107,42 @@ pub async fn client_endpoints(
     resolver: Option<SocketAddr>,
 ) -> Result<Vec<String>, Error> {
     let dns = Dns::new(resolver).map_err(Error::Settings)?;
-    let records = records(&dns, "etcd-client", domain, service_name).await?;
+    let records = lookup_records(&dns, "etcd-client", domain, service_name).await?;
     Ok(records.iter().map(ToString::to_string).collect())
 }
 
 /// Makes an initial cluster of records. Hosts without an address are in it as well: they may get
 /// one later, and the members' ids follow from the texts.
-fn assemble(
+fn build_cluster(
     name: &str,
     advertised: &Urls,
     records: &[Record],
     addresses: &BTreeMap<String, IpAddr>,
 ) -> Result<InitialCluster, Error> {
-    let at = |host: &str, port: u16| addresses.get(host).map(|ip| SocketAddr::new(*ip, port));
-    let is_own = |record: &Record| {
+    let resolve = |host: &str, port: u16| addresses.get(host).map(|ip| SocketAddr::new(*ip, port));
+    let is_local = |record: &Record| {
         advertised.iter().any(|url| {
             url.scheme().is_secure() == record.secure
                 && url.port() == record.port
                 && (url.host() == record.host
-                    || at(url.host(), url.port())
-                        .is_some_and(|own| at(&record.host, record.port) == Some(own)))
+                    || resolve(url.host(), url.port())
+                        .is_some_and(|local| resolve(&record.host, record.port) == Some(local)))
         })
     };
-    let mut others = 0..;
-    let mut own_found = false;
+    let mut peer_names = 0..;
+    let mut local_found = false;
     let parts: Vec<String> = records
         .iter()
         .map(|record| {
-            if is_own(record) {
-                own_found = true;
+            if is_local(record) {
+                local_found = true;
                 format!("{name}={record}")
             } else {
-                format!("{}={record}", others.next().unwrap_or(0))
+                format!("{}={record}", peer_names.next().unwrap_or(0))
             }
         })
         .collect();
-    if !own_found {
+    if !local_found {
         let found: Vec<String> = records.iter().map(ToString::to_string).collect();
         return Err(Error::NotListed {
             name: name.to_owned(),
@@ -154,7 +154,7 @@ fn assemble(
 }
 
 /// Records of a service with and without TLS, in order of priority.
-async fn records(
+async fn lookup_records(
     dns: &Dns,
     service: &str,
     domain: &str,
@@ -163,7 +163,7 @@ async fn records(
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let secure = format!("_{service}-ssl{suffix}._tcp.{domain}");
     let cleartext = format!("_{service}{suffix}._tcp.{domain}");
-    match tokio::join!(of_service(dns, &secure, true), of_service(dns, &cleartext, false)) {
+    match tokio::join!(lookup_service(dns, &secure, true), lookup_service(dns, &cleartext, false)) {
         (Err(secure), Err(cleartext)) => Err(Error::NoRecords { secure, cleartext }),
         (secure, cleartext) => {
             let mut records = secure.unwrap_or_default();
@@ -173,10 +173,10 @@ async fn records(
     }
 }
 
-async fn of_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Record>, String> {
-    let found = dns.service(name).await.map_err(|error| format!("lookup {name}: {error}"))?;
+async fn lookup_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Record>, String> {
+    let targets = dns.service(name).await.map_err(|error| format!("lookup {name}: {error}"))?;
     let record = |Place { priority, host, port }| Record { priority, host, port, secure };
-    let mut records: Vec<Record> = found.into_iter().take(RECORDS_MAX).map(record).collect();
+    let mut records: Vec<Record> = targets.into_iter().take(RECORDS_MAX).map(record).collect();
     records.sort();
     if records.is_empty() {
         return Err(format!("lookup {name}: no records"));
@@ -185,17 +185,17 @@ async fn of_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Record>, 
 }
 
 /// One address of each host that has one, IPv4 where there is a choice, as in etcd.
-async fn addresses(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap<String, IpAddr> {
+async fn resolve_hosts(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap<String, IpAddr> {
     let mut hosts: Vec<&str> = hosts.collect();
     hosts.sort_unstable();
     hosts.dedup();
-    let found = hosts.into_iter().map(|host| async move {
+    let lookups = hosts.into_iter().map(|host| async move {
         if let Ok(address) = host.parse() {
             return Some((host.to_owned(), address));
         }
-        let found = dns.addresses(host).await;
-        let found = found.inspect_err(|error| tracing::warn!(host, %error, "has no address"));
-        Some((host.to_owned(), found.ok()?.into_iter().min()?))
+        let result = dns.addresses(host).await;
+        let result = result.inspect_err(|error| tracing::warn!(host, %error, "has no address"));
+        Some((host.to_owned(), result.ok()?.into_iter().min()?))
     });
-    join_all(found).await.into_iter().flatten().collect()
+    join_all(lookups).await.into_iter().flatten().collect()
 }

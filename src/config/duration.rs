@@ -79,8 +79,8 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
 /// One `number unit` pair in nanoseconds.
 fn parse_part(text: &str, number: &str, unit: &str) -> Result<u64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if (integer.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return Err(invalid());
     }
     if unit.is_empty() {
@@ -89,12 +89,13 @@ fn parse_part(text: &str, number: &str, unit: &str) -> Result<u64, DurationError
     let (_, unit_ns) = UNITS_NS.iter().find(|(name, _)| *name == unit).ok_or_else(|| {
         DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() }
     })?;
-    let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
-    let mut total = whole.checked_mul(*unit_ns).ok_or_else(invalid)?;
-    let mut place = *unit_ns;
+    let integer: u64 =
+        if integer.is_empty() { 0 } else { integer.parse().map_err(|_| invalid())? };
+    let mut total = integer.checked_mul(*unit_ns).ok_or_else(invalid)?;
+    let mut scale = *unit_ns;
     for digit in fraction.bytes() {
-        place /= 10;
-        total = total.checked_add(u64::from(digit - b'0') * place).ok_or_else(invalid)?;
+        scale /= 10;
+        total = total.checked_add(u64::from(digit - b'0') * scale).ok_or_else(invalid)?;
     }
     Ok(total)
 }
@@ -139,7 +140,7 @@ pub(super) mod serde_go {
 
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Form {
+    enum Repr {
         Nanoseconds(u64),
         Text(String),
     }
@@ -147,9 +148,9 @@ pub(super) mod serde_go {
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Duration, D::Error> {
-        match Form::deserialize(deserializer)? {
-            Form::Nanoseconds(ns) => Ok(Duration::from_nanos(ns)),
-            Form::Text(text) => super::parse(&text).map_err(de::Error::custom),
+        match Repr::deserialize(deserializer)? {
+            Repr::Nanoseconds(ns) => Ok(Duration::from_nanos(ns)),
+            Repr::Text(text) => super::parse(&text).map_err(de::Error::custom),
         }
     }
 
@@ -166,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn go_durations_read_and_print() {
+    fn parses_and_formats_durations() {
         let cases: [(&str, u64, &str); 10] = [
             ("0", 0, "0s"),
             ("1h30m", 5_400_000_000_000, "1h30m0s"),
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_durations_fail_with_gos_words() {
+    fn parse_errors_match_go() {
         let cases = [
             ("", "time: invalid duration \"\""),
             ("xx", "time: invalid duration \"xx\""),

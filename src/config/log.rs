@@ -85,13 +85,13 @@ impl<'de> Deserialize<'de> for LogOutputs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Form {
+        enum Repr {
             One(String),
             Many(Vec<String>),
         }
-        Ok(match Form::deserialize(deserializer)? {
-            Form::One(text) => Self::parse(&text),
-            Form::Many(items) => Self::parse(&items.join(",")),
+        Ok(match Repr::deserialize(deserializer)? {
+            Repr::One(text) => Self::parse(&text),
+            Repr::Many(items) => Self::parse(&items.join(",")),
         })
     }
 }

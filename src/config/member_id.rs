@@ -39,10 +39,10 @@ pub(crate) fn cluster_id(member_ids: &[u64]) -> u64 {
 /// Id of a cluster restored from a file: as [`cluster_id`], and over what `founding` says of the
 /// file and how it was restored.
 #[must_use]
-pub(crate) fn restored_cluster_id(member_ids: &[u64], founding: &[u8]) -> u64 {
+pub(crate) fn restored_cluster_id(member_ids: &[u64], fingerprint: &[u8]) -> u64 {
     let mut hash = Sha1::new();
     hash.update(cluster_id(member_ids).to_be_bytes());
-    hash.update(founding);
+    hash.update(fingerprint);
     first_eight_bytes(hash)
 }
 
@@ -68,7 +68,7 @@ mod tests {
 
     /// Values printed by etcd 3.5.1 for these very flags.
     #[test]
-    fn ids_equal_those_of_etcd_for_initial_members() {
+    fn initial_ids_match_etcd() {
         type Case<'a> = (&'a str, &'a [&'a [&'a str]], &'a [u64], u64);
         let cases: [Case; 3] = [
             (
@@ -103,7 +103,7 @@ mod tests {
 
     /// `member add` on etcd 3.5.1 in a cluster with token `add`, run at that second.
     #[test]
-    fn an_added_members_id_depends_on_the_second_and_not_on_the_order_of_urls() {
+    fn added_member_id_depends_on_time_not_url_order() {
         let urls = ["http://127.0.0.1:24380", "http://127.0.0.1:14380"];
         let id = added_member_id(&urls, 1_795_501_756);
         assert_eq!(id, 15_040_829_328_774_557_471);

@@ -21,7 +21,7 @@ pub struct Orchestrator {
     pub sim_nodes: u32,
     /// Three more such nodes, one in each center, until there is a real one.
     #[serde(skip)]
-    pub is_demonstration: bool,
+    pub is_demo: bool,
 }
 
 impl Default for Orchestrator {
@@ -32,13 +32,13 @@ impl Default for Orchestrator {
             pod_network: pods.to_string(),
             service_network: services.to_string(),
             sim_nodes: 0,
-            is_demonstration: false,
+            is_demo: false,
         }
     }
 }
 
 /// History kept without `--auto-compaction-retention`, as Kubernetes' API servers keep it.
-const HISTORY: Duration = Duration::from_secs(5 * 60);
+const DEFAULT_RETENTION: Duration = Duration::from_secs(5 * 60);
 /// Most simulated nodes.
 const SIM_NODES_MAX: u32 = 5000;
 
@@ -55,7 +55,7 @@ impl Orchestrator {
         let services = subnet("service-network", &self.service_network)?;
         if pods.overlaps(services) {
             return Err(format!(
-                "--pod-network {pods} and --service-network {services} overlap: choose ranges apart"
+                "--pod-network {pods} and --service-network {services} overlap; use disjoint ranges"
             ));
         }
         if services.size() < 256 || pods.size() < 256 {
@@ -70,7 +70,7 @@ impl Orchestrator {
     /// What automatic compaction keeps where nobody has said it: Kubernetes' clients read what they have missed from
     /// history, and its objects change too often to keep more.
     pub fn compaction(&self) -> Option<AutoCompaction> {
-        (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(HISTORY))
+        (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(DEFAULT_RETENTION))
     }
 
     /// Judges the settings.
@@ -83,7 +83,7 @@ impl Orchestrator {
             ));
         }
         if self.sim_nodes > SIM_NODES_MAX {
-            return Err(format!("--sim-nodes {}: at most {SIM_NODES_MAX}", self.sim_nodes));
+            return Err(format!("--sim-nodes {}: must be at most {SIM_NODES_MAX}", self.sim_nodes));
         }
         Ok(())
     }
@@ -94,28 +94,28 @@ mod tests {
     use super::{super::Config, *};
 
     #[test]
-    fn networks_must_lie_apart() {
-        let with = |pods: &str| {
+    fn rejects_overlapping_networks() {
+        let validate = |pods: &str| {
             Orchestrator { pod_network: pods.to_owned(), ..Orchestrator::default() }.validate()
         };
-        assert_eq!(with("10.244.0.0/16"), Ok(()));
-        assert!(with("10.0.0.0/8").is_err_and(|why| why.contains("overlap")));
-        assert!(with("here").is_err());
+        assert_eq!(validate("10.244.0.0/16"), Ok(()));
+        assert!(validate("10.0.0.0/8").is_err_and(|reason| reason.contains("overlap")));
+        assert!(validate("here").is_err());
     }
 
     #[test]
-    fn history_is_kept_as_the_user_says_or_for_five_minutes_beside_the_api() {
-        let kept = |listen: &str, retention: Option<&str>| {
+    fn retention_defaults_to_five_minutes_with_api_enabled() {
+        let policy = |listen: &str, retention: Option<&str>| {
             let mut config = Config::default();
             config.orchestrator.listen = listen.to_owned();
             config.auto_compaction_retention = retention.map(str::to_owned);
-            config.compaction_beside_api()
+            config.effective_auto_compaction()
         };
         let api = "127.0.0.1:6443";
         let minutes = |count: u64| Some(AutoCompaction::Periodic(Duration::from_secs(60 * count)));
-        assert_eq!(kept("", None), None);
-        assert_eq!(kept(api, None), minutes(5));
-        assert_eq!(kept(api, Some("0")), None);
-        assert_eq!(kept(api, Some("10m")), minutes(10));
+        assert_eq!(policy("", None), None);
+        assert_eq!(policy(api, None), minutes(5));
+        assert_eq!(policy(api, Some("0")), None);
+        assert_eq!(policy(api, Some("10m")), minutes(10));
     }
 }

@@ -170,7 +170,7 @@ impl FromStr for Url {
             return Err(UrlError::HostPort(owned()));
         }
         let (authority, tail) = match address.find(['/', '?', '#']) {
-            Some(at) => address.split_at(at),
+            Some(index) => address.split_at(index),
             None => (address, ""),
         };
         let (host, port) = split_host_port(authority).ok_or_else(|| UrlError::HostPort(owned()))?;
@@ -213,14 +213,14 @@ impl Urls {
     }
 
     /// The texts, in order.
-    pub fn texts(&self) -> impl Iterator<Item = &str> {
+    pub fn iter_strs(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(Url::as_str)
     }
 
     /// Adds one, keeping order.
     pub fn push(&mut self, url: Url) {
-        if let Err(at) = self.0.binary_search(&url) {
-            self.0.insert(at, url);
+        if let Err(index) = self.0.binary_search(&url) {
+            self.0.insert(index, url);
         }
     }
 }
@@ -289,7 +289,7 @@ mod tests {
 
     /// Texts of etcd 3.5.1 for `--listen-client-urls=...`.
     #[test]
-    fn wrong_urls_fail_with_etcds_words() {
+    fn parse_errors_match_etcd() {
         let cases = [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_knows_its_parts() {
+    fn parses_url_components() {
         let cases = [
             ("http://localhost:2379", "localhost", 2379, "localhost:2379"),
             (" https://[::1]:80", "::1", 80, "[::1]:80"),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_sorted_and_has_no_repeats() {
+    fn list_is_sorted_and_deduplicated() {
         let urls: Urls = "http://b:1,http://a:1,http://b:1".parse().unwrap();
         assert_eq!(urls.to_string(), "http://a:1,http://b:1");
         assert_eq!("".parse::<Urls>().unwrap(), Urls::default());

@@ -14,7 +14,7 @@ const SELF_SIGNED_YEARS_MAX: u32 = 1_000;
 const BCRYPT_COST: std::ops::RangeInclusive<u32> = 4..=31;
 
 /// Longest name of a center or site, in bytes: it becomes the value of a label.
-const PLACE_BYTES_MAX: usize = 63;
+const LOCATION_BYTES_MAX: usize = 63;
 
 /// A configuration that no member can start from.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,8 +48,8 @@ pub enum ConfigError {
          {ELECTION_TIMEOUT_MS_MAX}ms"
     )]
     ElectionTooLong(u64),
-    #[error("error parsing CompactionRetention: {why}")]
-    CompactionRetention { why: duration::DurationError },
+    #[error("error parsing CompactionRetention: {reason}")]
+    CompactionRetention { reason: duration::DurationError },
     #[error("{0}")]
     AuthToken(AuthTokenError),
     #[error("--bcrypt-cost must be between 4 and 31 (set to {0})")]
@@ -77,28 +77,28 @@ pub enum ConfigError {
     #[error("{0}")]
     CipherSuite(String),
     #[error("{port}: KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
-    HalfCertificate { port: &'static str, key: String, cert: String },
+    IncompleteKeyPair { port: &'static str, key: String, cert: String },
     #[error(
-        "cannot listen on TLS for {url}: KeyFile and CertFile are not presented (give \
+        "cannot listen on TLS for {url}: KeyFile and CertFile are not presented (set \
          --{prefix}cert-file and --{prefix}key-file, or --{prefix}auto-tls)"
     )]
     NoCertificate { prefix: &'static str, url: String },
     #[error(
         "{port}: AllowedCN and AllowedHostname are mutually exclusive (cn={cn:?}, hostname={hostname:?})"
     )]
-    AllowedBoth { port: &'static str, cn: Vec<String>, hostname: Vec<String> },
+    ConflictingAllowLists { port: &'static str, cn: Vec<String>, hostname: Vec<String> },
     #[error(
         "{port}: {setting} judges client certificates, which takes authorities to verify them: \
          give --{prefix}trusted-ca-file"
     )]
-    NoAuthority { port: &'static str, prefix: &'static str, setting: &'static str },
+    NoTrustedCa { port: &'static str, prefix: &'static str, setting: &'static str },
     #[error("--self-signed-cert-validity must be >0 years, at most {max} (set to {years})")]
     SelfSignedValidity { years: u32, max: u32 },
     #[error(
-        "--{flag} {name:?} must be at most {PLACE_BYTES_MAX} letters, digits, '-', '_' and '.', \
+        "--{flag} {name:?} must be at most {LOCATION_BYTES_MAX} letters, digits, '-', '_' and '.', \
          with a letter or digit at both ends"
     )]
-    Place { flag: &'static str, name: String },
+    InvalidLocation { flag: &'static str, name: String },
     #[error("socket files are served without TLS: give --{flag} a unix:// URL instead of {url}")]
     UnixSocket { flag: &'static str, url: String },
     #[error("{0}")]
@@ -118,8 +118,8 @@ impl Config {
             return Err(ConfigError::Bootstrap);
         }
         for (flag, name) in [("center", &self.center), ("site", &self.site)] {
-            if !is_place(name) {
-                return Err(ConfigError::Place { flag, name: name.clone() });
+            if !is_valid_location(name) {
+                return Err(ConfigError::InvalidLocation { flag, name: name.clone() });
             }
         }
         self.orchestrator.validate().map_err(ConfigError::Orchestrator)?;
@@ -252,11 +252,11 @@ impl Config {
 }
 
 /// Nothing, or what Kubernetes takes for a label's value.
-fn is_place(name: &str) -> bool {
-    let is_inner = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+fn is_valid_location(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let ends = [name.bytes().next(), name.bytes().next_back()];
-    name.len() <= PLACE_BYTES_MAX
-        && name.bytes().all(is_inner)
+    name.len() <= LOCATION_BYTES_MAX
+        && name.bytes().all(is_allowed)
         && ends.into_iter().flatten().all(|byte| byte.is_ascii_alphanumeric())
 }
 
@@ -272,12 +272,12 @@ fn validate_port(
     {
         if cert.is_empty() != key.is_empty() {
             let (key, cert) = (key.clone(), cert.clone());
-            return Err(ConfigError::HalfCertificate { port, key, cert });
+            return Err(ConfigError::IncompleteKeyPair { port, key, cert });
         }
     }
     let (cn, hostname) = (files.allowed_cn.clone(), files.allowed_hostname.clone());
     if !cn.is_empty() && !hostname.is_empty() {
-        return Err(ConfigError::AllowedBoth { port, cn, hostname });
+        return Err(ConfigError::ConflictingAllowLists { port, cn, hostname });
     }
     // Rules of a port without TLS are warned of at the start, as in etcd.
     let Some(url) = listen.iter().flat_map(|urls| urls.iter()).find(|url| url.scheme().is_secure())
@@ -295,7 +295,7 @@ fn validate_port(
     ];
     match rules.into_iter().find(|(_, set)| *set) {
         Some((setting, _)) if files.trusted_ca_file.is_empty() => {
-            Err(ConfigError::NoAuthority { port, prefix, setting })
+            Err(ConfigError::NoTrustedCa { port, prefix, setting })
         }
         _ => Ok(()),
     }

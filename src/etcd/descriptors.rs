@@ -10,7 +10,7 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
 use super::proto::DESCRIPTORS;
-use crate::net::transport::service::{Flow, MethodName};
+use crate::net::transport::service::{MethodName, RpcType};
 
 #[derive(Debug)]
 struct File {
@@ -41,11 +41,11 @@ impl Descriptors {
 
     fn new(set: &FileDescriptorSet) -> Self {
         let (files, symbols) = (Vec::new(), HashMap::new());
-        let mut all = Self { files, symbols, services: Vec::new(), methods: Vec::new() };
+        let mut descriptors = Self { files, symbols, services: Vec::new(), methods: Vec::new() };
         for file in &set.file {
-            all.add(file);
+            descriptors.add(file);
         }
-        all
+        descriptors
     }
 
     fn add(&mut self, file: &FileDescriptorProto) {
@@ -53,27 +53,27 @@ impl Descriptors {
         for message in &file.message_type {
             self.add_message(package, message);
         }
-        for one in &file.enum_type {
-            self.add_enum(package, one);
+        for enum_type in &file.enum_type {
+            self.add_enum(package, enum_type);
         }
         for service in &file.service {
-            let full = self.add_symbol(package, service.name());
+            let full_name = self.add_symbol(package, service.name());
             for method in &service.method {
-                self.add_symbol(&full, method.name());
+                self.add_symbol(&full_name, method.name());
                 let flow = match (method.client_streaming(), method.server_streaming()) {
-                    (false, false) => Flow::Unary,
-                    (true, false) => Flow::ClientStream,
-                    (false, true) => Flow::ServerStream,
-                    (true, true) => Flow::BidiStream,
+                    (false, false) => RpcType::Unary,
+                    (true, false) => RpcType::ClientStream,
+                    (false, true) => RpcType::ServerStream,
+                    (true, true) => RpcType::BidiStream,
                 };
                 self.methods.push(MethodName {
-                    path: format!("/{full}/{}", method.name()),
-                    service: full.clone(),
+                    path: format!("/{full_name}/{}", method.name()),
+                    service: full_name.clone(),
                     name: method.name().to_owned(),
-                    flow,
+                    rpc_type: flow,
                 });
             }
-            self.services.push(full);
+            self.services.push(full_name);
         }
         self.files.push(File {
             name: file.name().to_owned(),
@@ -84,28 +84,28 @@ impl Descriptors {
 
     /// Adds a name of the file that comes next.
     fn add_symbol(&mut self, scope: &str, name: &str) -> String {
-        let full = if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") };
-        self.symbols.insert(full.clone(), self.files.len());
-        full
+        let full_name = if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") };
+        self.symbols.insert(full_name.clone(), self.files.len());
+        full_name
     }
 
     fn add_message(&mut self, scope: &str, message: &DescriptorProto) {
-        let full = self.add_symbol(scope, message.name());
+        let full_name = self.add_symbol(scope, message.name());
         for field in &message.field {
-            self.add_symbol(&full, field.name());
+            self.add_symbol(&full_name, field.name());
         }
         for nested in &message.nested_type {
-            self.add_message(&full, nested);
+            self.add_message(&full_name, nested);
         }
-        for one in &message.enum_type {
-            self.add_enum(&full, one);
+        for enum_type in &message.enum_type {
+            self.add_enum(&full_name, enum_type);
         }
     }
 
-    fn add_enum(&mut self, scope: &str, one: &EnumDescriptorProto) {
-        self.add_symbol(scope, one.name());
+    fn add_enum(&mut self, scope: &str, enum_type: &EnumDescriptorProto) {
+        self.add_symbol(scope, enum_type.name());
         // Values are named beside their enum, not inside it.
-        for value in &one.value {
+        for value in &enum_type.value {
             self.add_symbol(scope, value.name());
         }
     }
@@ -121,7 +121,7 @@ impl Descriptors {
     }
 
     /// Whether something of this full name is defined.
-    pub fn knows(&self, symbol: &str) -> bool {
+    pub fn contains_symbol(&self, symbol: &str) -> bool {
         self.symbols.contains_key(symbol)
     }
 
@@ -130,21 +130,21 @@ impl Descriptors {
         let first = self.files.iter().position(|file| file.name == name)?;
         let mut seen = BTreeSet::from([first]);
         let mut order = vec![first];
-        let mut at = 0;
-        while let Some(file) = order.get(at).and_then(|&number| self.files.get(number)) {
+        let mut index = 0;
+        while let Some(file) = order.get(index).and_then(|&file_index| self.files.get(file_index)) {
             for import in &file.imports {
-                let number = self.files.iter().position(|file| file.name == *import);
-                order.extend(number.filter(|&number| seen.insert(number)));
+                let file_index = self.files.iter().position(|file| file.name == *import);
+                order.extend(file_index.filter(|&file_index| seen.insert(file_index)));
             }
-            at += 1;
+            index += 1;
         }
-        Some(order.iter().map(|&number| self.files[number].encoded.clone()).collect())
+        Some(order.iter().map(|&file_index| self.files[file_index].encoded.clone()).collect())
     }
 
     /// As [`Descriptors::file`], for the file that defines `symbol`.
-    pub fn file_of(&self, symbol: &str) -> Option<Vec<Bytes>> {
-        let number = *self.symbols.get(symbol)?;
-        self.file(&self.files[number].name)
+    pub fn file_containing_symbol(&self, symbol: &str) -> Option<Vec<Bytes>> {
+        let file_index = *self.symbols.get(symbol)?;
+        self.file(&self.files[file_index].name)
     }
 }
 
@@ -159,17 +159,17 @@ mod tests {
     }
 
     #[test]
-    fn a_file_comes_first_and_brings_its_imports() {
-        let all = Descriptors::compiled();
-        let found = names(all.file("rpc.proto"));
-        assert_eq!(found.first().map(String::as_str), Some("rpc.proto"));
-        assert!(found.contains(&"kv.proto".to_owned()), "{found:?}");
-        assert_eq!(names(all.file("nope.proto")), [""; 0]);
+    fn returns_file_before_its_imports() {
+        let descriptors = Descriptors::compiled();
+        let files = names(descriptors.file("rpc.proto"));
+        assert_eq!(files.first().map(String::as_str), Some("rpc.proto"));
+        assert!(files.contains(&"kv.proto".to_owned()), "{files:?}");
+        assert_eq!(names(descriptors.file("nope.proto")), [""; 0]);
     }
 
     #[test]
-    fn services_methods_messages_fields_and_enums_have_a_file() {
-        let all = Descriptors::compiled();
+    fn resolves_every_kind_of_symbol() {
+        let descriptors = Descriptors::compiled();
         for symbol in [
             "etcdserverpb.KV",
             "etcdserverpb.KV.Put",
@@ -178,19 +178,20 @@ mod tests {
             "etcdserverpb.RangeRequest.SortOrder",
             "etcdserverpb.RangeRequest.DESCEND",
         ] {
-            let found = names(all.file_of(symbol));
-            assert_eq!(found.first().map(String::as_str), Some("rpc.proto"), "{symbol}");
+            let files = names(descriptors.file_containing_symbol(symbol));
+            assert_eq!(files.first().map(String::as_str), Some("rpc.proto"), "{symbol}");
         }
-        assert_eq!(names(all.file_of("mvccpb.KeyValue")), ["kv.proto"]);
-        assert!(all.file_of("etcdserverpb.Nope").is_none());
+        assert_eq!(names(descriptors.file_containing_symbol("mvccpb.KeyValue")), ["kv.proto"]);
+        assert!(descriptors.file_containing_symbol("etcdserverpb.Nope").is_none());
     }
 
     #[test]
-    fn flows_are_those_of_the_definitions() {
-        let all = Descriptors::compiled();
-        let flow = |path: &str| all.methods().iter().find(|m| m.path == path).unwrap().flow;
-        assert_eq!(flow("/etcdserverpb.KV/Put"), Flow::Unary);
-        assert_eq!(flow("/etcdserverpb.Watch/Watch"), Flow::BidiStream);
-        assert_eq!(flow("/etcdserverpb.Maintenance/Snapshot"), Flow::ServerStream);
+    fn streaming_modes_match_descriptors() {
+        let descriptors = Descriptors::compiled();
+        let flow =
+            |path: &str| descriptors.methods().iter().find(|m| m.path == path).unwrap().rpc_type;
+        assert_eq!(flow("/etcdserverpb.KV/Put"), RpcType::Unary);
+        assert_eq!(flow("/etcdserverpb.Watch/Watch"), RpcType::BidiStream);
+        assert_eq!(flow("/etcdserverpb.Maintenance/Snapshot"), RpcType::ServerStream);
     }
 }

@@ -39,7 +39,7 @@ pub fn http_status(code: Code) -> StatusCode {
 }
 
 /// Source: etcd's `rpctypes`, which pairs each text with its code.
-fn code_of(rejected: &Rejected) -> Code {
+fn grpc_code(rejected: &Rejected) -> Code {
     match rejected {
         Rejected::Compacted { .. } | Rejected::FutureRevision => Code::OutOfRange,
         Rejected::LeaseNotFound => Code::NotFound,
@@ -63,8 +63,8 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::RoleNotGranted
         | Rejected::PermissionNotGranted
         | Rejected::AuthNotEnabled => Code::FailedPrecondition,
-        Rejected::NoSpace | Rejected::AnswerTooLarge => Code::ResourceExhausted,
-        Rejected::OtherTerm => Code::Unavailable,
+        Rejected::NoSpace | Rejected::ResponseTooLarge => Code::ResourceExhausted,
+        Rejected::StaleTerm => Code::Unavailable,
         Rejected::Corrupt => Code::DataLoss,
         _ => Code::Unknown,
     }
@@ -72,7 +72,7 @@ fn code_of(rejected: &Rejected) -> Code {
 
 /// The failure as the caller's library knows it.
 #[must_use]
-pub fn known_to(status: Status, client: ClientVersion) -> Status {
+pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
     let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
     if is_newer && status.message == client::Error::Learner.to_string() {
         return Status { code: Code::FailedPrecondition, ..status };
@@ -111,11 +111,11 @@ pub fn json_stream_body(status: &Status) -> Vec<u8> {
 
 impl From<client::Error> for Status {
     fn from(error: client::Error) -> Self {
-        use client::{DowngradeRefused, Error, MemberRefused};
+        use client::{DowngradeError, Error, MembershipError};
         let message = error.to_string();
         let code = match error {
             Error::Rejected(rejected) => {
-                return Self::new(code_of(&rejected), rejected.to_string());
+                return Self::new(grpc_code(&rejected), rejected.to_string());
             }
             Error::Reserved => Code::PermissionDenied,
             Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
@@ -123,7 +123,7 @@ impl From<client::Error> for Status {
             Error::NoRemoteSite | Error::RemoteSiteNotReady | Error::RemoteSiteLost => {
                 Code::FailedPrecondition
             }
-            Error::SiteNotReached { .. } => Code::DeadlineExceeded,
+            Error::RemoteSiteUnconfirmed { .. } => Code::DeadlineExceeded,
             Error::TooManyRequests => Code::ResourceExhausted,
             Error::NoLeader
             | Error::Timeout
@@ -134,22 +134,22 @@ impl From<client::Error> for Status {
             Error::LeaderTransferTimeout
             | Error::LockLost
             | Error::NotElected
-            | Error::NobodyElected => Code::Unknown,
+            | Error::NoElectionLeader => Code::Unknown,
             Error::LeaseTtlTooLarge => Code::OutOfRange,
-            Error::Downgrade(refused) => match refused {
-                DowngradeRefused::Format | DowngradeRefused::Target => Code::InvalidArgument,
-                DowngradeRefused::InProgress | DowngradeRefused::NoneInProgress => {
+            Error::Downgrade(rejection) => match rejection {
+                DowngradeError::Format | DowngradeError::Target => Code::InvalidArgument,
+                DowngradeError::InProgress | DowngradeError::NotInProgress => {
                     Code::FailedPrecondition
                 }
             },
             Error::Token(_) => Code::Unknown,
             Error::Snapshot | Error::Defragment => Code::Internal,
-            Error::Member(refused) => match refused {
-                MemberRefused::BadUrls => Code::InvalidArgument,
-                MemberRefused::NotFound => Code::NotFound,
-                MemberRefused::Busy | MemberRefused::Unhealthy => Code::Unavailable,
+            Error::Member(rejection) => match rejection {
+                MembershipError::InvalidUrls => Code::InvalidArgument,
+                MembershipError::NotFound => Code::NotFound,
+                MembershipError::Busy | MembershipError::Unhealthy => Code::Unavailable,
                 // etcd's table has the client's error there, which says nothing on the wire.
-                MemberRefused::NotEnoughStarted => Code::Unknown,
+                MembershipError::NotEnoughStarted => Code::Unknown,
                 _ => Code::FailedPrecondition,
             },
         };
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_client_library_knows_the_refusal_of_a_learner() {
+    fn learner_error_code_depends_on_client_version() {
         for (version, want) in [
             ("3.4", Code::Unavailable),
             ("3.5", Code::Unavailable),
@@ -170,15 +170,15 @@ mod tests {
             ("3.7", Code::FailedPrecondition),
             ("", Code::Unavailable),
         ] {
-            let version = ClientVersion::read(version.as_bytes());
-            let told = |error: client::Error| known_to(error.into(), version).code;
-            assert_eq!(told(client::Error::Learner), want, "{version:?}");
-            assert_eq!(told(client::Error::NoLeader), Code::Unavailable, "{version:?}");
+            let version = ClientVersion::parse(version.as_bytes());
+            let code_for = |error: client::Error| adapt_for_client(error.into(), version).code;
+            assert_eq!(code_for(client::Error::Learner), want, "{version:?}");
+            assert_eq!(code_for(client::Error::NoLeader), Code::Unavailable, "{version:?}");
         }
     }
 
     #[test]
-    fn every_code_has_etcds_http_status() {
+    fn http_statuses_match_etcd() {
         let cases = [
             (Code::Cancelled, 408),
             (Code::Unknown, 500),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn error_bodies_are_those_of_etcd_3_5() {
+    fn error_bodies_match_etcd_3_5() {
         let status = Status::new(Code::Unknown, "auth: user name is <empty>");
         assert_eq!(
             String::from_utf8(json_body(&status)).unwrap(),

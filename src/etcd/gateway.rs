@@ -15,7 +15,6 @@
 //! Source: recorded answers of etcd 3.5.1; `etcdhttp` of later releases for the probes.
 
 mod access;
-pub(in crate::etcd) mod answer;
 pub(in crate::etcd) mod body;
 pub(super) mod context;
 pub(in crate::etcd) mod form;
@@ -24,6 +23,7 @@ mod monitor;
 mod observe;
 pub(in crate::etcd) mod path;
 mod requests;
+pub(in crate::etcd) mod response;
 mod routes;
 pub(super) mod rpc;
 mod stream;
@@ -38,7 +38,7 @@ use std::{rc::Rc, time::Duration};
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode, header};
 
-pub(crate) use self::access::refuse_foreign_page;
+pub(crate) use self::access::reject_cross_origin;
 pub use self::{health::HealthSource, monitor::Monitor, observe::Observer};
 use self::{
     path::Target,
@@ -63,9 +63,9 @@ pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An answer in the making. Each kind of request boxes its own, so that a small one stays small.
-type Answer = LocalBoxFuture<'static, Response<HttpBody>>;
+type ResponseFuture = LocalBoxFuture<'static, Response<HttpBody>>;
 
-fn at_once(response: Response<HttpBody>) -> Answer {
+fn ready_response(response: Response<HttpBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
@@ -86,7 +86,7 @@ pub struct GatewayConfig {
     /// `--enable-ui`: serve the page of the cluster.
     pub ui: bool,
     /// The store has the keys of a Kubernetes cluster: no foreign page may ask.
-    pub holds_cluster: bool,
+    pub backs_kubernetes: bool,
 }
 
 impl Default for GatewayConfig {
@@ -98,7 +98,7 @@ impl Default for GatewayConfig {
             host_whitelist: Vec::new(),
             grpc_gateway: true,
             ui: true,
-            holds_cluster: false,
+            backs_kubernetes: false,
         }
     }
 }
@@ -155,21 +155,21 @@ impl Gateway {
         self.routes.find(path).filter(|_| self.config.grpc_gateway)
     }
 
-    fn answer(&self, request: Request<HttpBody>, context: CallContext) -> Answer {
+    fn dispatch(&self, request: Request<HttpBody>, context: CallContext) -> ResponseFuture {
         if request.method() == Method::OPTIONS {
-            return at_once(answer::empty(StatusCode::OK));
+            return ready_response(response::empty(StatusCode::OK));
         }
-        if let Some(answer) = self.handshake(&request, &context) {
-            return at_once(answer);
+        if let Some(response) = self.handshake(&request, &context) {
+            return ready_response(response);
         }
         match self.route(request.uri().path()) {
             Some(route) => self.call(route, request, context),
-            None => Box::pin(self.clone().answer_other(request, context)),
+            None => Box::pin(self.clone().dispatch_fallback(request, context)),
         }
     }
 
     /// Answers what is no RPC by its usual path.
-    async fn answer_other(
+    async fn dispatch_fallback(
         self,
         request: Request<HttpBody>,
         context: CallContext,
@@ -179,21 +179,21 @@ impl Gateway {
             return self.kv(request, context).await;
         }
         if let Some(v2) = &self.v2 {
-            if let Some(path) = v2::path_of(request.uri()) {
-                return v2.answer(&path, request, self.health.auth_enabled()).await;
+            if let Some(path) = v2::match_path(request.uri()) {
+                return v2.serve(&path, request, self.health.auth_enabled()).await;
             }
             if path.starts_with("/v2/") {
                 // A broken escape.
-                return answer::plain(StatusCode::BAD_REQUEST, "400 Bad Request".to_owned());
+                return response::plain(StatusCode::BAD_REQUEST, "400 Bad Request".to_owned());
             }
         }
         let target = path::resolve(path);
         let path = match &target {
             Target::Path(path) => path.as_ref(),
-            Target::Moved(location) => {
+            Target::Redirect(location) => {
                 let query = request.uri().query().map(|query| format!("?{query}"));
                 let location = format!("{location}{}", query.unwrap_or_default());
-                return answer::moved(request.method(), &location);
+                return response::redirect(request.method(), &location);
             }
         };
         if let Some(route) = self.route(path) {
@@ -203,21 +203,21 @@ impl Gateway {
             if path == "/metrics" {
                 return observe::metrics(&**observer, request.headers()).await;
             }
-            if let Some(answer) = observe::debug(&**observer, path).await {
-                return answer;
+            if let Some(response) = observe::debug(&**observer, path).await {
+                return response;
             }
         }
         // Other families of paths join here.
         match path {
-            "/ui" if self.config.ui => ui::answer(request.method()),
-            "/version" => version::answer(request.method(), &*self.health),
+            "/ui" if self.config.ui => ui::serve(request.method()),
+            "/version" => version::serve(request.method(), &*self.health),
             "/health" => health::health(request.method(), request.uri(), &*self.health).await,
             _ if path.starts_with("/v3/") && self.config.grpc_gateway => {
-                answer::text(StatusCode::NOT_FOUND, "Not Found")
+                response::text(StatusCode::NOT_FOUND, "Not Found")
             }
             _ => match health::Probe::find(path) {
-                Some(probe) => probe.answer(request.method(), request.uri(), &*self.health).await,
-                None => answer::text(StatusCode::NOT_FOUND, "404 page not found"),
+                Some(probe) => probe.serve(request.method(), request.uri(), &*self.health).await,
+                None => response::text(StatusCode::NOT_FOUND, "404 page not found"),
             },
         }
     }
@@ -225,27 +225,28 @@ impl Gateway {
 
 impl HttpHandler for Gateway {
     /// Answers a request from where it is allowed to come.
-    fn handle(&self, request: Request<HttpBody>, context: CallContext) -> Answer {
+    fn handle(&self, request: Request<HttpBody>, context: CallContext) -> ResponseFuture {
         if !context.is_tls
-            && let Some(refused) =
-                access::refuse_host(request.headers(), &self.config.host_whitelist)
+            && let Some(rejection) =
+                access::reject_host(request.headers(), &self.config.host_whitelist)
         {
-            return at_once(refused);
+            return ready_response(rejection);
         }
-        if (context.has_certificate || self.config.holds_cluster)
-            && let Some(refused) = refuse_foreign_page(&request, &self.config.cors, context.is_tls)
+        if (context.has_certificate || self.config.backs_kubernetes)
+            && let Some(rejection) =
+                reject_cross_origin(&request, &self.config.cors, context.is_tls)
         {
-            return at_once(refused);
+            return ready_response(rejection);
         }
-        if access::is_any(&self.config.cors) {
-            return self.answer(request, context);
+        if access::allows_any(&self.config.cors) {
+            return self.dispatch(request, context);
         }
         let config = Rc::clone(&self.config);
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let answer = self.answer(request, context);
+        let pending = self.dispatch(request, context);
         Box::pin(async move {
-            let mut response = answer.await;
-            access::limit_origin(&mut response, origin.as_ref(), &config.cors);
+            let mut response = pending.await;
+            access::apply_cors(&mut response, origin.as_ref(), &config.cors);
             response
         })
     }

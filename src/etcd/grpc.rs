@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use prost::Message;
 use tokio::{sync::mpsc, time::Duration};
-use tripod_raft::SlowSteps;
+use tripod_raft::SlowLogLimiter;
 use tripod_storage::auth::Caller;
 
 use self::methods::{Call, Handler, Method};
@@ -35,9 +35,11 @@ use crate::{
     auth::Credentials,
     client::{Budgeted, Client, Header},
     durability::Durability,
-    etcd::error::known_to,
-    metrics::calls::{Calls, Running, ThreadCalls},
-    net::transport::service::{CallContext, Code, MethodKind, Services, Status, Traffic},
+    etcd::error::adapt_for_client,
+    metrics::calls::{CallMetrics, InFlightCall, ThreadCallMetrics},
+    net::transport::service::{
+        CallContext, Code, MethodKind, Services, SharedMessageCounter, Status,
+    },
 };
 
 /// What the services need beyond the client.
@@ -61,8 +63,8 @@ pub struct Rpc {
 struct Shared {
     client: Client,
     options: Options,
-    calls: ThreadCalls,
-    slow: Rc<RefCell<SlowSteps>>,
+    calls: ThreadCallMetrics,
+    slow_log: Rc<RefCell<SlowLogLimiter>>,
 }
 
 impl Rpc {
@@ -70,15 +72,15 @@ impl Rpc {
     /// Nobody counts the calls.
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
-        let client = client.acting_for(Caller::Anonymous);
-        let calls = Calls::new(Vec::new(), false).thread();
-        let slow = Rc::new(RefCell::new(SlowSteps::longer_than(options.slow_request)));
-        Self { shared: Rc::new(Shared { client, options, calls, slow }) }
+        let client = client.with_caller(Caller::Anonymous);
+        let calls = CallMetrics::new(Vec::new(), false).register_thread();
+        let slow_log = Rc::new(RefCell::new(SlowLogLimiter::new(options.slow_request)));
+        Self { shared: Rc::new(Shared { client, options, calls, slow_log }) }
     }
 
     /// The same, counting its calls.
     #[must_use]
-    pub fn counted(self, calls: ThreadCalls) -> Self {
+    pub fn with_metrics(self, calls: ThreadCallMetrics) -> Self {
         let shared = Shared { calls, ..(*self.shared).clone() };
         Self { shared: Rc::new(shared) }
     }
@@ -102,14 +104,14 @@ impl Services for Rpc {
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
         match methods::find(path) {
-            Some(method @ Method { handler: Handler::Unary(answer), .. }) => {
-                answer(Call { rpc: self.shared.clone(), method, request, context })
+            Some(method @ Method { handler: Handler::Unary(handler), .. }) => {
+                handler(Call { rpc: self.shared.clone(), method, request, context })
             }
             _ => Box::pin(std::future::ready(Err(unknown_method()))),
         }
     }
 
-    fn traffic(&self, path: &str) -> Option<Traffic> {
+    fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
         self.shared.calls.traffic(path)
     }
 
@@ -127,7 +129,7 @@ impl Services for Rpc {
         let (rpc, serve) = (self.shared.clone(), *serve);
         Box::pin(async move {
             let (require_leader, client) = (context.require_leader, context.client_version);
-            let running = rpc.begin(method, &context, Instant::now());
+            let in_flight = rpc.start_call(method, &context, Instant::now());
             let call = async {
                 rpc.admit(method, &context)?;
                 serve(rpc.clone(), requests, responses, context).await
@@ -140,8 +142,8 @@ impl Services for Rpc {
             } else {
                 call.await
             };
-            let result = result.map_err(|status| known_to(status, client));
-            running.ended(&result);
+            let result = result.map_err(|status| adapt_for_client(status, client));
+            in_flight.finish_stream(&result);
             result
         })
     }
@@ -149,89 +151,97 @@ impl Services for Rpc {
 
 impl Shared {
     /// Counts the beginning of a call.
-    fn begin(&self, method: &Method, context: &CallContext, began: Instant) -> Running<'_> {
-        self.calls.note_client(context.client_version, method.kind);
-        self.calls.begin(self.calls.find(method.path), context.timeout, began)
+    fn start_call(
+        &self,
+        method: &Method,
+        context: &CallContext,
+        start: Instant,
+    ) -> InFlightCall<'_> {
+        self.calls.record_client(context.client_version, method.kind);
+        self.calls.start_call(self.calls.find(method.path), context.timeout, start)
     }
 
     /// How long a request took; says so where that is worth it. Neither keys nor values are named.
-    fn note_time(
+    fn log_if_slow(
         &self,
         method: &'static str,
         request_bytes: usize,
-        answer: &Result<Bytes, Status>,
+        response: &Result<Bytes, Status>,
         context: &CallContext,
-        began: Instant,
+        start: Instant,
     ) -> Duration {
         let now = Instant::now();
-        let took = now.duration_since(began);
-        let mut slow = self.slow.borrow_mut();
-        let Some(unsaid) = slow.note(took, now.into()) else { return took };
+        let elapsed = now.duration_since(start);
+        let mut slow_log = self.slow_log.borrow_mut();
+        let Some(suppressed) = slow_log.observe(elapsed, now.into()) else { return elapsed };
         tracing::warn!(
             method,
-            time_spent = ?took,
-            expected_duration = ?slow.limit(),
+            time_spent = ?elapsed,
+            expected_duration = ?slow_log.limit(),
             remote = ?context.remote,
             request_size = request_bytes,
-            response_size = answer.as_ref().map_or(0, Bytes::len),
-            failed = answer.is_err(),
-            unsaid,
+            response_size = response.as_ref().map_or(0, Bytes::len),
+            failed = response.is_err(),
+            suppressed,
             "request stats"
         );
-        took
+        elapsed
     }
 
     /// Who calls, decided anew for each request of a stream: a user's rights and revision
     /// change while it is open.
     async fn caller(&self, context: &CallContext) -> Caller {
         if !self.client.auth_enabled() {
-            return self.proven(context).unwrap_or_default();
+            return self.certificate_caller(context).unwrap_or_default();
         }
         let credentials = Credentials {
             token: context.token.as_deref(),
             certificate_cn: context.common_name(),
             from_gateway: context.from_gateway,
         };
-        self.client.caller_of(credentials).await
+        self.client.resolve_caller(credentials).await
     }
 
     /// Without authentication a certificate matters only where keys are kept from those who show none.
-    fn proven(&self, context: &CallContext) -> Option<Caller> {
-        let owner = context.certificate.as_ref().filter(|_| self.client.reserves())?;
-        let name = owner.common_name.as_deref().unwrap_or_default().into();
+    fn certificate_caller(&self, context: &CallContext) -> Option<Caller> {
+        let subject =
+            context.certificate.as_ref().filter(|_| self.client.protects_reserved_keys())?;
+        let name = subject.common_name.as_deref().unwrap_or_default().into();
         // Should authentication be switched on meanwhile, this proof is too old for it.
         Some(Caller::User { name, auth_revision: 0 })
     }
 
     /// A client on behalf of the caller; `None` while authentication is off: the plain one does.
     /// Boxed, so that calls are no larger for it then.
-    async fn acting_for(&self, context: &CallContext) -> Option<Box<Client>> {
-        let client = self.acting_as(context).await;
-        if context.durability.unwrap_or(self.client.usual_durability()) == Durability::Quorum {
+    async fn client_for_call(&self, context: &CallContext) -> Option<Box<Client>> {
+        let client = self.client_for_caller(context).await;
+        if context.durability.unwrap_or(self.client.default_durability()) == Durability::Quorum {
             return client;
         }
         let client = client.as_deref().unwrap_or(&self.client);
         Some(Box::new(match context.durability {
             Some(durability) => client.with_durability(durability),
-            None => client.with_usual_durability(),
+            None => client.with_default_durability(),
         }))
     }
 
-    async fn acting_as(&self, context: &CallContext) -> Option<Box<Client>> {
+    async fn client_for_caller(&self, context: &CallContext) -> Option<Box<Client>> {
         if !self.client.auth_enabled() {
-            return self.proven(context).map(|caller| Box::new(self.client.acting_for(caller)));
+            return self
+                .certificate_caller(context)
+                .map(|caller| Box::new(self.client.with_caller(caller)));
         }
         let caller = Box::pin(self.caller(context)).await;
-        Some(Box::new(self.client.acting_for(caller)))
+        Some(Box::new(self.client.with_caller(caller)))
     }
 
     /// Refuses what a member without a vote does not serve, and what wants a leader (`hasleader` metadata)
     /// where none is known.
     fn admit(&self, method: &Method, context: &CallContext) -> Result<(), Status> {
         // In a cluster over several centers learners are there to be read, as far as they are.
-        let is_served = method.is_on_learners
-            || method.path == methods::WATCH && self.client.has_several_centers();
-        if !is_served && self.client.node().is_learner() {
+        let is_allowed = method.is_allowed_on_learners
+            || method.path == methods::WATCH && self.client.is_multi_center();
+        if !is_allowed && self.client.node().is_learner() {
             return Err(crate::client::Error::Learner.into());
         }
         if context.require_leader && self.client.node().live_leader().is_none() {
@@ -246,10 +256,10 @@ fn unknown_method() -> Status {
 }
 
 fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
-    M::decode(request).map_err(|error| undecodable(&error))
+    M::decode(request).map_err(|error| decode_error(&error))
 }
 
-fn undecodable(error: &impl std::fmt::Display) -> Status {
+fn decode_error(error: &impl std::fmt::Display) -> Status {
     Status::new(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
 }
 
@@ -267,9 +277,9 @@ impl<M: Message> IntoWire for M {
 /// The bytes of a long answer hold its share of the memory for such ones until they are sent.
 impl<M: Message> IntoWire for Budgeted<M> {
     fn into_wire(self) -> Bytes {
-        let encoded = encode(&self.answer);
-        match self.share {
-            Some(share) => share.around(encoded),
+        let encoded = encode(&self.response);
+        match self.permit {
+            Some(permit) => permit.attach_to(encoded),
             None => encoded,
         }
     }

@@ -15,13 +15,13 @@
 //!   so authorization and limits are the same;
 //! - failures are sentences in plain text.
 
-mod change;
 mod get;
 mod kv_json;
 mod params;
 #[cfg(test)]
 mod tests;
 mod watch;
+mod write;
 
 use bytes::Bytes;
 use hyper::{
@@ -36,8 +36,8 @@ use crate::{
     etcd::{
         error::http_status,
         gateway::{
-            Gateway, answer, context, form,
-            rpc::{malformed, within},
+            Gateway, context, form, response,
+            rpc::{malformed, with_deadline},
         },
     },
     net::transport::service::{CallContext, Code, HttpBody, Status},
@@ -53,15 +53,15 @@ struct Call {
 
 /// Why a request gets no answer of the store.
 #[derive(Debug)]
-struct Refusal(StatusCode, String);
+struct KvError(StatusCode, String);
 
-impl Refusal {
-    fn bad(text: impl Into<String>) -> Self {
+impl KvError {
+    fn bad_request(text: impl Into<String>) -> Self {
         Self(StatusCode::BAD_REQUEST, text.into())
     }
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for KvError {
     fn from(status: Status) -> Self {
         let http = match status.message.as_str() {
             "etcdserver: request is too large" => StatusCode::PAYLOAD_TOO_LARGE,
@@ -71,13 +71,13 @@ impl From<Status> for Refusal {
     }
 }
 
-impl From<Refusal> for Response<HttpBody> {
-    fn from(refusal: Refusal) -> Self {
-        answer::text(refusal.0, &refusal.1)
+impl From<KvError> for Response<HttpBody> {
+    fn from(error: KvError) -> Self {
+        response::text(error.0, &error.1)
     }
 }
 
-type Answered = Result<Response<HttpBody>, Refusal>;
+type KvResult = Result<Response<HttpBody>, KvError>;
 
 impl Gateway {
     /// Answers a request whose raw path after `/kv/` is `key`.
@@ -86,27 +86,29 @@ impl Gateway {
         request: Request<HttpBody>,
         connection: CallContext,
     ) -> Response<HttpBody> {
-        self.kv_answer(request, connection).await.unwrap_or_else(Response::from)
+        self.kv_dispatch(request, connection).await.unwrap_or_else(Response::from)
     }
 
-    async fn kv_answer(&self, request: Request<HttpBody>, connection: CallContext) -> Answered {
+    async fn kv_dispatch(&self, request: Request<HttpBody>, connection: CallContext) -> KvResult {
         let (parts, body) = request.into_parts();
         let allowed = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
         if !allowed.contains(&parts.method) {
             let text = "use GET, HEAD, PUT or DELETE";
-            let mut response = answer::text(StatusCode::METHOD_NOT_ALLOWED, text);
+            let mut response = response::text(StatusCode::METHOD_NOT_ALLOWED, text);
             let allow = HeaderValue::from_static("GET,HEAD,PUT,DELETE");
             response.headers_mut().insert(header::ALLOW, allow);
             return Ok(response);
         }
         let raw = parts.uri.path().strip_prefix("/kv/").unwrap_or_default();
-        let key = form::decoded(raw.as_bytes(), false).map_err(Refusal::bad)?;
+        let key = form::unescape(raw.as_bytes(), false).map_err(KvError::bad_request)?;
         let params = Params::parse(&parts.method, parts.uri.query().unwrap_or_default())
-            .map_err(Refusal::bad)?;
+            .map_err(KvError::bad_request)?;
         if key.is_empty() && !params.prefix {
-            return Err(Refusal::bad("a key is missing: ask for /kv/KEY, or /kv/?prefix for all"));
+            return Err(KvError::bad_request(
+                "a key is missing: ask for /kv/KEY, or /kv/?prefix for all",
+            ));
         }
-        let context = context::of_call(&parts.headers, connection)?;
+        let context = context::from_headers(&parts.headers, connection)?;
         let call = Call { key: key.into(), params, headers: parts.headers, context };
         match parts.method {
             Method::PUT => self.kv_put(&call, body).await,
@@ -130,7 +132,7 @@ impl Gateway {
             return Err(Status::new(Code::Unimplemented, "this server has no key space"));
         }
         let call = self.services.unary(path, request, context.clone());
-        let response = within(context.timeout, call).await?;
+        let response = with_deadline(context.timeout, call).await?;
         M::decode(response).map_err(malformed)
     }
 }
@@ -159,7 +161,7 @@ impl Call {
 }
 
 /// Sets a header to a number.
-fn set(response: &mut Response<HttpBody>, name: &'static str, value: i64) {
+fn set_header(response: &mut Response<HttpBody>, name: &'static str, value: i64) {
     response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from(value));
 }
 

@@ -64,9 +64,9 @@ mod tests {
 
     /// CVE-2021-28235, GHSA-528j: requests with passwords went into a debug log.
     #[test]
-    fn messages_with_passwords_and_tokens_show_neither() {
+    fn debug_output_redacts_secrets() {
         let (name, secret) = ("alice".to_owned(), "S3cret".to_owned());
-        let shown = [
+        let outputs = [
             format!(
                 "{:?}",
                 pb::AuthenticateRequest { name: name.clone(), password: secret.clone() }
@@ -97,10 +97,10 @@ mod tests {
                 }
             ),
         ];
-        for text in shown {
+        for text in outputs {
             assert!(text.contains("alice") && !text.contains("S3cret"), "{text}");
         }
-        let answer = pb::AuthenticateResponse { header: None, token: secret };
-        assert!(!format!("{answer:?}").contains("S3cret"), "{answer:?}");
+        let response = pb::AuthenticateResponse { header: None, token: secret };
+        assert!(!format!("{response:?}").contains("S3cret"), "{response:?}");
     }
 }

@@ -11,11 +11,11 @@
 //!
 //! Absent on purpose: v2 users and roles. `auth` answers what etcd does while there are none.
 
-mod answer;
 mod auth;
 mod keys;
 mod members;
 mod request;
+mod response;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -52,16 +52,16 @@ struct Head<'a> {
 fn v2_allowed(auth_enabled: bool) -> Result<(), Error> {
     if auth_enabled {
         let cause = "Insufficient credentials";
-        return Err(Error::of_request(ErrorCode::Unauthorized, cause));
+        return Err(Error::new(ErrorCode::Unauthorized, cause));
     }
     Ok(())
 }
 
 /// The decoded path of a request that is for this API, tidy or not.
-pub(super) fn path_of(uri: &Uri) -> Option<Vec<u8>> {
-    let path = form::decoded(uri.path().as_bytes(), false).ok()?;
-    let is_ours = path.starts_with(b"/v2/") || path == b"/v2" || clean(&path).starts_with(b"/v2/");
-    is_ours.then_some(path)
+pub(super) fn match_path(uri: &Uri) -> Option<Vec<u8>> {
+    let path = form::unescape(uri.path().as_bytes(), false).ok()?;
+    let is_v2 = path.starts_with(b"/v2/") || path == b"/v2" || clean(&path).starts_with(b"/v2/");
+    is_v2.then_some(path)
 }
 
 /// The tidy form of a path; a slash at the end stays.
@@ -80,8 +80,8 @@ impl V2 {
         Self { client, service, max_request_bytes }
     }
 
-    /// Answers a request whose decoded path is `path` (see [`path_of`]).
-    pub(super) async fn answer(
+    /// Answers a request whose decoded path is `path` (see [`match_path`]).
+    pub(super) async fn serve(
         &self,
         path: &[u8],
         request: Request<HttpBody>,
@@ -89,33 +89,33 @@ impl V2 {
     ) -> Response<HttpBody> {
         let clean = clean(path);
         if clean != path {
-            return answer::moved(request.method(), &clean, request.uri().query());
+            return response::redirect(request.method(), &clean, request.uri().query());
         }
         let (parts, body) = request.into_parts();
         let head = Head { method: &parts.method, uri: &parts.uri, headers: &parts.headers };
-        let Some(rest) = path.strip_prefix(b"/v2/") else { return answer::not_found() };
+        let Some(rest) = path.strip_prefix(b"/v2/") else { return response::not_found() };
         let (first, rest) = split_first(rest);
         if let Err(error) = v2_allowed(auth_enabled) {
             return match first {
-                b"keys" => answer::error(&error, Some(self.client.identity().cluster_id)),
-                _ => answer::message(StatusCode::UNAUTHORIZED, "Insufficient credentials"),
+                b"keys" => response::error(&error, Some(self.client.identity().cluster_id)),
+                _ => response::message(StatusCode::UNAUTHORIZED, "Insufficient credentials"),
             };
         }
         match (first, rest) {
             (b"keys", rest) => self.keys(&head, rest.unwrap_or_default(), body).await,
             (b"members", rest) => {
                 let response = self.members(&head, rest, body).await;
-                answer::of_cluster(response, self.client.identity().cluster_id)
+                response::with_cluster_id(response, self.client.identity().cluster_id)
             }
             (b"machines", None) => self.machines(&head),
             (b"stats", Some(b"self")) => self.self_stats(&head),
             (b"stats", Some(b"store")) => self.store_stats(&head),
             (b"stats", Some(b"leader")) => self.leader_stats(&head),
             (b"auth", Some(rest)) => {
-                let response = auth::answer(&head, rest);
-                answer::of_cluster(response, self.client.identity().cluster_id)
+                let response = auth::serve(&head, rest);
+                response::with_cluster_id(response, self.client.identity().cluster_id)
             }
-            _ => answer::not_found(),
+            _ => response::not_found(),
         }
     }
 }
@@ -123,7 +123,7 @@ impl V2 {
 /// The first part of a path without its slash, and what follows the slash after it.
 fn split_first(path: &[u8]) -> (&[u8], Option<&[u8]>) {
     match path.iter().position(|&byte| byte == b'/') {
-        Some(at) => (&path[..at], path.get(at + 1..)),
+        Some(index) => (&path[..index], path.get(index + 1..)),
         None => (path, None),
     }
 }

@@ -1,7 +1,7 @@
 //! gRPC calls by method and outcome, counted for each front-end thread and summed when asked.
 //!
 //! Invariants:
-//! - a counter has one writer, the thread it belongs to ([`ThreadCalls`] cannot leave it), so
+//! - a counter has one writer, the thread it belongs to ([`ThreadCallMetrics`] cannot leave it), so
 //!   counting is a load and a store without a lock or a shared cache line;
 //! - every call that began ends in exactly one outcome: one that is dropped was canceled, or
 //!   ran out of its time.
@@ -21,7 +21,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::net::transport::service::{
-    CLIENT_MINORS, ClientVersion, Code, CountMessages, MethodKind, MethodName, Status, Traffic,
+    CLIENT_MINOR_VERSIONS, ClientVersion, Code, MessageCounter, MethodKind, MethodName,
+    SharedMessageCounter, Status,
 };
 
 /// Names of gRPC's status codes, by number.
@@ -50,7 +51,7 @@ pub(super) const LATENCY_BOUNDS_MS: [u64; 11] =
     [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 /// Methods looked up first, as most calls are theirs.
-const FREQUENT: [&str; 4] = [
+const HOT_METHODS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Txn",
@@ -59,16 +60,16 @@ const FREQUENT: [&str; 4] = [
 
 /// A counter with one writer.
 #[derive(Debug, Default)]
-struct Count(AtomicU64);
+struct Counter(AtomicU64);
 
-impl Count {
-    fn add(&self, more: u64) {
-        self.0.store(self.get().wrapping_add(more), Ordering::Relaxed);
+impl Counter {
+    fn add(&self, amount: u64) {
+        self.0.store(self.get().wrapping_add(amount), Ordering::Relaxed);
     }
 
-    /// For counters that may have many writers, and never [`Count::add`].
-    fn add_shared(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+    /// For counters that may have many writers, and never [`Counter::add`].
+    fn add_shared(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
     fn get(&self) -> u64 {
@@ -78,65 +79,65 @@ impl Count {
 
 /// One method on one thread.
 #[derive(Debug, Default)]
-struct Counts {
-    started: Count,
-    handled: [Count; CODES.len()],
-    messages_received: Count,
-    messages_sent: Count,
-    bytes_received: Count,
-    bytes_sent: Count,
-    latencies: [Count; LATENCY_BOUNDS_MS.len() + 1],
-    latency_sum_ns: Count,
+struct MethodCounters {
+    started: Counter,
+    handled: [Counter; CODES.len()],
+    messages_received: Counter,
+    messages_sent: Counter,
+    bytes_received: Counter,
+    bytes_sent: Counter,
+    latencies: [Counter; LATENCY_BOUNDS_MS.len() + 1],
+    latency_sum_ns: Counter,
 }
 
 /// What one thread has counted.
 #[derive(Debug)]
-struct OfThread {
-    methods: Box<[Counts]>,
+struct ThreadCounters {
+    methods: Box<[MethodCounters]>,
     /// Calls by the caller's library: unary ones, then streams. Of each kind the unknown ones come first.
-    clients: [[Count; CLIENT_MINORS + 1]; 2],
+    clients: [[Counter; CLIENT_MINOR_VERSIONS + 1]; 2],
 }
 
 /// Where the calls of a client are counted.
-fn place(client: ClientVersion) -> usize {
+fn version_slot(client: ClientVersion) -> usize {
     client.minor().map_or(0, |minor| usize::from(minor) + 1)
 }
 
 /// All methods of all services, frequent ones first.
 #[derive(Debug)]
-struct Table {
+struct MethodTable {
     methods: Vec<MethodName>,
     rest: HashMap<String, usize>,
 }
 
 /// The calls of a member.
 #[derive(Debug)]
-pub struct Calls {
-    table: Arc<Table>,
+pub struct CallMetrics {
+    table: Arc<MethodTable>,
     is_timed: bool,
-    threads: Mutex<Vec<Arc<OfThread>>>,
+    threads: Mutex<Vec<Arc<ThreadCounters>>>,
 }
 
-impl Calls {
+impl CallMetrics {
     /// Counters of all `methods`; `is_timed` also measures how long calls take.
     #[must_use]
     pub fn new(mut methods: Vec<MethodName>, is_timed: bool) -> Arc<Self> {
-        let rank = |path: &str| FREQUENT.iter().position(|known| *known == path);
-        methods.sort_by_key(|method| rank(&method.path).unwrap_or(FREQUENT.len()));
-        let numbered = methods.iter().enumerate().skip(FREQUENT.len());
-        let rest = numbered.map(|(number, method)| (method.path.clone(), number)).collect();
-        let table = Arc::new(Table { methods, rest });
+        let rank = |path: &str| HOT_METHODS.iter().position(|known| *known == path);
+        methods.sort_by_key(|method| rank(&method.path).unwrap_or(HOT_METHODS.len()));
+        let indexed = methods.iter().enumerate().skip(HOT_METHODS.len());
+        let rest = indexed.map(|(index, method)| (method.path.clone(), index)).collect();
+        let table = Arc::new(MethodTable { methods, rest });
         Arc::new(Self { table, is_timed, threads: Mutex::default() })
     }
 
     /// Counters for the calling thread.
     #[must_use]
-    pub fn thread(&self) -> ThreadCalls {
-        let methods = self.table.methods.iter().map(|_| Counts::default()).collect();
-        let counts = Arc::new(OfThread { methods, clients: Default::default() });
+    pub fn register_thread(&self) -> ThreadCallMetrics {
+        let methods = self.table.methods.iter().map(|_| MethodCounters::default()).collect();
+        let counts = Arc::new(ThreadCounters { methods, clients: Default::default() });
         self.threads.lock().push(Arc::clone(&counts));
         let (table, is_timed) = (Arc::clone(&self.table), self.is_timed);
-        ThreadCalls { table, counts, is_timed, _stays: PhantomData }
+        ThreadCallMetrics { table, counts, is_timed, _not_send: PhantomData }
     }
 
     /// Whether calls are timed.
@@ -147,24 +148,24 @@ impl Calls {
     /// Calls of each kind and client, where there were some: `(kind, minor version, calls)`.
     pub(super) fn read_clients(&self) -> Vec<(MethodKind, Option<usize>, u64)> {
         let threads = self.threads.lock();
-        let mut read = Vec::new();
-        for (at, kind) in [MethodKind::Unary, MethodKind::Streaming].into_iter().enumerate() {
-            for place in 0..=CLIENT_MINORS {
-                let calls = threads.iter().map(|counts| counts.clients[at][place].get()).sum();
+        let mut totals = Vec::new();
+        for (index, kind) in [MethodKind::Unary, MethodKind::Streaming].into_iter().enumerate() {
+            for slot in 0..=CLIENT_MINOR_VERSIONS {
+                let calls = threads.iter().map(|counts| counts.clients[index][slot].get()).sum();
                 if calls > 0 {
-                    read.push((kind, place.checked_sub(1), calls));
+                    totals.push((kind, slot.checked_sub(1), calls));
                 }
             }
         }
-        read
+        totals
     }
 
     /// All methods with the sums over the threads.
     pub(super) fn read(&self) -> Vec<(&MethodName, Totals)> {
         let threads = self.threads.lock();
-        let total = |(number, method)| {
+        let total = |(index, method)| {
             let mut sum = Totals::default();
-            for counts in threads.iter().filter_map(|counts| counts.methods.get(number)) {
+            for counts in threads.iter().filter_map(|counts| counts.methods.get(index)) {
                 sum.add(counts);
             }
             (method, sum)
@@ -189,7 +190,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, counts: &Counts) {
+    fn add(&mut self, counts: &MethodCounters) {
         self.started += counts.started.get();
         self.messages_received += counts.messages_received.get();
         self.messages_sent += counts.messages_sent.get();
@@ -206,66 +207,68 @@ impl Totals {
 
 /// The counters of one thread, for that thread.
 #[derive(Clone, Debug)]
-pub struct ThreadCalls {
-    table: Arc<Table>,
-    counts: Arc<OfThread>,
+pub struct ThreadCallMetrics {
+    table: Arc<MethodTable>,
+    counts: Arc<ThreadCounters>,
     is_timed: bool,
     /// Neither `Send` nor `Sync`: one writer.
-    _stays: PhantomData<Rc<()>>,
+    _not_send: PhantomData<Rc<()>>,
 }
 
-impl ThreadCalls {
+impl ThreadCallMetrics {
     /// The number of a method.
     #[must_use]
     pub fn find(&self, path: &str) -> Option<usize> {
-        let frequent = self.table.methods.iter().take(FREQUENT.len());
-        frequent
-            .enumerate()
-            .find_map(|(number, method)| (method.path == path).then_some(number))
+        let hot = self.table.methods.iter().take(HOT_METHODS.len());
+        hot.enumerate()
+            .find_map(|(index, method)| (method.path == path).then_some(index))
             .or_else(|| self.table.rest.get(path).copied())
     }
 
     /// Counts a call by the library it comes from.
-    pub fn note_client(&self, client: ClientVersion, kind: MethodKind) {
-        let of_kind = &self.counts.clients[usize::from(kind != MethodKind::Unary)];
-        of_kind[place(client)].add(1);
+    pub fn record_client(&self, client: ClientVersion, kind: MethodKind) {
+        let by_version = &self.counts.clients[usize::from(kind != MethodKind::Unary)];
+        by_version[version_slot(client)].add(1);
     }
 
     /// Counts the beginning of a call, and its end when the returned value is told or dropped.
     #[must_use]
-    pub fn begin(
+    pub fn start_call(
         &self,
         method: Option<usize>,
         timeout: Option<Duration>,
-        began: Instant,
-    ) -> Running<'_> {
-        let counts = method.and_then(|number| self.counts.methods.get(number));
+        start: Instant,
+    ) -> InFlightCall<'_> {
+        let counts = method.and_then(|index| self.counts.methods.get(index));
         if let Some(counts) = counts {
             counts.started.add(1);
         }
-        Running { counts, began, timeout, is_timed: self.is_timed }
+        InFlightCall { counts, start, timeout, is_timed: self.is_timed }
     }
 
     /// Counts messages of a streaming call; `None` for an unknown method.
     #[must_use]
-    pub fn traffic(&self, path: &str) -> Option<Traffic> {
-        Some(Arc::new(OfMethod { method: self.find(path)?, counts: Arc::clone(&self.counts) }))
+    pub fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
+        Some(Arc::new(StreamCounters {
+            method: self.find(path)?,
+            counts: Arc::clone(&self.counts),
+        }))
     }
 }
 
 /// A call under way.
 #[derive(Debug)]
-pub struct Running<'a> {
+pub struct InFlightCall<'a> {
     /// `None` once its end is counted.
-    counts: Option<&'a Counts>,
-    began: Instant,
+    counts: Option<&'a MethodCounters>,
+    start: Instant,
     timeout: Option<Duration>,
     is_timed: bool,
 }
 
-impl Running<'_> {
+impl InFlightCall<'_> {
     /// Counts the request of a unary call.
-    pub fn received(&self, bytes: usize) {
+    pub fn record_request(&self, bytes: usize) {
         if let Some(counts) = self.counts {
             counts.messages_received.add(1);
             counts.bytes_received.add(bytes as u64);
@@ -273,51 +276,61 @@ impl Running<'_> {
     }
 
     /// Counts the end of a unary call that took so long, and its answer.
-    pub fn answered(mut self, result: &Result<Bytes, Status>, took: Duration) {
-        if let (Ok(answer), Some(counts)) = (result, self.counts) {
+    pub fn finish_unary(mut self, result: &Result<Bytes, Status>, elapsed: Duration) {
+        if let (Ok(response), Some(counts)) = (result, self.counts) {
             counts.messages_sent.add(1);
-            counts.bytes_sent.add(answer.len() as u64);
+            counts.bytes_sent.add(response.len() as u64);
         }
-        self.count(result.as_ref().map_or_else(|status| status.code, |_| Code::Ok), took);
+        self.record_status(
+            result.as_ref().map_or_else(|status| status.code, |_| Code::Ok),
+            elapsed,
+        );
     }
 
     /// Counts the end of a streaming call.
-    pub fn ended(mut self, result: &Result<(), Status>) {
-        let took = self.began.elapsed();
-        self.count(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok), took);
+    pub fn finish_stream(mut self, result: &Result<(), Status>) {
+        let elapsed = self.start.elapsed();
+        self.record_status(
+            result.as_ref().map_or_else(|status| status.code, |()| Code::Ok),
+            elapsed,
+        );
     }
 
-    fn count(&mut self, code: Code, took: Duration) {
+    fn record_status(&mut self, code: Code, elapsed: Duration) {
         let Some(counts) = self.counts.take() else { return };
         counts.handled[code as usize].add(1);
         if self.is_timed {
-            let bucket = LATENCY_BOUNDS_MS.partition_point(|ms| Duration::from_millis(*ms) < took);
+            let bucket =
+                LATENCY_BOUNDS_MS.partition_point(|ms| Duration::from_millis(*ms) < elapsed);
             counts.latencies[bucket].add(1);
-            counts.latency_sum_ns.add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+            counts.latency_sum_ns.add(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
         }
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
         if self.counts.is_none() {
             return; // ended: no look at the clock
         }
-        let took = self.began.elapsed();
-        let is_late = self.timeout.is_some_and(|timeout| took >= timeout);
-        self.count(if is_late { Code::DeadlineExceeded } else { Code::Cancelled }, took);
+        let elapsed = self.start.elapsed();
+        let timed_out = self.timeout.is_some_and(|timeout| elapsed >= timeout);
+        self.record_status(
+            if timed_out { Code::DeadlineExceeded } else { Code::Cancelled },
+            elapsed,
+        );
     }
 }
 
 /// One method on one thread, whose messages other threads may move: unary calls never touch these counters of
 /// it.
 #[derive(Debug)]
-struct OfMethod {
-    counts: Arc<OfThread>,
+struct StreamCounters {
+    counts: Arc<ThreadCounters>,
     method: usize,
 }
 
-impl CountMessages for OfMethod {
+impl MessageCounter for StreamCounters {
     fn received(&self, bytes: usize) {
         if let Some(counts) = self.counts.methods.get(self.method) {
             counts.messages_received.add_shared(1);
@@ -344,53 +357,56 @@ mod tests {
         crate::etcd::descriptors::Descriptors::compiled().methods().to_vec()
     }
 
-    fn totals(calls: &Calls, path: &str) -> Totals {
+    fn totals(calls: &CallMetrics, path: &str) -> Totals {
         calls.read().into_iter().find(|(method, _)| method.path == path).unwrap().1
     }
 
     #[test]
-    fn every_method_is_found_under_its_own_number() {
-        let calls = Calls::new(methods(), false);
-        let thread = calls.thread();
-        for (number, method) in calls.table.methods.iter().enumerate() {
-            assert_eq!(thread.find(&method.path), Some(number), "{}", method.path);
+    fn finds_index_of_every_method() {
+        let calls = CallMetrics::new(methods(), false);
+        let thread = calls.register_thread();
+        for (index, method) in calls.table.methods.iter().enumerate() {
+            assert_eq!(thread.find(&method.path), Some(index), "{}", method.path);
         }
         assert_eq!(thread.find("/etcdserverpb.KV/Nope"), None);
-        for path in FREQUENT {
-            assert!(thread.find(path) < Some(FREQUENT.len()), "{path}");
+        for path in HOT_METHODS {
+            assert!(thread.find(path) < Some(HOT_METHODS.len()), "{path}");
         }
     }
 
     #[test]
-    fn threads_are_summed_and_every_call_has_one_outcome() {
-        let calls = Calls::new(methods(), true);
-        let count = |thread: &ThreadCalls, result: Option<Result<Bytes, Status>>| {
-            let running = thread.begin(thread.find(PUT), None, Instant::now());
-            running.received(10);
+    fn sums_threads_and_records_one_status_per_call() {
+        let calls = CallMetrics::new(methods(), true);
+        let count = |thread: &ThreadCallMetrics, result: Option<Result<Bytes, Status>>| {
+            let in_flight = thread.start_call(thread.find(PUT), None, Instant::now());
+            in_flight.record_request(10);
             if let Some(result) = result {
-                running.answered(&result, Duration::from_millis(1));
+                in_flight.finish_unary(&result, Duration::from_millis(1));
             }
         };
-        let one = calls.thread();
-        count(&one, Some(Ok("1234".into())));
-        count(&one, Some(Err(Status::new(Code::Unavailable, "no leader"))));
+        let thread = calls.register_thread();
+        count(&thread, Some(Ok("1234".into())));
+        count(&thread, Some(Err(Status::new(Code::Unavailable, "no leader"))));
         std::thread::scope(|scope| {
-            scope.spawn(|| count(&calls.thread(), None));
+            scope.spawn(|| count(&calls.register_thread(), None));
         });
         let put = totals(&calls, PUT);
         assert_eq!((put.started, put.handled.iter().sum::<u64>()), (3, 3));
-        let of = |code: Code| put.handled[code as usize];
-        assert_eq!((of(Code::Ok), of(Code::Unavailable), of(Code::Cancelled)), (1, 1, 1));
+        let handled = |code: Code| put.handled[code as usize];
+        assert_eq!(
+            (handled(Code::Ok), handled(Code::Unavailable), handled(Code::Cancelled)),
+            (1, 1, 1)
+        );
         assert_eq!((put.bytes_received, put.bytes_sent, put.messages_sent), (30, 4, 1));
         assert_eq!(put.latencies.iter().sum::<u64>(), 3);
     }
 
     #[test]
-    fn a_call_dropped_after_its_time_is_late_and_one_before_was_canceled() {
-        let calls = Calls::new(methods(), false);
-        let thread = calls.thread();
+    fn dropped_call_counts_as_canceled_or_timed_out() {
+        let calls = CallMetrics::new(methods(), false);
+        let thread = calls.register_thread();
         for timeout in [Duration::ZERO, Duration::from_secs(60)] {
-            drop(thread.begin(thread.find(WATCH), Some(timeout), Instant::now()));
+            drop(thread.start_call(thread.find(WATCH), Some(timeout), Instant::now()));
         }
         let watch = totals(&calls, WATCH);
         assert_eq!(watch.handled[Code::DeadlineExceeded as usize], 1);

@@ -11,18 +11,18 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use parking_lot::Mutex;
-use tripod_raft::{Distribution, Measured, Status};
+use tripod_raft::{Distribution, MetricsSnapshot, Status};
 use tripod_storage::command::AlarmKind;
 
 use super::{
-    calls::{CODES, Calls, LATENCY_BOUNDS_MS},
-    parts::{disk, upkeep, watches},
+    calls::{CODES, CallMetrics, LATENCY_BOUNDS_MS},
+    components::{disk, maintenance, watches},
     process,
-    text::{NANO, Text},
+    text::{NANOS_PER_SEC, TextEncoder},
 };
 use crate::{
-    client::{Client, ClientReading},
-    net::transport::service::{Flow, MethodKind},
+    client::{Client, ClientStats},
+    net::transport::service::{MethodKind, RpcType},
     version,
 };
 
@@ -48,13 +48,13 @@ pub struct HealthCounts {
 
 impl HealthCounts {
     /// Counts an answer of `/health`.
-    pub fn note_health(&self, healthy: bool) {
+    pub fn record_health(&self, healthy: bool) {
         let counter = if healthy { &self.healthy } else { &self.unhealthy };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a check of `/livez` or `/readyz`.
-    pub fn note_check(&self, probe: &'static str, check: &'static str, passed: bool) {
+    pub fn record_check(&self, probe: &'static str, check: &'static str, passed: bool) {
         let mut checks = self.checks.lock();
         let counts = checks.entry((probe, check)).or_default();
         counts.successes += u64::from(passed);
@@ -65,33 +65,33 @@ impl HealthCounts {
 
 /// What metrics are read from. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct MetricsSource {
     /// The member.
     pub client: Client,
     /// gRPC calls of all threads.
-    pub calls: Arc<Calls>,
+    pub calls: Arc<CallMetrics>,
     /// Health checks of all threads.
     pub health: Arc<HealthCounts>,
     /// Client connections open.
     pub connections: Arc<AtomicUsize>,
 }
 
-impl Source {
+impl MetricsSource {
     /// All metrics now. Blocks for reading `/proc`, and briefly for the state's lock.
     #[must_use]
     pub fn render(&self) -> String {
-        let mut text = Text::default();
+        let mut text = TextEncoder::default();
         let status = self.client.node().status();
-        let measured = self.client.node().measured();
-        let reading = self.client.reading();
-        self.server(&mut text, &status, &measured);
-        self.store(&mut text, reading);
-        watches(&mut text, reading);
-        disk(&mut text, &measured);
-        upkeep(&mut text, self.client.upkeep());
-        self.peers(&mut text, &status, &measured);
+        let raft_metrics = self.client.node().metrics_snapshot();
+        let stats = self.client.stats();
+        self.server(&mut text, &status, &raft_metrics);
+        self.store(&mut text, stats);
+        watches(&mut text, stats);
+        disk(&mut text, &raft_metrics);
+        maintenance(&mut text, self.client.maintenance_metrics());
+        self.peers(&mut text, &status, &raft_metrics);
         self.sites(&mut text);
-        self.ours(&mut text, &status, &measured, reading);
+        self.tripod_specific(&mut text, &status, &raft_metrics, stats);
         self.grpc(&mut text);
         process::families(&mut text);
         text.finish()
@@ -99,14 +99,14 @@ impl Source {
 
     /// [`Self::render`], packed with gzip: a scrape is mostly names.
     #[must_use]
-    pub fn render_packed(&self) -> Vec<u8> {
-        let mut packing = GzEncoder::new(Vec::new(), Compression::fast());
+    pub fn render_gzip(&self) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         // Writing to memory does not fail.
-        let _ = packing.write_all(self.render().as_bytes());
-        packing.finish().unwrap_or_default()
+        let _ = encoder.write_all(self.render().as_bytes());
+        encoder.finish().unwrap_or_default()
     }
 
-    fn server(&self, text: &mut Text, status: &Status, measured: &Measured) {
+    fn server(&self, text: &mut TextEncoder, status: &Status, raft_metrics: &MetricsSnapshot) {
         let counters = self.client.node().metrics();
         let id = format!("{:x}", self.client.identity().member_id);
         let minor = version::ETCD.rsplit_once('.').map_or(version::ETCD, |(minor, _)| minor);
@@ -132,14 +132,18 @@ impl Source {
             "version",
             version::TRIPOD,
         );
-        let live = self.client.node().live_leader();
-        let is_leader = live == Some(status.node_id);
+        let leader = self.client.node().live_leader();
+        let is_leader = leader == Some(status.node_id);
         text.gauge(
             "etcd_server_has_leader",
             "1 where a leader is known that lives.",
-            u8::from(live.is_some()),
+            u8::from(leader.is_some()),
         );
-        text.gauge("etcd_server_is_leader", "1 on the leader.", u8::from(is_leader));
+        text.gauge(
+            "etcd_server_is_leader",
+            "Whether this member is the leader.",
+            u8::from(is_leader),
+        );
         text.gauge(
             "etcd_server_is_learner",
             "1 on a member without a vote.",
@@ -163,7 +167,7 @@ impl Source {
         text.gauge(
             "etcd_server_proposals_pending",
             "Proposals made here and not answered yet.",
-            measured.proposals_pending,
+            raft_metrics.proposals_pending,
         );
         text.counter(
             "etcd_server_proposals_failed_total",
@@ -173,30 +177,30 @@ impl Source {
         text.counter(
             "etcd_server_slow_apply_total",
             "Log entries whose applying took longer than --warning-apply-duration.",
-            measured.slow_applies,
+            raft_metrics.slow_applies,
         );
         text.counter(
             "etcd_server_slow_read_indexes_total",
             "Confirmations for linearizable reads that failed or came too late, and were repeated.",
-            measured.slow_reads,
+            raft_metrics.slow_reads,
         );
         text.counter(
             "etcd_server_read_indexes_failed_total",
             "Groups of linearizable reads given up.",
-            measured.failed_reads,
+            raft_metrics.failed_reads,
         );
         text.gauge(
             "etcd_server_snapshot_apply_in_progress_total",
             "1 while a snapshot from the leader is being installed.",
-            u8::from(measured.installing_snapshot),
+            u8::from(raft_metrics.installing_snapshot),
         );
-        let whole_entry = [("version", "v3"), ("op", "entry"), ("success", "true")];
+        let entry_labels = [("version", "v3"), ("op", "entry"), ("success", "true")];
         text.family(
             "etcd_server_apply_duration_seconds",
             "histogram",
             "Applying one log entry, which holds all requests of a moment.",
         )
-        .histogram(&whole_entry, &measured.apply, NANO, APPLY_FIRST_NS);
+        .histogram(&entry_labels, &raft_metrics.apply, NANOS_PER_SEC, APPLY_FIRST_NS);
         text.gauge(
             "etcd_server_quota_backend_bytes",
             "Quota of the database in bytes; 0: none.",
@@ -234,19 +238,19 @@ impl Source {
         }
     }
 
-    fn store(&self, text: &mut Text, reading: ClientReading) {
+    fn store(&self, text: &mut TextEncoder, stats: ClientStats) {
         // Refused to nobody: the client acts for the member itself.
         let status = self.client.status().map(|(_, status)| status).unwrap_or_default();
         let (counts, keys, leases, cached, revision, compacted, auth_revision) = {
-            let machine = self.client.node().state().read();
+            let state = self.client.node().state().read();
             (
-                machine.counts(),
-                machine.live_keys_count(),
-                machine.leases_count(),
-                machine.cached_bytes(),
-                machine.revision(),
-                machine.compact_revision(),
-                machine.auth_revision(),
+                state.counters(),
+                state.live_keys_count(),
+                state.leases_count(),
+                state.cached_bytes(),
+                state.revision(),
+                state.compact_revision(),
+                state.auth_revision(),
             )
         };
         text.gauge(
@@ -272,7 +276,7 @@ impl Source {
         text.counter(
             "etcd_mvcc_range_total",
             "Ranges answered or applied.",
-            counts.ranges + reading.ranges,
+            counts.ranges + stats.ranges,
         );
         text.counter(
             "etcd_mvcc_txn_total",
@@ -316,7 +320,7 @@ impl Source {
             "Leases ended because their time was over.",
             counts.leases_expired,
         );
-        text.gauge("tripod_leases", "Leases now.", leases);
+        text.gauge("tripod_leases", "Current number of leases.", leases);
         text.gauge(
             "tripod_cached_bytes",
             "Bytes of current keys and values held in memory.",
@@ -334,24 +338,24 @@ impl Source {
     }
 
     /// With samples on the leader of a cluster over several sites, and where the home site is silent.
-    fn sites(&self, text: &mut Text) {
+    fn sites(&self, text: &mut TextEncoder) {
         let losses = self.client.site_losses();
         let help = "Acknowledged writes that only this site has on disk.";
         let mut family = text.family("tripod_site_loss_writes", "gauge", help);
-        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lack.writes));
+        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.writes));
         let help = "Bytes of these writes in the log.";
         let mut family = text.family("tripod_site_loss_bytes", "gauge", help);
-        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lack.bytes));
+        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.bytes));
         let help = "Age of the first of these writes.";
         let mut family = text.family("tripod_site_loss_seconds", "gauge", help);
         losses
             .iter()
-            .for_each(|loss| family.sample(&[("site", &loss.site)], loss.lack.since.as_secs_f64()));
+            .for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.age.as_secs_f64()));
     }
 
-    fn peers(&self, text: &mut Text, status: &Status, measured: &Measured) {
-        let own = format!("{:x}", status.node_id);
-        let peers: Vec<_> = measured.peers.iter().map(|p| (format!("{:x}", p.id), p)).collect();
+    fn peers(&self, text: &mut TextEncoder, status: &Status, raft_metrics: &MetricsSnapshot) {
+        let local_id = format!("{:x}", status.node_id);
+        let peers: Vec<_> = raft_metrics.peers.iter().map(|p| (format!("{:x}", p.id), p)).collect();
         let mut family =
             text.family("etcd_network_peer_sent_bytes_total", "counter", "Bytes sent to a peer.");
         for (id, peer) in &peers {
@@ -379,12 +383,15 @@ impl Source {
             "1 where the peer answered the last probe.",
         );
         for (id, peer) in &peers {
-            family.sample(&[("Local", &own), ("Remote", id)], u8::from(peer.reachable));
+            family.sample(&[("Local", &local_id), ("Remote", id)], u8::from(peer.reachable));
         }
-        let mut family =
-            text.family("etcd_network_known_peers", "gauge", "1 for each member, this one too.");
+        let mut family = text.family(
+            "etcd_network_known_peers",
+            "gauge",
+            "1 for each member, including this one.",
+        );
         for id in status.members.keys() {
-            family.sample(&[("Local", &own), ("Remote", &format!("{id:x}"))], 1);
+            family.sample(&[("Local", &local_id), ("Remote", &format!("{id:x}"))], 1);
         }
         let mut family = text.family(
             "etcd_network_peer_round_trip_time_seconds",
@@ -392,37 +399,52 @@ impl Source {
             "Time from a probe to its answer, the turn of the peer's consensus thread included.",
         );
         for (id, peer) in &peers {
-            family.histogram(&[("To", id)], &peer.round_trip, NANO, 0);
+            family.histogram(&[("To", id)], &peer.round_trip, NANOS_PER_SEC, 0);
         }
     }
 
-    fn ours(&self, text: &mut Text, status: &Status, measured: &Measured, reading: ClientReading) {
+    fn tripod_specific(
+        &self,
+        text: &mut TextEncoder,
+        status: &Status,
+        raft_metrics: &MetricsSnapshot,
+        stats: ClientStats,
+    ) {
         let counters = self.client.node().metrics();
         text.gauge("tripod_raft_term", "Raft term.", status.term);
         let mut members = text.family("tripod_members", "gauge", "Members by role.");
         let learners = status.members.values().filter(|member| member.is_learner).count();
         members.sample(&[("role", "voter")], status.members.len() - learners);
         members.sample(&[("role", "learner")], learners);
-        text.counter("tripod_proposals_total", "Proposals made here.", counters.proposals);
+        text.counter(
+            "tripod_proposals_total",
+            "Proposals submitted by this member.",
+            counters.proposals,
+        );
         text.counter(
             "tripod_forwarded_batches_total",
             "Batches of proposals sent to the leader.",
             counters.forwarded,
         );
-        let sizes = &measured.batch_commands;
-        text.family("tripod_batch_commands", "histogram", "Proposals in a batch made here.")
+        let sizes = &raft_metrics.batch_commands;
+        text.family("tripod_batch_commands", "histogram", "Proposals per batch on this member.")
             .histogram(&[], sizes, 1.0, 0);
-        text.seconds("tripod_apply_seconds", "Applying one log entry.", &measured.apply, 0);
+        text.seconds(
+            "tripod_apply_seconds",
+            "Time to apply one log entry.",
+            &raft_metrics.apply,
+            0,
+        );
         text.seconds(
             "tripod_wal_sync_seconds",
             "Syncs of the write-ahead log, in finer steps than etcd's.",
-            &measured.wal_sync,
+            &raft_metrics.wal_sync,
             0,
         );
         text.seconds(
             "tripod_engine_sync_seconds",
             "Syncs of the engine.",
-            &measured.engine_sync,
+            &raft_metrics.engine_sync,
             0,
         );
         text.gauge(
@@ -433,12 +455,12 @@ impl Source {
         text.gauge(
             "tripod_flush_pending_bytes",
             "Bytes applied and not in the engine yet.",
-            measured.flush_pending_bytes,
+            raft_metrics.flush_pending_bytes,
         );
         text.gauge(
             "tripod_flush_lag_entries",
             "Log entries applied and not durable in the engine yet; the log keeps them.",
-            measured.flush_lag_entries,
+            raft_metrics.flush_lag_entries,
         );
         text.counter(
             "tripod_read_index_reads_total",
@@ -453,7 +475,7 @@ impl Source {
         text.counter(
             "tripod_sole_voter_reads_total",
             "Linearizable reads that a sole voter answered without a confirmation.",
-            measured.sole_voter_reads,
+            raft_metrics.sole_voter_reads,
         );
         text.counter(
             "tripod_snapshots_sent_total",
@@ -468,12 +490,12 @@ impl Source {
         text.counter(
             "tripod_peers_refused_total",
             "Peer connections refused or closed for a fault.",
-            counters.peers_refused,
+            counters.peers_rejected,
         );
         text.gauge(
             "tripod_watch_lag_revisions",
             "Revisions that the slowest thread has yet to look at for its watchers.",
-            reading.watch.lag,
+            stats.watch.lag,
         );
         text.gauge(
             "tripod_client_connections",
@@ -482,7 +504,7 @@ impl Source {
         );
     }
 
-    fn grpc(&self, text: &mut Text) {
+    fn grpc(&self, text: &mut TextEncoder) {
         let mut family = text.family(
             "etcd_server_client_requests_total",
             "counter",
@@ -497,11 +519,11 @@ impl Source {
         let labels: Vec<[(&str, &str); 3]> = totals
             .iter()
             .map(|(method, _)| {
-                let flow = match method.flow {
-                    Flow::Unary => "unary",
-                    Flow::ClientStream => "client_stream",
-                    Flow::ServerStream => "server_stream",
-                    Flow::BidiStream => "bidi_stream",
+                let flow = match method.rpc_type {
+                    RpcType::Unary => "unary",
+                    RpcType::ClientStream => "client_stream",
+                    RpcType::ServerStream => "server_stream",
+                    RpcType::BidiStream => "bidi_stream",
                 };
                 [
                     ("grpc_method", &*method.name),
@@ -510,9 +532,10 @@ impl Source {
                 ]
             })
             .collect();
-        let all = || labels.iter().zip(totals.iter().map(|(_, totals)| totals));
-        let sum =
-            |count: fn(&super::calls::Totals) -> u64| all().map(|(_, t)| count(t)).sum::<u64>();
+        let per_method = || labels.iter().zip(totals.iter().map(|(_, totals)| totals));
+        let sum = |count: fn(&super::calls::Totals) -> u64| {
+            per_method().map(|(_, t)| count(t)).sum::<u64>()
+        };
         text.counter(
             "etcd_network_client_grpc_received_bytes_total",
             "Bytes of messages from gRPC clients, the JSON gateway included.",
@@ -523,16 +546,16 @@ impl Source {
             "Bytes of messages to gRPC clients, the JSON gateway included.",
             sum(|t| t.bytes_sent),
         );
-        let mut family = text.family("grpc_server_started_total", "counter", "Calls begun.");
-        all().for_each(|(labels, totals)| family.sample(labels, totals.started));
+        let mut family = text.family("grpc_server_started_total", "counter", "Calls started.");
+        per_method().for_each(|(labels, totals)| family.sample(labels, totals.started));
         let mut family =
             text.family("grpc_server_msg_received_total", "counter", "Messages received.");
-        all().for_each(|(labels, totals)| family.sample(labels, totals.messages_received));
+        per_method().for_each(|(labels, totals)| family.sample(labels, totals.messages_received));
         let mut family = text.family("grpc_server_msg_sent_total", "counter", "Messages sent.");
-        all().for_each(|(labels, totals)| family.sample(labels, totals.messages_sent));
+        per_method().for_each(|(labels, totals)| family.sample(labels, totals.messages_sent));
         let mut family =
-            text.family("grpc_server_handled_total", "counter", "Calls ended, by outcome.");
-        for ([method, service, flow], totals) in all() {
+            text.family("grpc_server_handled_total", "counter", "Calls completed, by status code.");
+        for ([method, service, flow], totals) in per_method() {
             for (code, count) in CODES.iter().zip(totals.handled) {
                 family.sample(&[("grpc_code", code), *method, *service, *flow], count);
             }
@@ -545,14 +568,14 @@ impl Source {
             "histogram",
             "Time from a call's beginning to its end.",
         );
-        for (labels, totals) in all() {
+        for (labels, totals) in per_method() {
             let buckets = LATENCY_BOUNDS_MS.iter().map(|ms| ms * 1_000_000);
-            let read = Distribution {
+            let distribution = Distribution {
                 buckets: buckets.zip(totals.latencies).collect(),
-                above: totals.latencies[LATENCY_BOUNDS_MS.len()],
+                overflow: totals.latencies[LATENCY_BOUNDS_MS.len()],
                 sum: totals.latency_sum_ns,
             };
-            family.histogram(labels, &read, NANO, 0);
+            family.histogram(labels, &distribution, NANOS_PER_SEC, 0);
         }
     }
 }

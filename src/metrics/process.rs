@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use super::text::Text;
+use super::text::TextEncoder;
 
 /// Units of CPU time in a second: `USER_HZ`, which Linux fixes for programs.
 const TICKS_PER_S: f64 = 100.0;
@@ -76,7 +76,7 @@ impl Times {
     /// Reads a `stat` line; fields are counted behind the name.
     fn parse(stat: &str) -> Option<Self> {
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-        let number = |at: usize| fields.get(at)?.parse::<f64>().ok();
+        let number = |index: usize| fields.get(index)?.parse::<f64>().ok();
         let (user, system, started) = (number(11)?, number(12)?, number(19)?);
         Some(Self { cpu_s: (user + system) / TICKS_PER_S, started_s: started / TICKS_PER_S })
     }
@@ -101,45 +101,50 @@ fn limit(limits: &str, name: &str) -> Option<u64> {
 }
 
 /// What Prometheus calls a process, and its threads.
-pub(super) fn families(text: &mut Text) {
+pub(super) fn families(text: &mut TextEncoder) {
     let process = Process::read();
     let mut number = |name, kind, help, value: Option<String>| {
         if let Some(value) = value {
             text.family(name, kind, help).sample(&[], value);
         }
     };
-    let whole = |value: Option<u64>| value.map(|value| value.to_string());
-    let part = |value: Option<f64>| value.map(|value| value.to_string());
-    number("process_cpu_seconds_total", "counter", "CPU time of the process.", part(process.cpu_s));
+    let integer = |value: Option<u64>| value.map(|value| value.to_string());
+    let float = |value: Option<f64>| value.map(|value| value.to_string());
+    number(
+        "process_cpu_seconds_total",
+        "counter",
+        "CPU time of the process.",
+        float(process.cpu_s),
+    );
     number(
         "process_start_time_seconds",
         "gauge",
         "Start of the process, in Unix time.",
-        part(process.started_unix_s),
+        float(process.started_unix_s),
     );
     number(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory.",
-        whole(process.resident_bytes),
+        integer(process.resident_bytes),
     );
     number(
         "process_virtual_memory_bytes",
         "gauge",
         "Virtual memory.",
-        whole(process.virtual_bytes),
+        integer(process.virtual_bytes),
     );
     number(
         "process_virtual_memory_max_bytes",
         "gauge",
         "Limit of virtual memory; 2^64-1: none.",
-        whole(process.virtual_max_bytes),
+        integer(process.virtual_max_bytes),
     );
-    number("process_open_fds", "gauge", "Open file descriptors.", whole(process.fds_open));
-    number("process_max_fds", "gauge", "Limit of open file descriptors.", whole(process.fds_max));
-    number("os_fd_used", "gauge", "Open file descriptors.", whole(process.fds_open));
-    number("os_fd_limit", "gauge", "Limit of open file descriptors.", whole(process.fds_max));
-    number("tripod_threads", "gauge", "Threads of the process.", whole(process.threads));
+    number("process_open_fds", "gauge", "Open file descriptors.", integer(process.fds_open));
+    number("process_max_fds", "gauge", "Limit of open file descriptors.", integer(process.fds_max));
+    number("os_fd_used", "gauge", "Open file descriptors.", integer(process.fds_open));
+    number("os_fd_limit", "gauge", "Limit of open file descriptors.", integer(process.fds_max));
+    number("tripod_threads", "gauge", "Threads of the process.", integer(process.threads));
     let threads = thread_cpu_s();
     if !threads.is_empty() {
         let mut family = text.family(
@@ -158,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_behind_a_name_with_spaces_and_parentheses() {
+    fn parses_stat_with_parentheses_in_name() {
         let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 13 14 15 16 17 18 3000 20 21";
         assert_eq!(Times::parse(stat), Some(Times { cpu_s: 2.0, started_s: 30.0 }));
         assert_eq!(thread_name(stat), Some("a) b (c"));
@@ -166,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_sizes_have_units() {
+    fn parses_limits_and_sizes() {
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax open files   1024   4096   files\nMax address space  unlimited  unlimited  bytes\n";
         assert_eq!(limit(limits, "Max open files"), Some(1024));
         assert_eq!(limit(limits, "Max address space"), Some(u64::MAX));

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde_json::json;
 
 use super::{
-    families::Source,
+    families::MetricsSource,
     process::{self, Process},
 };
 
@@ -15,7 +15,7 @@ const REPORTS: [(&str, &str); 2] = [
     ("heap", "memory of the process, and what the store holds in it"),
 ];
 
-impl Source {
+impl MetricsSource {
     /// Variables as etcd names them, without the command line (it is not ours where the member
     /// is part of another program) and without Go's memory statistics.
     #[must_use]
@@ -57,8 +57,8 @@ impl Source {
         };
         match name {
             "index" => {
-                for (name, says) in REPORTS {
-                    line(&format!("/debug/pprof/{name}"), &says);
+                for (name, description) in REPORTS {
+                    line(&format!("/debug/pprof/{name}"), &description);
                 }
                 line(
                     "perf record -p PID",

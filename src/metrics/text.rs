@@ -14,7 +14,7 @@ pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// A document under construction.
 #[derive(Debug, Default)]
-pub(super) struct Text(String);
+pub(super) struct TextEncoder(String);
 
 /// A family whose samples are being written.
 pub(super) struct Family<'a> {
@@ -22,7 +22,7 @@ pub(super) struct Family<'a> {
     name: &'static str,
 }
 
-impl Text {
+impl TextEncoder {
     /// Begins a family. `kind` is `counter`, `gauge` or `histogram`.
     pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
         let help = help.replace('\\', "\\\\").replace('\n', "\\n");
@@ -46,10 +46,10 @@ impl Text {
         &mut self,
         name: &'static str,
         help: &str,
-        read: &Distribution,
+        distribution: &Distribution,
         first_ns: u64,
     ) {
-        self.family(name, "histogram", help).histogram(&[], read, NANO, first_ns);
+        self.family(name, "histogram", help).histogram(&[], distribution, NANOS_PER_SEC, first_ns);
     }
 
     /// The document.
@@ -59,7 +59,7 @@ impl Text {
 }
 
 /// Seconds in a nanosecond, as a divisor.
-pub(super) const NANO: f64 = 1e9;
+pub(super) const NANOS_PER_SEC: f64 = 1e9;
 
 /// Writing to a string does not fail.
 fn put(out: &mut String, text: std::fmt::Arguments<'_>) {
@@ -77,42 +77,42 @@ impl Family<'_> {
     pub(super) fn histogram(
         &mut self,
         labels: Labels<'_>,
-        read: &Distribution,
+        distribution: &Distribution,
         unit: f64,
         first: u64,
     ) {
         let mut count = 0;
-        for (bound, more) in &read.buckets {
-            count += more;
+        for (bound, bucket_count) in &distribution.buckets {
+            count += bucket_count;
             if *bound >= first {
                 let bound = (*bound as f64 / unit).to_string();
                 self.line("_bucket", labels, Some(&bound), &count);
             }
         }
-        count += read.above;
+        count += distribution.overflow;
         self.line("_bucket", labels, Some("+Inf"), &count);
-        self.line("_sum", labels, None, &(read.sum as f64 / unit));
+        self.line("_sum", labels, None, &(distribution.sum as f64 / unit));
         self.line("_count", labels, None, &count);
     }
 
     fn line(&mut self, suffix: &str, labels: Labels<'_>, bound: Option<&str>, value: &dyn Display) {
         put(self.out, format_args!("{}{suffix}", self.name));
         let labels = labels.iter().copied().chain(bound.map(|bound| ("le", bound)));
-        let mut before = '{';
+        let mut separator = '{';
         for (name, value) in labels {
-            put(self.out, format_args!("{before}{name}=\""));
+            put(self.out, format_args!("{separator}{name}=\""));
             escape(self.out, value);
             self.out.push('"');
-            before = ',';
+            separator = ',';
         }
-        let close = if before == ',' { "}" } else { "" };
+        let close = if separator == ',' { "}" } else { "" };
         put(self.out, format_args!("{close} {value}\n"));
     }
 }
 
 fn escape(out: &mut String, value: &str) {
-    for letter in value.chars() {
-        match letter {
+    for character in value.chars() {
+        match character {
             '\\' => out.push_str("\\\\"),
             '"' => out.push_str("\\\""),
             '\n' => out.push_str("\\n"),
@@ -126,8 +126,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_escaped_and_a_family_has_help_and_type() {
-        let mut text = Text::default();
+    fn writes_metadata_and_escapes_labels() {
+        let mut text = TextEncoder::default();
         let mut family = text.family("a_total", "counter", "one\ntwo \\");
         family.sample(&[], 1);
         family.sample(&[("x", "a\"b\\c\nd"), ("y", "")], 2.5);
@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn buckets_are_cumulative_and_fine_ones_may_be_left_out() {
-        let read = Distribution {
+    fn writes_cumulative_buckets_from_first_bound() {
+        let distribution = Distribution {
             buckets: vec![(500_000, 1), (1_000_000, 2), (2_000_000, 0)],
-            above: 4,
+            overflow: 4,
             sum: 1_500_000_000,
         };
-        let mut text = Text::default();
-        text.seconds("s", "h", &read, 1_000_000);
+        let mut text = TextEncoder::default();
+        text.seconds("s", "h", &distribution, 1_000_000);
         assert_eq!(
             text.finish(),
             "# HELP s h\n# TYPE s histogram\ns_bucket{le=\"0.001\"} 3\ns_bucket{le=\"0.002\"} 3\n\

@@ -18,12 +18,12 @@
 //!   timeout.
 
 mod admission;
-mod file;
 mod listener;
 mod socket;
 mod split;
 #[cfg(test)]
 mod tests;
+mod unix;
 mod worker;
 
 use std::{
@@ -37,16 +37,16 @@ use std::{
 };
 
 use admission::Admission;
-pub use file::SocketFile;
-pub(crate) use file::listen_at_file;
 use futures::future::LocalBoxFuture;
 pub(crate) use listener::listen;
-pub use socket::{Address, Via};
+pub use socket::{Address, TcpOrUnix};
 use tokio::{
     runtime::Builder,
     sync::{mpsc, watch},
 };
 use tripod_raft::release_idle_memory;
+pub use unix::UnixSocketGuard;
+pub(crate) use unix::listen_unix;
 use worker::{Acceptor, Listener, Source, Target, Worker};
 
 use crate::net::{
@@ -65,11 +65,11 @@ pub const CONNECTIONS_MAX_DEFAULT: usize = 65_536;
 /// Files a member needs for its data and its peers; the rest is for clients.
 pub const FILES_RESERVED: usize = 512;
 /// Of all connections, those that one source address may have by default: 3 of 4.
-const SOURCE_SHARE: (usize, usize) = (3, 4);
+const PER_SOURCE_FRACTION: (usize, usize) = (3, 4);
 /// Connections served by the home thread by default: few, so that it stays free for its work.
 pub const HOME_CONNECTIONS_MAX_DEFAULT: usize = 4;
 /// Connections on the way from the acceptor to one thread.
-const HANDOVER_MAX: usize = 256;
+const HANDOFF_QUEUE_MAX: usize = 256;
 
 /// What answers the requests of one thread.
 pub struct Handlers {
@@ -108,7 +108,7 @@ pub enum Distribution {
 
 /// What a listener is for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Serves {
+pub enum Protocols {
     /// gRPC and HTTP.
     #[default]
     Both,
@@ -131,54 +131,54 @@ pub struct ListenerTls {
 
 /// One address of the client port.
 #[derive(Clone, Debug)]
-pub struct Listen {
+pub struct ListenerConfig {
     /// Where. Port 0 lets the system choose.
     pub address: Address,
     /// Encrypted; `None` is cleartext, and so is every socket file.
     pub tls: Option<ListenerTls>,
     /// What it is for.
-    pub serves: Serves,
+    pub protocols: Protocols,
 }
 
-impl Listen {
+impl ListenerConfig {
     /// Adds this to a list. An address that is there for cleartext and comes for TLS, or the other way
     /// round, is listened on once and takes both, as in etcd.
     pub fn add_to(self, list: &mut Vec<Self>) {
-        let is_twin = |other: &&mut Self| {
+        let is_counterpart = |other: &&mut Self| {
             other.address == self.address
                 && matches!(other.address, Address::Tcp(address) if address.port() != 0)
-                && other.serves == self.serves
+                && other.protocols == self.protocols
                 && other.tls.is_some() != self.tls.is_some()
         };
-        match list.iter_mut().find(is_twin) {
-            Some(twin) => {
-                let tls = twin.tls.take().or(self.tls);
-                twin.tls = tls.map(|tls| ListenerTls { is_optional: true, ..tls });
+        match list.iter_mut().find(is_counterpart) {
+            Some(existing) => {
+                let tls = existing.tls.take().or(self.tls);
+                existing.tls = tls.map(|tls| ListenerTls { is_optional: true, ..tls });
             }
             None => list.push(self),
         }
     }
 }
 
-impl From<SocketAddr> for Listen {
+impl From<SocketAddr> for ListenerConfig {
     /// Cleartext, for everything.
     fn from(address: SocketAddr) -> Self {
-        Self { address: address.into(), tls: None, serves: Serves::Both }
+        Self { address: address.into(), tls: None, protocols: Protocols::Both }
     }
 }
 
 /// What a connection inherits from its listener.
 #[derive(Clone, Debug)]
-struct Entrance {
+struct ListenerOptions {
     tls: Option<ListenerTls>,
-    serves: Serves,
+    protocols: Protocols,
 }
 
 /// Configuration of a front end.
 #[derive(Clone, Default)]
 pub struct Frontend {
     /// The client port.
-    pub listen: Vec<Listen>,
+    pub listen: Vec<ListenerConfig>,
     /// Worker threads; `None` is one per core. At most [`WORKERS_MAX`].
     pub workers: Option<NonZeroUsize>,
     /// Connections open at once; `None` is [`CONNECTIONS_MAX_DEFAULT`], or what the limit of open
@@ -253,9 +253,9 @@ impl Frontend {
             let bound = listener::bind(&listen.address, sockets, self.reuse_port)?;
             addresses.extend(bound.address);
             files.extend(bound.file);
-            let entrance = Entrance { tls: listen.tls.clone(), serves: listen.serves };
+            let options = ListenerOptions { tls: listen.tls.clone(), protocols: listen.protocols };
             for (list, socket) in listeners.iter_mut().zip(bound.listeners) {
-                list.push(Listener { socket, entrance: entrance.clone() });
+                list.push(Listener { socket, options: options.clone() });
             }
         }
         Ok(BoundFrontend { config: self, workers, addresses, files, listeners })
@@ -267,7 +267,7 @@ pub struct BoundFrontend {
     config: Frontend,
     workers: usize,
     addresses: Vec<SocketAddr>,
-    files: Vec<SocketFile>,
+    files: Vec<UnixSocketGuard>,
     listeners: Vec<Vec<Listener>>,
 }
 
@@ -293,14 +293,14 @@ impl BoundFrontend {
     /// # Errors
     /// [`Error::Start`]; threads already started are stopped.
     pub fn run(self, factory: HandlersFactory) -> Result<FrontendHandle, Error> {
-        let (shutdown, watcher) = watch::channel(false);
+        let (shutdown, shutdown_rx) = watch::channel(false);
         let connections_max =
             self.config.connections_max.unwrap_or_else(admission::connections_max);
-        let (part, whole) = SOURCE_SHARE;
+        let (numerator, denominator) = PER_SOURCE_FRACTION;
         let per_source_max = self
             .config
             .connections_per_source_max
-            .unwrap_or_else(|| (connections_max.saturating_mul(part) / whole).max(1));
+            .unwrap_or_else(|| (connections_max.saturating_mul(numerator) / denominator).max(1));
         let admission = Admission::new(connections_max, per_source_max);
         let mut handle = FrontendHandle {
             shutdown,
@@ -310,30 +310,30 @@ impl BoundFrontend {
             _files: self.files,
         };
         let drain_timeout = self.config.limits.drain_timeout;
-        let worker = |source, live| Worker {
+        let worker = |source, active| Worker {
             source,
-            live,
+            active,
             limits: self.config.limits.clone(),
             http1: self.config.http1.clone(),
             admission: Arc::clone(&admission),
             factory: Arc::clone(&factory),
-            shutdown: watcher.clone(),
+            shutdown: shutdown_rx.clone(),
         };
         let mut listeners = self.listeners.into_iter();
         let Distribution::Acceptor { home, home_connections_max } = self.config.distribution else {
-            for (number, listeners) in listeners.enumerate() {
+            for (index, listeners) in listeners.enumerate() {
                 let worker = worker(Source::Listeners(listeners), Arc::default());
-                handle.spawn(number, move || Box::pin(worker.run()))?;
+                handle.spawn(index, move || Box::pin(worker.run()))?;
             }
             return Ok(handle);
         };
         let mut targets = Vec::new();
         let mut sources = Vec::new();
         for _ in 0..self.workers + usize::from(home.is_some()) {
-            let (sender, receiver) = mpsc::channel(HANDOVER_MAX);
-            let live = Arc::new(AtomicUsize::new(0));
-            targets.push(Target { sender, live: Arc::clone(&live) });
-            sources.push(worker(Source::Handed(receiver), live));
+            let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_MAX);
+            let active = Arc::new(AtomicUsize::new(0));
+            targets.push(Target { sender, active: Arc::clone(&active) });
+            sources.push(worker(Source::Handoff(receiver), active));
         }
         let mut acceptor = Some(Acceptor {
             listeners: listeners.next().unwrap_or_default(),
@@ -341,24 +341,24 @@ impl BoundFrontend {
             home_connections_max,
             targets,
             admission: Arc::clone(&admission),
-            shutdown: watcher.clone(),
+            shutdown: shutdown_rx.clone(),
         });
         if let Some(home) = home
             && let Some(worker) = sources.pop()
         {
-            let (ended, home_ended) = std::sync::mpsc::sync_channel(1);
-            handle.home = Some((home_ended, drain_timeout + worker::DRAIN_GRACE));
+            let (done, home_done) = std::sync::mpsc::sync_channel(1);
+            handle.home = Some((home_done, drain_timeout + worker::DRAIN_GRACE));
             home(Box::new(move || {
                 Box::pin(async move {
                     worker.run().await;
-                    let _ = ended.try_send(());
+                    let _ = done.try_send(());
                 })
             }));
         }
-        for (number, worker) in sources.into_iter().enumerate() {
+        for (index, worker) in sources.into_iter().enumerate() {
             // The first worker accepts as well: it is rare and costs no thread.
             let acceptor = acceptor.take();
-            handle.spawn(number, move || {
+            handle.spawn(index, move || {
                 Box::pin(async move {
                     if let Some(acceptor) = acceptor {
                         tokio::task::spawn_local(acceptor.run());
@@ -379,7 +379,7 @@ pub struct FrontendHandle {
     home: Option<(std::sync::mpsc::Receiver<()>, Duration)>,
     addresses: Vec<SocketAddr>,
     /// Removed at the end.
-    _files: Vec<SocketFile>,
+    _files: Vec<UnixSocketGuard>,
 }
 
 impl FrontendHandle {
@@ -401,30 +401,30 @@ impl FrontendHandle {
     /// [`Error::Panicked`] for the first worker that did.
     pub fn join(mut self) -> Result<(), Error> {
         self.begin_shutdown();
-        let mut outcome = Ok(());
+        let mut result = Ok(());
         for (name, thread) in self.threads.drain(..) {
-            if thread.join().is_err() && outcome.is_ok() {
-                outcome = Err(Error::Panicked { name });
+            if thread.join().is_err() && result.is_ok() {
+                result = Err(Error::Panicked { name });
             }
         }
-        if let Some((ended, patience)) = self.home.take() {
+        if let Some((done, timeout)) = self.home.take() {
             // An error says that the thread is gone, or that its connections do not end.
-            let _ = ended.recv_timeout(patience);
+            let _ = done.recv_timeout(timeout);
         }
-        outcome
+        result
     }
 
     /// Starts one worker thread that runs `work` to its end.
     fn spawn(
         &mut self,
-        number: usize,
+        index: usize,
         work: impl FnOnce() -> LocalBoxFuture<'static, ()> + Send + 'static,
     ) -> Result<(), Error> {
-        let name = format!("tripod-front-{number}");
-        let start = |source| Error::Start { name: name.clone(), source };
+        let name = format!("tripod-front-{index}");
+        let start_error = |source| Error::Start { name: name.clone(), source };
         // A local runtime cannot change threads, so it is built on its own and says how it went.
         // Unlike a `LocalSet`, it wakes its tasks without a system call.
-        let (started, outcome) = std::sync::mpsc::sync_channel(1);
+        let (started, result) = std::sync::mpsc::sync_channel(1);
         let thread = thread::Builder::new().name(name.clone()).spawn(move || {
             let runtime = Builder::new_current_thread()
                 .enable_all()
@@ -440,9 +440,9 @@ impl FrontendHandle {
                 Err(error) => drop(started.send(Err(error))),
             }
         });
-        let thread = thread.map_err(start)?;
-        let outcome = outcome.recv().map_err(io::Error::other).flatten();
-        outcome.map_err(start)?;
+        let thread = thread.map_err(start_error)?;
+        let result = result.recv().map_err(io::Error::other).flatten();
+        result.map_err(start_error)?;
         self.threads.push((name.clone(), thread));
         Ok(())
     }

@@ -14,12 +14,14 @@ use std::{fmt::Debug, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
-use tripod_raft::{Error, Lane, Node, PeerIdentity, PeerProof, PeerStream, PeerTransport};
+use tripod_raft::{
+    Error, Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport, RaftNode,
+};
 
 use crate::net::{
-    frontend::SocketFile,
+    frontend::UnixSocketGuard,
     tls,
-    tls::{Acceptor, Connector, Dialed, Facts, Settings},
+    tls::{Acceptor, CertInfo, ClientStream, Connector, Settings},
 };
 
 /// Port of a peer URL that names none, as etcd.
@@ -29,12 +31,12 @@ const DEFAULT_PORT: u16 = 2380;
 const KEEPALIVE_PROBES: u32 = 3;
 /// A silent peer is asked after this part of the time it may be silent; then as often as the
 /// probes fit into the rest.
-const KEEPALIVE_IDLE_PART: u32 = 5;
+const KEEPALIVE_INTERVAL_DIVISOR: u32 = 5;
 /// TCP counts these times in whole seconds.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
 
 /// Pause after a failed accept (out of file descriptors, most likely).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How long a connection between peers may do nothing; zero is for ever. TCP itself keeps them:
 /// it asks a silent machine whether it is there, and counts how long sent bytes go unacknowledged.
@@ -53,7 +55,7 @@ impl Default for PeerTimeouts {
 }
 
 /// A secured stream, and what its other end has proved; nothing if it did not have to.
-pub type Accepted = (Box<dyn PeerStream>, Option<Arc<dyn PeerProof>>);
+pub type Accepted = (Box<dyn PeerStream>, Option<Arc<dyn PeerCertificate>>);
 
 /// What is put on top of a TCP connection between peers.
 pub trait PeerSecurity: Debug + Send + Sync + 'static {
@@ -104,7 +106,7 @@ impl PeerTls {
     pub fn new(settings: Settings, checks_membership: bool) -> Result<Self, tls::Error> {
         Ok(Self {
             acceptor: Arc::new(Acceptor::new(settings.clone())?),
-            connector: Arc::new(Connector::of_port(settings)?),
+            connector: Arc::new(Connector::for_peers(settings)?),
             checks_membership,
         })
     }
@@ -119,27 +121,28 @@ impl PeerSecurity for PeerTls {
         let (connector, host) = (Arc::clone(&self.connector), host.to_owned());
         Box::pin(async move {
             let stream = connector.connect(stream, &host).await?;
-            Ok(Box::new(Dialed(stream)) as Box<dyn PeerStream>)
+            Ok(Box::new(ClientStream(stream)) as Box<dyn PeerStream>)
         })
     }
 
     fn accept(&self, stream: TcpStream) -> BoxFuture<'static, io::Result<Accepted>> {
         let (acceptor, checks) = (Arc::clone(&self.acceptor), self.checks_membership);
         Box::pin(async move {
-            let shaken = acceptor.accept(stream).await.map_err(io::Error::other)?;
-            let proof = shaken.client.filter(|_| checks);
-            let proof = proof.map(|facts| Arc::new(Certificate(facts)) as Arc<dyn PeerProof>);
-            Ok((Box::new(shaken.stream) as Box<dyn PeerStream>, proof))
+            let session = acceptor.accept(stream).await.map_err(io::Error::other)?;
+            let certificate = session.client.filter(|_| checks);
+            let certificate =
+                certificate.map(|info| Arc::new(Certificate(info)) as Arc<dyn PeerCertificate>);
+            Ok((Box::new(session.stream) as Box<dyn PeerStream>, certificate))
         })
     }
 }
 
 /// A verified certificate as proof of who a peer is.
 #[derive(Debug)]
-struct Certificate(Facts);
+struct Certificate(CertInfo);
 
-impl PeerProof for Certificate {
-    fn owns(&self, host: &str) -> bool {
+impl PeerCertificate for Certificate {
+    fn is_valid_for(&self, host: &str) -> bool {
         self.0.has_host(host)
     }
 }
@@ -167,7 +170,7 @@ impl TcpTransport {
         };
         let (host, port) = host_and_port(url, scheme)?;
         let stream = TcpStream::connect((host, port)).await?;
-        tune(&stream, self.timeouts)?;
+        configure_socket(&stream, self.timeouts)?;
         security.connect(stream, host).await
     }
 }
@@ -179,19 +182,20 @@ impl PeerTransport for TcpTransport {
         _lane: Lane,
     ) -> BoxFuture<'a, io::Result<Box<dyn PeerStream>>> {
         Box::pin(async move {
-            let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "no peer URL");
+            let mut last_error = io::Error::new(io::ErrorKind::AddrNotAvailable, "no peer URL");
             // One network may be silent while another works.
-            let share = CONNECT_TIMEOUT / u32::try_from(urls.len().max(1)).unwrap_or(u32::MAX);
+            let timeout = CONNECT_TIMEOUT / u32::try_from(urls.len().max(1)).unwrap_or(u32::MAX);
             for url in urls {
-                match tokio::time::timeout(share, self.connect_one(url)).await {
+                match tokio::time::timeout(timeout, self.connect_one(url)).await {
                     Ok(Ok(stream)) => return Ok(stream),
-                    Ok(Err(error)) => last = error,
+                    Ok(Err(error)) => last_error = error,
                     Err(_) => {
-                        last = io::Error::new(io::ErrorKind::TimedOut, format!("{url} is silent"))
+                        last_error =
+                            io::Error::new(io::ErrorKind::TimedOut, format!("{url} is silent"))
                     }
                 }
             }
-            Err(last)
+            Err(last_error)
         })
     }
 }
@@ -204,15 +208,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// # Errors
 /// `InvalidInput` if it has another scheme or is no URL.
 fn host_and_port<'a>(url: &'a str, scheme: &str) -> io::Result<(&'a str, u16)> {
-    let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{url}: {what}"));
+    let invalid =
+        |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{url}: {reason}"));
     let rest = url
         .strip_prefix(scheme)
         .and_then(|rest| rest.strip_prefix("://"))
-        .ok_or_else(|| bad("unexpected scheme"))?;
+        .ok_or_else(|| invalid("unexpected scheme"))?;
     let authority = rest.split('/').next().unwrap_or(rest);
     let (host, port) = match authority.strip_prefix('[') {
         Some(v6) => {
-            let (host, after) = v6.split_once(']').ok_or_else(|| bad("unclosed bracket"))?;
+            let (host, after) = v6.split_once(']').ok_or_else(|| invalid("unclosed bracket"))?;
             (host, after.strip_prefix(':'))
         }
         None => match authority.split_once(':') {
@@ -221,17 +226,17 @@ fn host_and_port<'a>(url: &'a str, scheme: &str) -> io::Result<(&'a str, u16)> {
         },
     };
     if host.is_empty() {
-        return Err(bad("no host"));
+        return Err(invalid("no host"));
     }
     let port = match port {
         None => DEFAULT_PORT,
-        Some(port) => port.parse().map_err(|_| bad("bad port"))?,
+        Some(port) => port.parse().map_err(|_| invalid("bad port"))?,
     };
     Ok((host, port))
 }
 
 /// No delay for small frames; dead peers are noticed.
-fn tune(stream: &TcpStream, timeouts: PeerTimeouts) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream, timeouts: PeerTimeouts) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
     if !timeouts.write.is_zero() {
@@ -240,7 +245,7 @@ fn tune(stream: &TcpStream, timeouts: PeerTimeouts) -> io::Result<()> {
     if timeouts.read.is_zero() {
         return Ok(());
     }
-    let interval = (timeouts.read / KEEPALIVE_IDLE_PART).max(KEEPALIVE_MIN);
+    let interval = (timeouts.read / KEEPALIVE_INTERVAL_DIVISOR).max(KEEPALIVE_MIN);
     let idle = timeouts.read.saturating_sub(interval * KEEPALIVE_PROBES).max(KEEPALIVE_MIN);
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(idle)
@@ -255,7 +260,7 @@ pub enum PeerListener {
     /// A port, and what secures its connections.
     Tcp(std::net::TcpListener, Arc<dyn PeerSecurity>),
     /// A socket file, and its path.
-    Unix(std::os::unix::net::UnixListener, String, SocketFile),
+    Unix(std::os::unix::net::UnixListener, String, UnixSocketGuard),
 }
 
 /// Serves peers that connect to `listener` for as long as the member runs. The number of
@@ -263,21 +268,22 @@ pub enum PeerListener {
 ///
 /// # Errors
 /// [`Error`] if the member has stopped or the listener cannot be used.
-pub fn serve(node: &Node, listener: PeerListener, timeouts: PeerTimeouts) -> Result<(), Error> {
-    let of_task = node.clone();
+pub fn serve(node: &RaftNode, listener: PeerListener, timeouts: PeerTimeouts) -> Result<(), Error> {
+    let task_node = node.clone();
     let (listener, security) = match listener {
         PeerListener::Tcp(listener, security) => (listener, security),
         PeerListener::Unix(listener, path, file) => {
-            return node
-                .spawn_on_consensus(move || Box::pin(unix::accept(of_task, listener, path, file)));
+            return node.spawn_on_consensus(move || {
+                Box::pin(unix::accept(task_node, listener, path, file))
+            });
         }
     };
-    let prepare = |source| Error::Io { action: "use the peer listener".into(), source };
-    listener.set_nonblocking(true).map_err(prepare)?;
+    let io_error = |source| Error::Io { action: "use the peer listener".into(), source };
+    listener.set_nonblocking(true).map_err(io_error)?;
     node.spawn_on_consensus(move || {
         Box::pin(async move {
             match TcpListener::from_std(listener) {
-                Ok(listener) => accept(of_task, listener, security, timeouts).await,
+                Ok(listener) => accept(task_node, listener, security, timeouts).await,
                 Err(error) => tracing::error!(%error, "cannot serve peers"),
             }
         })
@@ -285,7 +291,7 @@ pub fn serve(node: &Node, listener: PeerListener, timeouts: PeerTimeouts) -> Res
 }
 
 async fn accept(
-    node: Node,
+    node: RaftNode,
     listener: TcpListener,
     security: Arc<dyn PeerSecurity>,
     timeouts: PeerTimeouts,
@@ -293,7 +299,7 @@ async fn accept(
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                if let Err(error) = tune(&stream, timeouts) {
+                if let Err(error) = configure_socket(&stream, timeouts) {
                     tracing::debug!(%address, %error, "peer connection is gone already");
                     continue;
                 }
@@ -302,21 +308,21 @@ async fn accept(
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a peer connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 async fn serve_one(
-    node: Node,
+    node: RaftNode,
     stream: TcpStream,
     address: SocketAddr,
     security: Arc<dyn PeerSecurity>,
 ) {
     match security.accept(stream).await {
-        Ok((stream, proof)) => {
-            let identity = PeerIdentity { address: address.to_string(), proof };
+        Ok((stream, certificate)) => {
+            let identity = PeerIdentity { address: address.to_string(), certificate };
             node.serve_peer(stream, identity).await;
         }
         // Said by the acceptor, with a limit on the lines.
@@ -329,7 +335,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_timeouts_of_peers_are_kept_by_their_sockets() {
+    async fn timeouts_map_to_socket_options() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let (seconds, second) = (Duration::from_secs, Duration::from_secs(1));
         // read, write; idle time, interval and patience with unacknowledged bytes
@@ -342,18 +348,18 @@ mod tests {
         for (read, write, want) in cases {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             let timeouts = PeerTimeouts { read: seconds(read), write: seconds(write) };
-            tune(&stream, timeouts).unwrap();
+            configure_socket(&stream, timeouts).unwrap();
             let socket = socket2::SockRef::from(&stream);
             assert_eq!(socket.keepalive().unwrap(), want.is_some(), "{timeouts:?}");
-            let Some((idle, interval, patience)) = want else { continue };
+            let Some((idle, interval, user_timeout)) = want else { continue };
             assert_eq!(socket.tcp_keepalive_time().unwrap(), idle, "{timeouts:?}");
             assert_eq!(socket.tcp_keepalive_interval().unwrap(), interval, "{timeouts:?}");
-            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(patience), "{timeouts:?}");
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(user_timeout), "{timeouts:?}");
         }
     }
 
     #[test]
-    fn peer_urls_give_host_and_port() {
+    fn parses_host_and_port() {
         let cases = [
             ("http://10.0.0.1:2380", Some(("10.0.0.1", 2380))),
             ("http://a.example:1/", Some(("a.example", 1))),

@@ -24,32 +24,32 @@
 //! Absent: TLS 1.1 and older, renegotiation, cipher suites without forward secrecy, OCSP.
 
 mod alert;
+mod cert_info;
 mod client;
 mod crl;
-mod facts;
 mod files;
 mod generate;
 mod half_open;
 mod rejections;
+mod reload;
 mod server;
 mod suites;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod version1;
-mod watched;
+mod x509_v1;
 
 use std::path::PathBuf;
 
-pub use alert::Dialed;
+pub use alert::ClientStream;
+pub use cert_info::{CertInfo, read_cert_info};
 pub use client::{Connector, Trust};
 pub use crl::revoked_serials;
-pub use facts::{Facts, read_facts};
-pub use generate::{Authority, Issued, Subject, self_signed};
+pub use generate::{CertKeyPair, CertificateAuthority, Subject, self_signed};
 pub use half_open::HANDSHAKES_MAX;
+pub use reload::RELOAD_INTERVAL;
 pub use server::{Acceptor, HANDSHAKE_TIMEOUT, Handshake, HandshakeError};
 pub use suites::{Versions, check_cipher_suites};
-pub use watched::RELOAD_INTERVAL;
 
 /// Whose connections a port takes, for the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct Settings {
     /// a certificate, as in etcd.
     pub trusted_ca_file: PathBuf,
     /// Clients may come without a certificate; one that is shown must still be good.
-    pub client_certificates_are_optional: bool,
+    pub client_cert_optional: bool,
     /// Revoked certificates, PEM or DER.
     pub crl_file: PathBuf,
     /// Common names of which a client certificate must have one; empty is any.
@@ -111,12 +111,12 @@ pub enum Error {
         source: std::io::Error,
     },
     /// A file holds something else.
-    #[error("{}: {why}", path.display())]
+    #[error("{}: {reason}", path.display())]
     File {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// Settings that cannot work together.
     #[error("{0}")]

@@ -11,7 +11,7 @@ use crate::{
     config::{Config, Url},
     net::{
         frontend,
-        frontend::{Address, Distribution, Frontend, Listen, ListenerTls, Serves},
+        frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
         transport::h2,
     },
 };
@@ -20,29 +20,34 @@ use crate::{
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Where clients are listened for. URLs for HTTP alone leave the others to gRPC.
-fn client_listeners(config: &Config, tls: Option<&ListenerTls>) -> Result<Vec<Listen>, StartError> {
+fn client_listeners(
+    config: &Config,
+    tls: Option<&ListenerTls>,
+) -> Result<Vec<ListenerConfig>, StartError> {
     let is_split = !config.listen_client_http_urls.is_empty();
-    let grpc = if is_split { Serves::Grpc } else { Serves::Both };
+    let grpc = if is_split { Protocols::Grpc } else { Protocols::Both };
     let all = config.listen_client_urls.iter().map(|url| (url, grpc));
-    let http = config.listen_client_http_urls.iter().map(|url| (url, Serves::Http));
+    let http = config.listen_client_http_urls.iter().map(|url| (url, Protocols::Http));
     let mut listen = Vec::new();
     for (url, serves) in all.chain(http) {
         let tls = tls.filter(|_| url.scheme().is_secure()).cloned();
-        Listen { address: address_of(url)?, tls, serves }.add_to(&mut listen);
+        ListenerConfig { address: resolve_listen_url(url)?, tls, protocols: serves }
+            .add_to(&mut listen);
     }
     Ok(listen)
 }
 
 /// Where a URL has a member listen. Of a name with addresses of both kinds, that of IPv4.
-pub(super) fn address_of(url: &Url) -> Result<Address, StartError> {
+pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
     if url.scheme().is_unix() {
-        return Ok(Address::File(url.host().into()));
+        return Ok(Address::Unix(url.host().into()));
     }
-    let failed = |source| StartError::Io { action: format!("resolve {url}"), source };
-    let found: Vec<SocketAddr> = url.authority().to_socket_addrs().map_err(failed)?.collect();
-    let best = found.iter().find(|address| address.is_ipv4()).or(found.first());
+    let resolve_error = |source| StartError::Io { action: format!("resolve {url}"), source };
+    let resolved: Vec<SocketAddr> =
+        url.authority().to_socket_addrs().map_err(resolve_error)?.collect();
+    let best = resolved.iter().find(|address| address.is_ipv4()).or(resolved.first());
     best.map(|address| Address::Tcp(*address))
-        .ok_or_else(|| failed(io::ErrorKind::AddrNotAvailable.into()))
+        .ok_or_else(|| resolve_error(io::ErrorKind::AddrNotAvailable.into()))
 }
 
 /// Limits of client connections. As in etcd, a keepalive time of zero is none at all.
@@ -60,7 +65,7 @@ fn h2_limits(config: &Config) -> h2::Limits {
 
 /// Binds the client port, if there is one, before anything is started.
 pub(super) fn bind_clients(config: &Config) -> Result<Option<frontend::BoundFrontend>, StartError> {
-    let tls = security::of_clients(config)?;
+    let tls = security::client_tls(config)?;
     let listen = client_listeners(config, tls.as_ref())?;
     if listen.is_empty() {
         return Ok(None);
@@ -80,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limits_of_client_connections_are_the_flags() {
+    fn connection_limits_follow_flags() {
         let mut config = Config {
             max_concurrent_streams: 7,
             grpc_keepalive_min_time: Duration::from_secs(1),

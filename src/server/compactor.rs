@@ -52,7 +52,7 @@ impl Compactor {
             AutoCompaction::Revision(keep) => {
                 revision - Revision::try_from(keep).unwrap_or(Revision::MAX)
             }
-            AutoCompaction::Periodic(period) => self.sampled(now, revision, period)?,
+            AutoCompaction::Periodic(period) => self.sample(now, revision, period)?,
         };
         if target <= self.compacted.max(0) {
             return None;
@@ -63,7 +63,7 @@ impl Compactor {
     }
 
     /// Takes a sample; once an interval has passed, the revision of `period` ago.
-    fn sampled(&mut self, now: Duration, revision: Revision, period: Duration) -> Option<Revision> {
+    fn sample(&mut self, now: Duration, revision: Revision, period: Duration) -> Option<Revision> {
         self.samples.push_back((now, revision));
         if now - self.compacted_at < period.min(PERIODIC_INTERVAL_MAX) {
             return None;
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn periodic_mode_keeps_what_is_younger_than_the_period() {
+    fn periodic_mode_retains_history_for_the_period() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic(HOUR), Duration::ZERO);
         let mut due = Vec::new();
         for step in 1..=40_u32 {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_store_is_not_compacted_again() {
+    fn idle_store_is_not_compacted_again() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic(HOUR), Duration::ZERO);
         let due: Vec<_> =
             (1..=100).filter_map(|step| compactor.tick(compactor.interval() * step, 7)).collect();

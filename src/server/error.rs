@@ -59,7 +59,7 @@ pub enum StartError {
          save FILE', then 'tripod snapshot restore FILE --data-dir' with a new directory",
         dir.display()
     )]
-    OfEtcd {
+    EtcdDataDir {
         /// The directory.
         dir: PathBuf,
     },
@@ -69,7 +69,7 @@ pub enum StartError {
          cluster and add it again with an empty directory",
         path.display()
     )]
-    DamagedIdentity {
+    CorruptIdentity {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
@@ -87,12 +87,12 @@ pub enum StartError {
     },
     /// The store is damaged, and there is no other member to have its state from.
     #[error(
-        "{damage}. This member is alone, so no other one can give its state back: restore a backup \
+        "{detail}. This member is alone, so no other one can give its state back: restore a backup \
          into a new directory with 'tripod snapshot restore FILE --data-dir DIR'"
     )]
-    Damaged {
+    CorruptStore {
         /// What is wrong, with file and offset where they are known.
-        damage: String,
+        detail: String,
     },
     /// The members' data differ.
     #[error(transparent)]

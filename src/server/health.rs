@@ -32,7 +32,7 @@ impl Health {
         Box::pin(async move {
             let read = client.check_read(serializable);
             match tokio::time::timeout(READ_TIMEOUT, read).await {
-                Ok(answer) => answer.map_err(Status::from),
+                Ok(response) => response.map_err(Status::from),
                 Err(_) => Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded")),
             }
         })
@@ -70,12 +70,12 @@ impl HealthSource for Health {
         self.client.auth_enabled()
     }
 
-    fn note_health(&self, healthy: bool) {
-        self.counts.note_health(healthy);
+    fn record_health(&self, healthy: bool) {
+        self.counts.record_health(healthy);
     }
 
-    fn note_check(&self, probe: &'static str, check: &'static str, passed: bool) {
-        self.counts.note_check(probe, check, passed);
+    fn record_check(&self, probe: &'static str, check: &'static str, passed: bool) {
+        self.counts.record_check(probe, check, passed);
     }
 
     fn is_learner(&self) -> bool {

@@ -12,7 +12,7 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !client.node().is_stopped() {
         ticks.tick().await;
-        let revision = client.header_now().revision;
+        let revision = client.current_header().revision;
         let Some(due) = compactor.tick(started.elapsed(), revision) else { continue };
         if !client.node().is_leader() {
             continue;

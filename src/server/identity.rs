@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::{Config as RaftConfig, Platform, log_owner};
-use tripod_storage::disk::{Disk, Sequential};
+use tripod_storage::disk::{Disk, FileCursor};
 
 use super::{StartError, dirs, join::Joined};
 use crate::{
@@ -23,7 +23,7 @@ pub(super) const FILE: &str = "identity.json";
 const PART_FILE: &str = "identity.tmp";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Stored {
+struct IdentityFile {
     cluster_id: u64,
     member_id: u64,
     /// It joined a running cluster.
@@ -36,20 +36,20 @@ struct Stored {
 
 /// A member's identity and how it came by it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Loaded {
+pub(super) struct LoadedIdentity {
     pub(super) identity: Identity,
     /// It joined: the leader tells it who the members are.
     pub(super) joined: bool,
 }
 
 /// Id of the initial member with these peer URLs.
-pub(super) fn member_id_of(config: &Config, urls: &Urls) -> u64 {
-    let urls: Vec<&str> = urls.texts().collect();
+pub(super) fn derive_member_id(config: &Config, urls: &Urls) -> u64 {
+    let urls: Vec<&str> = urls.iter_strs().collect();
     member_id::initial_member_id(&urls, &config.initial_cluster_token)
 }
 
 /// The member has started here before.
-pub(super) fn is_known(member_dir: &Path) -> bool {
+pub(super) fn exists(member_dir: &Path) -> bool {
     // A file that cannot be looked at is there: reading it tells why.
     member_dir.join(FILE).try_exists().unwrap_or(true)
 }
@@ -60,19 +60,20 @@ pub(super) fn recover(
     member_dir: &Path,
     platform: Arc<dyn Platform>,
 ) -> Result<(), StartError> {
-    if !dirs::has_own_log(config, member_dir) {
+    if !dirs::has_tripod_log(config, member_dir) {
         return Ok(());
     }
     let io = |source| StartError::Io {
         action: format!("recover {FILE} in {}", member_dir.display()),
         source,
     };
-    dirs::make_private(member_dir).map_err(io)?;
+    dirs::create_private(member_dir).map_err(io)?;
     let disk = platform.disk(member_dir).map_err(io)?;
     let text = read(&*disk);
-    let is_legible = text.as_ref().is_ok_and(|text| serde_json::from_slice::<Stored>(text).is_ok());
-    let is_there = !matches!(&text, Err(error) if error.kind() == std::io::ErrorKind::NotFound);
-    if is_legible || (is_there && text.is_err()) {
+    let is_valid =
+        text.as_ref().is_ok_and(|text| serde_json::from_slice::<IdentityFile>(text).is_ok());
+    let is_present = !matches!(&text, Err(error) if error.kind() == std::io::ErrorKind::NotFound);
+    if is_valid || (is_present && text.is_err()) {
         return Ok(());
     }
     let mut raft = RaftConfig::new(1, 1, member_dir);
@@ -85,16 +86,16 @@ pub(super) fn recover(
         member_id = format!("{member_id:x}"),
         "{FILE} was missing or damaged: written anew from the log"
     );
-    write(&*disk, &Stored { cluster_id, member_id, joined: true, wal_dir }).map_err(io)
+    write(&*disk, &IdentityFile { cluster_id, member_id, joined: true, wal_dir }).map_err(io)
 }
 
 /// The identity in `member_dir`; at the first start that of `joined` or of the configuration,
 /// written down.
-pub(super) fn load_or_make(
+pub(super) fn load_or_create(
     config: &Config,
     member_dir: &dyn Disk,
     joined: Option<Joined>,
-) -> Result<Loaded, StartError> {
+) -> Result<LoadedIdentity, StartError> {
     let path = Path::new(&member_dir.path()).join(FILE);
     let io = |action: &str| {
         let action = format!("{action} {}", path.display());
@@ -103,12 +104,12 @@ pub(super) fn load_or_make(
     let wal_dir = config.separate_wal_dir().map(Path::to_owned);
     let stored = match read(member_dir) {
         Ok(bytes) => {
-            let stored: Stored = serde_json::from_slice(&bytes).map_err(|error| {
-                StartError::DamagedIdentity { path: path.clone(), detail: error.to_string() }
+            let stored: IdentityFile = serde_json::from_slice(&bytes).map_err(|error| {
+                StartError::CorruptIdentity { path: path.clone(), detail: error.to_string() }
             })?;
             if stored.wal_dir != wal_dir {
                 check_moved(&path, stored.wal_dir.as_deref(), wal_dir.as_deref())?;
-                let moved = Stored { wal_dir, ..stored };
+                let moved = IdentityFile { wal_dir, ..stored };
                 write(member_dir, &moved).map_err(io("write"))?;
                 moved
             } else {
@@ -118,23 +119,23 @@ pub(super) fn load_or_make(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let (cluster_id, member_id) = match joined {
                 Some(Joined { cluster_id, member_id }) => (cluster_id, member_id),
-                None => founded(config),
+                None => initial_ids(config),
             };
-            let stored = Stored { cluster_id, member_id, joined: joined.is_some(), wal_dir };
+            let stored = IdentityFile { cluster_id, member_id, joined: joined.is_some(), wal_dir };
             write(member_dir, &stored).map_err(io("write"))?;
             stored
         }
         Err(error) => return Err(io("read")(error)),
     };
-    let Stored { cluster_id, member_id, joined, .. } = stored;
+    let IdentityFile { cluster_id, member_id, joined, .. } = stored;
     let identity = Identity { cluster_id, member_id, name: config.name.clone() };
-    Ok(Loaded { identity, joined })
+    Ok(LoadedIdentity { identity, joined })
 }
 
 /// A member that finds an empty directory where its log should be would forget its votes.
 fn check_moved(file: &Path, old: Option<&Path>, new: Option<&Path>) -> Result<(), StartError> {
-    let inside = file.with_file_name("wal");
-    let (old, new) = (old.unwrap_or(&inside), new.unwrap_or(&inside));
+    let default_dir = file.with_file_name("wal");
+    let (old, new) = (old.unwrap_or(&default_dir), new.unwrap_or(&default_dir));
     let is_empty =
         |dir: &Path| fs::read_dir(dir).map_or(true, |mut entries| entries.next().is_none());
     if is_empty(new) && !is_empty(old) {
@@ -149,29 +150,29 @@ pub(super) fn write_restored(
     member_dir: &dyn Disk,
     cluster_id: u64,
 ) -> std::io::Result<Identity> {
-    let (_, member_id) = founded(config);
+    let (_, member_id) = initial_ids(config);
     let wal_dir = config.separate_wal_dir().map(Path::to_owned);
-    write(member_dir, &Stored { cluster_id, member_id, joined: false, wal_dir })?;
+    write(member_dir, &IdentityFile { cluster_id, member_id, joined: false, wal_dir })?;
     Ok(Identity { cluster_id, member_id, name: config.name.clone() })
 }
 
 /// Cluster and member id of an initial member.
-pub(super) fn founded(config: &Config) -> (u64, u64) {
+pub(super) fn initial_ids(config: &Config) -> (u64, u64) {
     let ids: Vec<u64> =
-        config.initial_cluster.members().map(|(_, urls)| member_id_of(config, urls)).collect();
-    let own = config.initial_cluster.peer_urls(&config.name);
-    let own = member_id_of(config, own.unwrap_or(&config.initial_advertise_peer_urls));
-    (member_id::cluster_id(&ids), own)
+        config.initial_cluster.members().map(|(_, urls)| derive_member_id(config, urls)).collect();
+    let urls = config.initial_cluster.peer_urls(&config.name);
+    let local_id = derive_member_id(config, urls.unwrap_or(&config.initial_advertise_peer_urls));
+    (member_id::cluster_id(&ids), local_id)
 }
 
 fn read(disk: &dyn Disk) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    Sequential::new(disk.open(FILE)?).read_to_end(&mut bytes)?;
+    FileCursor::new(disk.open(FILE)?).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Whole or not at all, and on disk before anything else of the member is.
-fn write(disk: &dyn Disk, stored: &Stored) -> std::io::Result<()> {
+fn write(disk: &dyn Disk, stored: &IdentityFile) -> std::io::Result<()> {
     match disk.remove(PART_FILE) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -200,52 +201,52 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_joined_keeps_the_ids_it_was_given() {
+    fn joined_member_keeps_assigned_ids() {
         let dir = tempfile::tempdir().unwrap();
         let joined = Joined { cluster_id: 5, member_id: 6 };
-        let made = load_or_make(&config(), &disk(dir.path()), Some(joined)).unwrap();
-        assert_eq!((made.identity.cluster_id, made.identity.member_id), (5, 6));
-        assert!(made.joined && is_known(dir.path()));
-        assert_eq!(load_or_make(&config(), &disk(dir.path()), None).unwrap(), made);
+        let created = load_or_create(&config(), &disk(dir.path()), Some(joined)).unwrap();
+        assert_eq!((created.identity.cluster_id, created.identity.member_id), (5, 6));
+        assert!(created.joined && exists(dir.path()));
+        assert_eq!(load_or_create(&config(), &disk(dir.path()), None).unwrap(), created);
     }
 
     #[test]
-    fn a_restart_keeps_its_identity_whatever_the_flags_say() {
+    fn identity_survives_flag_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let founded = load_or_make(&config(), &disk(dir.path()), None).unwrap();
+        let created = load_or_create(&config(), &disk(dir.path()), None).unwrap();
         let mut other = config();
         other.initial_cluster_token = "another".to_owned();
-        assert_eq!(load_or_make(&other, &disk(dir.path()), None).unwrap(), founded);
+        assert_eq!(load_or_create(&other, &disk(dir.path()), None).unwrap(), created);
     }
 
     #[test]
-    fn an_identity_of_an_earlier_version_is_read() {
+    fn reads_identity_of_earlier_version() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), r#"{"cluster_id":1,"member_id":2}"#).unwrap();
-        let loaded = load_or_make(&config(), &disk(dir.path()), None).unwrap();
+        let loaded = load_or_create(&config(), &disk(dir.path()), None).unwrap();
         assert_eq!((loaded.identity.member_id, loaded.joined), (2, false));
     }
 
     #[test]
-    fn a_log_that_is_not_where_the_flag_says_stops_the_start() {
+    fn rejects_wal_dir_change_without_moving_log() {
         let dir = tempfile::tempdir().unwrap();
         let member_dir = dir.path().join("member");
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         fs::create_dir_all(&member_dir).unwrap();
         fs::create_dir_all(&old).unwrap();
         fs::write(old.join("segment"), "x").unwrap();
-        let at = |wal: &Path| Config { wal_dir: wal.to_owned(), ..config() };
-        let first = load_or_make(&at(&old), &disk(&member_dir), None).unwrap();
-        for wrong in [at(&new), config()] {
-            let refused = load_or_make(&wrong, &disk(&member_dir), None);
-            assert!(matches!(refused, Err(StartError::LogMoved { .. })), "{refused:?}");
+        let with_wal_dir = |wal: &Path| Config { wal_dir: wal.to_owned(), ..config() };
+        let first = load_or_create(&with_wal_dir(&old), &disk(&member_dir), None).unwrap();
+        for wrong in [with_wal_dir(&new), config()] {
+            let result = load_or_create(&wrong, &disk(&member_dir), None);
+            assert!(matches!(result, Err(StartError::LogMoved { .. })), "{result:?}");
         }
         fs::rename(&old, &new).unwrap();
         assert_eq!(
-            load_or_make(&at(&new), &disk(&member_dir), None).unwrap(),
+            load_or_create(&with_wal_dir(&new), &disk(&member_dir), None).unwrap(),
             first,
             "moved with it"
         );
-        assert_eq!(load_or_make(&at(&new), &disk(&member_dir), None).unwrap(), first);
+        assert_eq!(load_or_create(&with_wal_dir(&new), &disk(&member_dir), None).unwrap(), first);
     }
 }

@@ -5,7 +5,7 @@
 //! cluster does not know it already: whoever lost a log with its votes must not come back under
 //! the same id.
 //!
-//! [`place`] and [`refuse_known`] decide; asking is around them.
+//! [`match_cluster`] and [`check_not_bootstrapped`] decide; asking is around them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,15 +23,15 @@ use super::{StartError, identity};
 use crate::config::{ClusterState, Config, InitialCluster, Url, Urls};
 
 /// A member that was just added may not be known everywhere yet.
-const PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two rounds of questions.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The same for a learner that waits for the leader to add it.
-const LEARNER_PAUSE: Duration = Duration::from_secs(1);
+const LEARNER_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Longest time the address of a host may take.
-const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Host names that are looked up.
 const HOSTS_MAX: usize = 64;
 
@@ -49,14 +49,14 @@ pub enum JoinError {
     /// Nobody answers.
     #[error(
         "could not retrieve cluster information from the given URLs: no member answers at \
-         {urls} ({why}); name running members in --initial-cluster, or found a cluster with \
+         {urls} ({reason}); name running members in --initial-cluster, or found a cluster with \
          --initial-cluster-state=new"
     )]
     Unreachable {
         /// Peer URLs that were asked.
         urls: String,
         /// What became of the questions.
-        why: String,
+        reason: String,
     },
     /// The cluster does not list this member.
     #[error(
@@ -73,12 +73,12 @@ pub enum JoinError {
     },
     /// `--initial-cluster` is not the cluster.
     #[error(
-        "member count is unequal: --initial-cluster has {given}, the cluster has {cluster}; \
+        "member count is unequal: --initial-cluster has {configured}, the cluster has {cluster}; \
          start with the list that 'member add' printed"
     )]
-    OtherMembers {
+    MembershipMismatch {
         /// What was given.
-        given: String,
+        configured: String,
         /// Who is in the cluster.
         cluster: String,
     },
@@ -87,7 +87,7 @@ pub enum JoinError {
         "the members at {urls} belong to different clusters ({first:x} and {second:x}); name \
          members of one cluster in --initial-cluster"
     )]
-    TwoClusters {
+    ClusterIdMismatch {
         /// Peer URLs that were asked.
         urls: String,
         /// One cluster.
@@ -100,7 +100,7 @@ pub enum JoinError {
         "member {id:x} has already been bootstrapped and its data is not here: bring the data \
          directory back, or remove the member with 'member remove {id:x}' and add it again"
     )]
-    Started {
+    AlreadyBootstrapped {
         /// Its id.
         id: u64,
     },
@@ -127,9 +127,9 @@ pub(super) async fn first_start(
     match config.initial_cluster_state {
         ClusterState::Existing => Ok(Some(join(config, transport).await?)),
         ClusterState::New => {
-            let (_, member_id) = identity::founded(config);
-            for info in ask_others(config, transport).await.infos {
-                refuse_known(member_id, &info)?;
+            let (_, member_id) = identity::initial_ids(config);
+            for info in query_peers(config, transport).await.infos {
+                check_not_bootstrapped(member_id, &info)?;
             }
             Ok(None)
         }
@@ -137,93 +137,96 @@ pub(super) async fn first_start(
 }
 
 async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, JoinError> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
-        let answers = ask_others(config, transport).await;
-        let mut answer = place_by_any(config, &answers, &Addresses::default());
-        if let Err(JoinError::NotMember { .. } | JoinError::OtherMembers { .. }) = answer {
+        let responses = query_peers(config, transport).await;
+        let mut result = match_any_response(config, &responses, &Addresses::default());
+        if let Err(JoinError::NotMember { .. } | JoinError::MembershipMismatch { .. }) = result {
             // The texts differ, which may be two names of one place.
-            let addresses = Addresses::look_up(config, &answers.infos).await;
-            answer = place_by_any(config, &answers, &addresses);
+            let addresses = Addresses::resolve(config, &responses.infos).await;
+            result = match_any_response(config, &responses, &addresses);
         }
-        match answer {
-            Err(JoinError::Started { .. } | JoinError::TwoClusters { .. }) => return answer,
-            Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
+        match result {
+            Err(JoinError::AlreadyBootstrapped { .. } | JoinError::ClusterIdMismatch { .. }) => {
+                return result;
+            }
+            Err(_) if Instant::now() < deadline => sleep(RETRY_BACKOFF).await,
             // Whoever is to be added by the leader comes too early as often as not.
             Err(error) if config.is_initial_learner() => {
                 tracing::info!(%error, "waiting to be added by the leader");
-                sleep(LEARNER_PAUSE).await;
+                sleep(LEARNER_RETRY_BACKOFF).await;
             }
-            _ => return answer,
+            _ => return result,
         }
     }
 }
 
 /// What the other members said.
 #[derive(Debug, Default)]
-struct Answers {
+struct PeerResponses {
     infos: Vec<ClusterInfo>,
     /// Why others said nothing.
     failures: Vec<String>,
 }
 
 /// Asks all other members of the initial cluster at once.
-async fn ask_others(config: &Config, transport: &dyn PeerTransport) -> Answers {
+async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResponses {
     let others = config.initial_cluster.members().filter(|(name, _)| *name != config.name);
-    let ask = |(name, urls): (&str, &Urls)| {
-        let (name, urls) = (name.to_owned(), urls.texts().map(str::to_owned).collect::<Vec<_>>());
-        async move { (name, ClusterInfo::ask(transport, &urls).await) }
+    let query = |(name, urls): (&str, &Urls)| {
+        let (name, urls) =
+            (name.to_owned(), urls.iter_strs().map(str::to_owned).collect::<Vec<_>>());
+        async move { (name, ClusterInfo::fetch(transport, &urls).await) }
     };
-    let mut answers = Answers::default();
-    for (name, asked) in futures::future::join_all(others.map(ask)).await {
-        match asked {
+    let mut responses = PeerResponses::default();
+    for (name, result) in futures::future::join_all(others.map(query)).await {
+        match result {
             Ok(info) if info.members.is_empty() => {
-                answers.failures.push(format!("{name}: it has yet to hear of its cluster"));
+                responses.failures.push(format!("{name}: it has yet to hear of its cluster"));
             }
-            Ok(info) => answers.infos.push(info),
+            Ok(info) => responses.infos.push(info),
             Err(error) => {
                 tracing::debug!(name, %error, "a member does not say what its cluster is");
-                answers.failures.push(format!("{name}: {error}"));
+                responses.failures.push(format!("{name}: {error}"));
             }
         }
     }
-    answers
+    responses
 }
 
 /// The place that any of the answers gives; else the last answer's reason.
-fn place_by_any(
+fn match_any_response(
     config: &Config,
-    answers: &Answers,
+    responses: &PeerResponses,
     addresses: &Addresses,
 ) -> Result<Joined, JoinError> {
     let urls = || other_urls(config);
-    let nobody = || {
-        let why = match answers.failures.join("; ") {
+    let unreachable = || {
+        let reason = match responses.failures.join("; ") {
             none if none.is_empty() => "there is nobody else to ask".to_owned(),
             failures => failures,
         };
-        Err(JoinError::Unreachable { urls: urls(), why })
+        Err(JoinError::Unreachable { urls: urls(), reason })
     };
-    let Some(first) = answers.infos.first() else { return nobody() };
-    if let Some(other) = answers.infos.iter().find(|info| info.cluster_id != first.cluster_id) {
+    let Some(first) = responses.infos.first() else { return unreachable() };
+    if let Some(other) = responses.infos.iter().find(|info| info.cluster_id != first.cluster_id) {
         let (first, second) = (first.cluster_id, other.cluster_id);
-        return Err(JoinError::TwoClusters { urls: urls(), first, second });
+        return Err(JoinError::ClusterIdMismatch { urls: urls(), first, second });
     }
-    let mut answer = nobody();
-    for info in &answers.infos {
-        answer = place(&config.name, &config.initial_cluster, info, addresses);
+    let mut result = unreachable();
+    for info in &responses.infos {
+        result = match_cluster(&config.name, &config.initial_cluster, info, addresses);
         // A learner may come long after the others, who may be others by then; and who knows of learners names the voters
         // alone.
-        if let Err(JoinError::OtherMembers { .. }) = answer
+        if let Err(JoinError::MembershipMismatch { .. }) = result
             && !config.initial_learners.is_empty()
         {
-            answer = find(&config.name, &config.initial_cluster, info, addresses);
+            result = match_member(&config.name, &config.initial_cluster, info, addresses);
         }
-        if answer.is_ok() {
+        if result.is_ok() {
             break;
         }
     }
-    answer
+    result
 }
 
 /// Addresses of host names, so that two names of one place are the same peer URL, as in etcd.
@@ -232,98 +235,104 @@ struct Addresses(BTreeMap<String, IpAddr>);
 
 impl Addresses {
     /// Asks for the addresses of all hosts in the initial cluster and the answers.
-    async fn look_up(config: &Config, infos: &[ClusterInfo]) -> Self {
-        let given = config.initial_cluster.members().flat_map(|(_, urls)| urls.iter().cloned());
+    async fn resolve(config: &Config, infos: &[ClusterInfo]) -> Self {
+        let configured =
+            config.initial_cluster.members().flat_map(|(_, urls)| urls.iter().cloned());
         let listed = infos.iter().flat_map(|info| info.members.values());
         let listed = listed.flat_map(|member| &member.peer_urls).filter_map(|url| url.parse().ok());
         let hosts: BTreeSet<String> =
-            given.chain(listed).map(|url: Url| url.host().to_owned()).collect();
+            configured.chain(listed).map(|url: Url| url.host().to_owned()).collect();
         let names = hosts.into_iter().filter(|host| host.parse::<IpAddr>().is_err());
-        let found = names.take(HOSTS_MAX).map(|host| async move {
-            let found = timeout(LOOK_UP_TIMEOUT, lookup_host((host.as_str(), 0))).await;
-            let mut found: Vec<IpAddr> = found.ok()?.ok()?.map(|address| address.ip()).collect();
-            found.sort_unstable();
-            let first = found.first().copied()?;
+        let resolved = names.take(HOSTS_MAX).map(|host| async move {
+            let resolved = timeout(DNS_TIMEOUT, lookup_host((host.as_str(), 0))).await;
+            let mut resolved: Vec<IpAddr> =
+                resolved.ok()?.ok()?.map(|address| address.ip()).collect();
+            resolved.sort_unstable();
+            let first = resolved.first().copied()?;
             Some((host, first))
         });
-        Self(futures::future::join_all(found).await.into_iter().flatten().collect())
+        Self(futures::future::join_all(resolved).await.into_iter().flatten().collect())
     }
 
     /// Two texts of one peer URL.
-    fn same(&self, a: &str, b: &str) -> bool {
-        let place = |text: &str| {
+    fn same_endpoint(&self, a: &str, b: &str) -> bool {
+        let endpoint = |text: &str| {
             let url: Url = text.parse().ok()?;
             let ip = url.host().parse().ok().or_else(|| self.0.get(url.host()).copied())?;
             Some((url.scheme(), ip, url.port()))
         };
-        a == b || place(a).is_some_and(|a| place(b) == Some(a))
+        a == b || endpoint(a).is_some_and(|a| endpoint(b) == Some(a))
     }
 }
 
 fn other_urls(config: &Config) -> String {
     let others = config.initial_cluster.members().filter(|(name, _)| *name != config.name);
-    let urls: Vec<&str> = others.flat_map(|(_, urls)| urls.texts()).collect();
+    let urls: Vec<&str> = others.flat_map(|(_, urls)| urls.iter_strs()).collect();
     urls.join(",")
 }
 
 /// Id of the member with these peer URLs.
-fn id_of(urls: &Urls, info: &ClusterInfo, addresses: &Addresses) -> Option<u64> {
-    let same = |found: &[String]| {
-        found.len() == urls.texts().count()
-            && urls.texts().all(|url| found.iter().any(|other| addresses.same(other, url)))
+fn find_member_id(urls: &Urls, info: &ClusterInfo, addresses: &Addresses) -> Option<u64> {
+    let same = |member_urls: &[String]| {
+        member_urls.len() == urls.iter_strs().count()
+            && urls
+                .iter_strs()
+                .all(|url| member_urls.iter().any(|other| addresses.same_endpoint(other, url)))
     };
     info.members.iter().find(|(_, member)| same(&member.peer_urls)).map(|(id, _)| *id)
 }
 
 /// Finds the member `name` of `initial` in the cluster of `info`, if both have the same members.
-fn place(
+fn match_cluster(
     name: &str,
     initial: &InitialCluster,
     info: &ClusterInfo,
     addresses: &Addresses,
 ) -> Result<Joined, JoinError> {
-    let is_known = |urls: &Urls| id_of(urls, info, addresses).is_some();
+    let is_known = |urls: &Urls| find_member_id(urls, info, addresses).is_some();
     let is_same =
         info.members.len() == initial.len() && initial.members().all(|(_, urls)| is_known(urls));
     if is_same || !initial.peer_urls(name).is_some_and(is_known) {
-        return find(name, initial, info, addresses);
+        return match_member(name, initial, info, addresses);
     }
-    let given = initial.to_string();
-    Err(JoinError::OtherMembers { given, cluster: listed(info) })
+    let configured = initial.to_string();
+    Err(JoinError::MembershipMismatch { configured, cluster: format_members(info) })
 }
 
 /// Finds the member `name` of `initial` in the cluster of `info`, by peer URLs.
-fn find(
+fn match_member(
     name: &str,
     initial: &InitialCluster,
     info: &ClusterInfo,
     addresses: &Addresses,
 ) -> Result<Joined, JoinError> {
-    let own = initial.peer_urls(name).cloned().unwrap_or_default();
-    let Some(id) = id_of(&own, info, addresses) else {
-        let (name, urls) = (name.to_owned(), own.to_string());
-        return Err(JoinError::NotMember { name, urls, cluster: listed(info) });
+    let local_urls = initial.peer_urls(name).cloned().unwrap_or_default();
+    let Some(id) = find_member_id(&local_urls, info, addresses) else {
+        let (name, urls) = (name.to_owned(), local_urls.to_string());
+        return Err(JoinError::NotMember { name, urls, cluster: format_members(info) });
     };
     match info.members.get(&id) {
-        Some(member) if !member.name.is_empty() => Err(JoinError::Started { id }),
+        Some(member) if !member.name.is_empty() => Err(JoinError::AlreadyBootstrapped { id }),
         _ => Ok(Joined { cluster_id: info.cluster_id, member_id: id }),
     }
 }
 
 /// Refuses to found what runs already with this member in it. The id says enough: it comes from peer URLs and
 /// token. A restored cluster has another id than the same flags would found.
-fn refuse_known(member_id: u64, info: &ClusterInfo) -> Result<(), JoinError> {
+fn check_not_bootstrapped(member_id: u64, info: &ClusterInfo) -> Result<(), JoinError> {
     if info.removed.contains(&member_id) {
         return Err(JoinError::Removed { id: member_id });
     }
     match info.members.get(&member_id) {
-        Some(member) if !member.name.is_empty() => Err(JoinError::Started { id: member_id }),
+        Some(member) if !member.name.is_empty() => {
+            Err(JoinError::AlreadyBootstrapped { id: member_id })
+        }
         _ => Ok(()),
     }
 }
 
 /// `name=url,url2=...` as in `--initial-cluster`.
-fn listed(info: &ClusterInfo) -> String {
+fn format_members(info: &ClusterInfo) -> String {
     let members = info.members.values().flat_map(|member| {
         let name = if member.name.is_empty() { "(not started)" } else { &member.name };
         member.peer_urls.iter().map(move |url| format!("{name}={url}"))
@@ -354,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_joins_only_a_cluster_that_lists_it_and_has_not_seen_it_run() {
+    fn joins_only_if_listed_and_never_started() {
         let running = info(&[(1, "a", "http://a:1"), (2, "", "http://b:1,http://b:2")]);
         let cases = [
             ("b", "a=http://a:1,b=http://b:2,b=http://b:1", ""),
@@ -366,8 +375,8 @@ mod tests {
         ];
         for (name, initial, want) in cases {
             let initial = initial.parse().unwrap();
-            let placed = place(name, &initial, &running, &Addresses::default());
-            match placed {
+            let result = match_cluster(name, &initial, &running, &Addresses::default());
+            match result {
                 Ok(joined) => {
                     assert_eq!(
                         (joined.cluster_id, joined.member_id, want),
@@ -384,25 +393,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_names_of_one_place_are_one_peer_url() {
+    async fn urls_resolving_to_same_address_are_equal() {
         let running = info(&[(1, "a", "http://127.0.0.1:1"), (2, "", "http://localhost:2")]);
         let initial: InitialCluster = "a=http://localhost:1,b=http://127.0.0.1:2".parse().unwrap();
-        let place = |addresses: &Addresses| place("b", &initial, &running, addresses);
-        assert!(matches!(place(&Addresses::default()), Err(JoinError::NotMember { .. })));
+        let try_join = |addresses: &Addresses| match_cluster("b", &initial, &running, addresses);
+        assert!(matches!(try_join(&Addresses::default()), Err(JoinError::NotMember { .. })));
         let config = Config { initial_cluster: initial.clone(), ..Config::default() };
-        let addresses = Addresses::look_up(&config, std::slice::from_ref(&running)).await;
-        assert_eq!(place(&addresses), Ok(Joined { cluster_id: 7, member_id: 2 }));
+        let addresses = Addresses::resolve(&config, std::slice::from_ref(&running)).await;
+        assert_eq!(try_join(&addresses), Ok(Joined { cluster_id: 7, member_id: 2 }));
         for other in ["http://127.0.0.1:3", "https://127.0.0.1:2", "http://127.0.0.2:2"] {
-            assert!(!addresses.same("http://localhost:2", other), "{other}");
+            assert!(!addresses.same_endpoint("http://localhost:2", other), "{other}");
         }
     }
 
     #[test]
-    fn a_member_that_ran_or_was_removed_founds_nothing_anew() {
+    fn rejects_bootstrap_of_started_or_removed_member() {
         let running = info(&[(1, "a", "http://a:1"), (2, "", "http://b:1")]);
-        assert_eq!(refuse_known(1, &running), Err(JoinError::Started { id: 1 }));
-        assert_eq!(refuse_known(9, &running), Err(JoinError::Removed { id: 9 }));
-        assert_eq!(refuse_known(2, &running), Ok(()), "slow to start for the first time");
-        assert_eq!(refuse_known(3, &running), Ok(()), "another cluster at an old address");
+        assert_eq!(
+            check_not_bootstrapped(1, &running),
+            Err(JoinError::AlreadyBootstrapped { id: 1 })
+        );
+        assert_eq!(check_not_bootstrapped(9, &running), Err(JoinError::Removed { id: 9 }));
+        assert_eq!(check_not_bootstrapped(2, &running), Ok(()), "slow to start for the first time");
+        assert_eq!(
+            check_not_bootstrapped(3, &running),
+            Ok(()),
+            "another cluster at an old address"
+        );
     }
 }

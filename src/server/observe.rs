@@ -4,7 +4,7 @@ use std::{num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use futures::future::LocalBoxFuture;
 
-use super::{StartError, client_of_this_thread, clients, health::Health, security};
+use super::{StartError, clients, health::Health, security, thread_local_client};
 use crate::{
     client::Client,
     config::{Config, MetricsLevel},
@@ -12,10 +12,10 @@ use crate::{
         descriptors::Descriptors,
         gateway::{Monitor, Observer},
     },
-    metrics::{HealthCounts, Source, calls::Calls},
+    metrics::{HealthCounts, MetricsSource, calls::CallMetrics},
     net::{
         frontend,
-        frontend::{Frontend, FrontendHandle, Handlers, Listen, Serves},
+        frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
         transport::service::NoServices,
     },
 };
@@ -24,10 +24,10 @@ use crate::{
 const CONNECTIONS_MAX: usize = 1024;
 
 /// The counters of a member that its threads share.
-pub(super) fn source(client: Client, config: &Config) -> Source {
-    Source {
+pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
+    MetricsSource {
         client,
-        calls: Calls::new(
+        calls: CallMetrics::new(
             Descriptors::compiled().methods().to_vec(),
             config.metrics == MetricsLevel::Extensive,
         ),
@@ -38,29 +38,29 @@ pub(super) fn source(client: Client, config: &Config) -> Source {
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(super) struct Observing {
-    pub(super) source: Source,
+pub(super) struct Diagnostics {
+    pub(super) source: MetricsSource,
     pub(super) has_profiles: bool,
 }
 
-impl Observing {
+impl Diagnostics {
     /// Off this thread: reading `/proc` and formatting take a millisecond or more.
-    async fn aside<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self,
-        read: impl FnOnce(&Source) -> T + Send + 'static,
+        read: impl FnOnce(&MetricsSource) -> T + Send + 'static,
     ) -> Option<T> {
         tokio::task::spawn_blocking(move || read(&self.source)).await.ok()
     }
 }
 
-impl Observer for Observing {
-    fn metrics(&self, packed: bool) -> LocalBoxFuture<'static, Vec<u8>> {
-        let of_task = self.clone();
-        let read = move |source: &Source| match packed {
-            true => source.render_packed(),
+impl Observer for Diagnostics {
+    fn metrics(&self, compressed: bool) -> LocalBoxFuture<'static, Vec<u8>> {
+        let this = self.clone();
+        let read = move |source: &MetricsSource| match compressed {
+            true => source.render_gzip(),
             false => source.render().into_bytes(),
         };
-        Box::pin(async move { of_task.aside(read).await.unwrap_or_default() })
+        Box::pin(async move { this.run_blocking(read).await.unwrap_or_default() })
     }
 
     fn variables(&self) -> String {
@@ -68,8 +68,10 @@ impl Observer for Observing {
     }
 
     fn profile(&self, name: &str) -> LocalBoxFuture<'static, Option<String>> {
-        let (of_task, name) = (self.clone(), name.to_owned());
-        Box::pin(async move { of_task.aside(move |source| source.report(&name)).await.flatten() })
+        let (this, name) = (self.clone(), name.to_owned());
+        Box::pin(
+            async move { this.run_blocking(move |source| source.report(&name)).await.flatten() },
+        )
     }
 
     fn has_profiles(&self) -> bool {
@@ -80,10 +82,14 @@ impl Observer for Observing {
 /// Binds the metrics URLs, if there are any, before anything is started.
 pub(super) fn bind(config: &Config) -> Result<Option<frontend::BoundFrontend>, StartError> {
     let mut listen = Vec::new();
-    let tls = security::of_metrics(config)?;
+    let tls = security::metrics_tls(config)?;
     for url in config.listen_metrics_urls.iter() {
         let tls = tls.as_ref().filter(|_| url.scheme().is_secure()).cloned();
-        listen.push(Listen { address: clients::address_of(url)?, tls, serves: Serves::Http });
+        listen.push(ListenerConfig {
+            address: clients::resolve_listen_url(url)?,
+            tls,
+            protocols: Protocols::Http,
+        });
     }
     if listen.is_empty() {
         return Ok(None);
@@ -101,12 +107,12 @@ pub(super) fn bind(config: &Config) -> Result<Option<frontend::BoundFrontend>, S
 pub(super) fn serve(
     bound: frontend::BoundFrontend,
     base: Client,
-    observing: Observing,
+    diagnostics: Diagnostics,
 ) -> Result<FrontendHandle, StartError> {
     let factory = Arc::new(move || {
-        let client = client_of_this_thread(&base);
-        let health = Health::new(client, observing.source.health.clone());
-        let observer = Rc::new(observing.clone());
+        let client = thread_local_client(&base);
+        let health = Health::new(client, diagnostics.source.health.clone());
+        let observer = Rc::new(diagnostics.clone());
         Handlers {
             services: Rc::new(NoServices("this port serves metrics and health only")),
             http: Rc::new(Monitor::new(Rc::new(health), observer)),

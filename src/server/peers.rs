@@ -26,12 +26,13 @@ pub(super) fn bind(
     tls: Option<&Arc<dyn PeerSecurity>>,
 ) -> Result<Vec<PeerListener>, StartError> {
     let bind = |url: &Url| {
-        let failed = |source| StartError::Listen { url: url.to_string(), source };
+        let listen_error = |source| StartError::Listen { url: url.to_string(), source };
         if url.scheme().is_unix() {
-            let (listener, file) = frontend::listen_at_file(url.host().as_ref()).map_err(failed)?;
+            let (listener, file) =
+                frontend::listen_unix(url.host().as_ref()).map_err(listen_error)?;
             return Ok(PeerListener::Unix(listener, url.host().to_owned(), file));
         }
-        let listener = listen(url, config.socket_options.reuse_port).map_err(failed)?;
+        let listener = listen(url, config.socket_options.reuse_port).map_err(listen_error)?;
         let security: Arc<dyn PeerSecurity> = match tls {
             Some(tls) if url.scheme().is_secure() => Arc::clone(tls),
             _ => Arc::new(Plaintext),
@@ -43,12 +44,12 @@ pub(super) fn bind(
 
 /// Listens at the first address of a URL that can be.
 pub(super) fn listen(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
-    let mut last = io::ErrorKind::AddrNotAvailable.into();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     for address in url.authority().to_socket_addrs()? {
         match frontend::listen(address, reuse_port) {
             Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }

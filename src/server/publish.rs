@@ -8,20 +8,20 @@ use super::{Member, StartError};
 use crate::config::Config;
 
 /// Pause between attempts to publish this member's name and client URLs.
-const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Pause between looks for the first entry of the log.
-const FIRST_ENTRY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Replicates this member's name and client URLs; waits for a quorum for as long as it takes.
 pub(super) async fn publish(member: &Member, config: &Config) -> Result<(), StartError> {
     let command = Command::MemberAttributes {
         member_id: member.client.identity().member_id,
         name: config.name.clone(),
-        client_urls: config.advertise_client_urls.texts().map(str::to_owned).collect(),
+        client_urls: config.advertise_client_urls.iter_strs().map(str::to_owned).collect(),
     };
     // Whoever is known by name has an entry: votes depend on it.
     while member.node.status().last_log_index == 0 && !member.node.is_stopped() {
-        tokio::time::sleep(FIRST_ENTRY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     loop {
         match member.node.propose(command.clone()).await {
@@ -40,6 +40,6 @@ pub(super) async fn publish(member: &Member, config: &Config) -> Result<(), Star
             }
             Err(error) => tracing::warn!(%error, "waiting for a quorum of members"),
         }
-        tokio::time::sleep(PUBLISH_RETRY).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
     }
 }

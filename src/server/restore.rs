@@ -19,12 +19,12 @@ use std::{
 use sha2::{Digest, Sha256};
 use tripod_storage::{
     bbolt::{self, Reader},
-    disk::{DirDisk, sync_above},
+    disk::{DirDisk, sync_ancestors},
     engine::{DiskEngine, Engine},
-    etcd::{self, Bump, FileStatus, ImportError, Imported},
+    etcd::{self, FileStatus, ImportError, ImportSummary, RevisionBump},
 };
 
-use super::{MEMBER_DIR, founders::initial_peers, identity, opened::raft_config, store};
+use super::{MEMBER_DIR, identity, initial_cluster::initial_peers, startup::raft_config, store};
 use crate::config::{Config, ConfigError, member_id};
 
 /// Bytes of a checksum behind the database.
@@ -37,13 +37,13 @@ const PART_DIR: &str = "member.part";
 
 /// What to restore, and how.
 #[derive(Clone, Debug)]
-pub struct Restore {
+pub struct RestoreOptions {
     /// The file.
     pub file: PathBuf,
     /// Do not ask for a checksum: for a database copied from a data directory.
     pub skip_hash_check: bool,
     /// Raises the revision and counts everything below as compacted.
-    pub bump: Option<Bump>,
+    pub bump: Option<RevisionBump>,
 }
 
 /// Why a file was not restored.
@@ -54,7 +54,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Something is there already.
-    #[error("data-dir {0:?} not empty or could not be read; name a new directory")]
+    #[error("data-dir {0:?} not empty or could not be read; specify a new directory")]
     Exists(PathBuf),
     /// No checksum.
     #[error(
@@ -120,7 +120,7 @@ pub fn file_status(path: &Path) -> Result<FileStatus, RestoreError> {
 ///
 /// # Errors
 /// [`RestoreError`]; there is no data directory that a member would start from then.
-pub fn restore(config: &Config, restore: &Restore) -> Result<Imported, RestoreError> {
+pub fn restore(config: &Config, restore: &RestoreOptions) -> Result<ImportSummary, RestoreError> {
     config.validate_bootstrap()?;
     let mut config = config.clone();
     if config.wal_dir == config.data_dir.join(MEMBER_DIR).join("wal") {
@@ -129,58 +129,59 @@ pub fn restore(config: &Config, restore: &Restore) -> Result<Imported, RestoreEr
     }
     let config = &config;
     config.initial_cluster.check_duplicates().map_err(ConfigError::Cluster)?;
-    refuse_existing(&config.data_dir)?;
+    ensure_empty(&config.data_dir)?;
     if let Some(dir) = config.separate_wal_dir() {
-        refuse_existing(dir)?;
+        ensure_empty(dir)?;
     }
     let mut file = File::open(&restore.file).map_err(io_error("open", &restore.file))?;
-    let digest = checked(&mut file, restore)?;
+    let digest = verify_checksum(&mut file, restore)?;
     let reader = Reader::open(file)?;
-    let part = config.data_dir.join(PART_DIR);
-    match fs::remove_dir_all(&part) {
+    let temp_dir = config.data_dir.join(PART_DIR);
+    match fs::remove_dir_all(&temp_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(io_error("remove", &part)(error));
+            return Err(io_error("remove", &temp_dir)(error));
         }
         _ => {}
     }
-    super::dirs::make_private(&part).map_err(io_error("create", &part))?;
-    let filled = fill(config, restore, &reader, &digest, &part);
-    if filled.is_err() {
+    super::dirs::create_private(&temp_dir).map_err(io_error("create", &temp_dir))?;
+    let result = populate(config, restore, &reader, &digest, &temp_dir);
+    if result.is_err() {
         // The reason matters more than what is left behind.
-        let _ = fs::remove_dir_all(&part);
+        let _ = fs::remove_dir_all(&temp_dir);
         let _ = config.separate_wal_dir().map(clear);
-        return filled;
+        return result;
     }
     let member = config.data_dir.join(MEMBER_DIR);
-    fs::rename(&part, &member).map_err(io_error("rename", &part))?;
-    sync_above(&member).map_err(io_error("sync", &member))?;
-    filled
+    fs::rename(&temp_dir, &member).map_err(io_error("rename", &temp_dir))?;
+    sync_ancestors(&member).map_err(io_error("sync", &member))?;
+    result
 }
 
-fn fill(
+fn populate(
     config: &Config,
-    restore: &Restore,
+    restore: &RestoreOptions,
     reader: &Reader<File>,
     digest: &[u8],
-    part: &Path,
-) -> Result<Imported, RestoreError> {
+    temp_dir: &Path,
+) -> Result<ImportSummary, RestoreError> {
     let members = initial_peers(config);
     let ids: Vec<u64> = members.keys().copied().collect();
     let cluster_id = restored_cluster_id(&ids, digest, restore);
-    let identity = DirDisk::open(part)
+    let identity = DirDisk::open(temp_dir)
         .and_then(|disk| identity::write_restored(config, &disk, cluster_id))
-        .map_err(io_error("write", part))?;
-    let mark = tripod_raft::found_restored(&raft_config(config, &identity, part.into()), members)?;
-    let engine = DiskEngine::open(&part.join(store::DIR))?;
+        .map_err(io_error("write", temp_dir))?;
+    let mark =
+        tripod_raft::bootstrap_restored(&raft_config(config, &identity, temp_dir.into()), members)?;
+    let engine = DiskEngine::open(&temp_dir.join(store::DIR))?;
     let engine: Arc<dyn Engine> = Arc::new(engine);
     let imported = etcd::import(reader, &engine, &mark, restore.bump)?;
     Ok(imported)
 }
 
-fn restored_cluster_id(ids: &[u64], digest: &[u8], restore: &Restore) -> u64 {
-    let mut founding = digest.to_vec();
-    founding.extend_from_slice(&restore.bump.map_or(0, |bump| bump.by).to_be_bytes());
-    member_id::restored_cluster_id(ids, &founding)
+fn restored_cluster_id(ids: &[u64], digest: &[u8], restore: &RestoreOptions) -> u64 {
+    let mut fingerprint = digest.to_vec();
+    fingerprint.extend_from_slice(&restore.bump.map_or(0, |bump| bump.amount).to_be_bytes());
+    member_id::restored_cluster_id(ids, &fingerprint)
 }
 
 /// Removes what is in a directory that was empty before. It may be a disk of its own, so it stays itself.
@@ -193,26 +194,26 @@ fn clear(dir: &Path) -> io::Result<()> {
 }
 
 /// etcd takes an empty directory, too.
-fn refuse_existing(dir: &Path) -> Result<(), RestoreError> {
+fn ensure_empty(dir: &Path) -> Result<(), RestoreError> {
     let mut entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(_) => return Err(RestoreError::Exists(dir.to_owned())),
         Ok(entries) => entries,
     };
-    let is_left_over = |entry: &fs::DirEntry| entry.file_name() == PART_DIR;
-    match entries.all(|entry| entry.is_ok_and(|entry| is_left_over(&entry))) {
+    let is_leftover = |entry: &fs::DirEntry| entry.file_name() == PART_DIR;
+    match entries.all(|entry| entry.is_ok_and(|entry| is_leftover(&entry))) {
         true => Ok(()),
         false => Err(RestoreError::Exists(dir.to_owned())),
     }
 }
 
 /// SHA-256 of the database, compared with the one behind it.
-fn checked(file: &mut File, restore: &Restore) -> Result<Vec<u8>, RestoreError> {
-    let read = io_error("read", &restore.file);
+fn verify_checksum(file: &mut File, restore: &RestoreOptions) -> Result<Vec<u8>, RestoreError> {
+    let read_error = io_error("read", &restore.file);
     let len = file.metadata().map(|meta| meta.len());
     let (len, digest, trailer) = match len.and_then(|len| digest(file, len)) {
-        Ok(found) => found,
-        Err(error) => return Err(read(error)),
+        Ok(result) => result,
+        Err(error) => return Err(read_error(error)),
     };
     if restore.skip_hash_check {
         return Ok(digest);
@@ -229,15 +230,15 @@ fn checked(file: &mut File, restore: &Restore) -> Result<Vec<u8>, RestoreError> 
 /// Length of the file, SHA-256 of what is before its checksum, and the checksum.
 fn digest(file: &mut File, len: u64) -> io::Result<(u64, Vec<u8>, Vec<u8>)> {
     let has_trailer = len % SECTOR_BYTES == CHECKSUM_BYTES;
-    let mut left = if has_trailer { len - CHECKSUM_BYTES } else { len };
+    let mut remaining = if has_trailer { len - CHECKSUM_BYTES } else { len };
     let mut hash = Sha256::new();
     let mut buffer = vec![0; READ_BYTES];
     file.seek(SeekFrom::Start(0))?;
-    while left > 0 {
-        let part = usize::try_from(left).unwrap_or(READ_BYTES).min(READ_BYTES);
-        file.read_exact(&mut buffer[..part])?;
-        hash.update(&buffer[..part]);
-        left -= part as u64;
+    while remaining > 0 {
+        let chunk_len = usize::try_from(remaining).unwrap_or(READ_BYTES).min(READ_BYTES);
+        file.read_exact(&mut buffer[..chunk_len])?;
+        hash.update(&buffer[..chunk_len]);
+        remaining -= chunk_len as u64;
     }
     let mut trailer = Vec::new();
     file.read_to_end(&mut trailer)?;

@@ -24,19 +24,19 @@ const GENERATED_DIR: &str = "fixtures";
 const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
 /// TLS of the client listeners; none if no client URL asks for it.
-pub(super) fn of_clients(config: &Config) -> Result<Option<ListenerTls>, StartError> {
+pub(super) fn client_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
-    warn_of_cleartext("client", &config.client_transport_security, &listen);
-    client_tls(config, &listen)
+    warn_if_cleartext("client", &config.client_transport_security, &listen);
+    listener_tls(config, &listen)
 }
 
 /// TLS of the metrics listeners: certificates and rules of the client port, as in etcd, also where
 /// that one is cleartext. None if no metrics URL asks for it.
-pub(super) fn of_metrics(config: &Config) -> Result<Option<ListenerTls>, StartError> {
-    client_tls(config, &[&config.listen_metrics_urls])
+pub(super) fn metrics_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
+    listener_tls(config, &[&config.listen_metrics_urls])
 }
 
-fn client_tls(config: &Config, listen: &[&Urls]) -> Result<Option<ListenerTls>, StartError> {
+fn listener_tls(config: &Config, listen: &[&Urls]) -> Result<Option<ListenerTls>, StartError> {
     let files = &config.client_transport_security;
     let advertised = [&config.listen_client_urls, &config.advertise_client_urls];
     let Some(settings) = settings(config, Endpoint::Client, files, listen, &advertised)? else {
@@ -51,9 +51,9 @@ fn client_tls(config: &Config, listen: &[&Urls]) -> Result<Option<ListenerTls>, 
 }
 
 /// TLS between peers; none if no peer URL asks for it.
-pub(super) fn of_peers(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
+pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
     let files = &config.peer_transport_security;
-    warn_of_cleartext("peer", files, &[&config.listen_peer_urls]);
+    warn_if_cleartext("peer", files, &[&config.listen_peer_urls]);
     let hosts = [&config.listen_peer_urls, &config.initial_advertise_peer_urls];
     let listen = [&config.listen_peer_urls];
     let Some(settings) = settings(config, Endpoint::Peer, files, &listen, &hosts)? else {
@@ -69,7 +69,7 @@ pub(super) fn of_peers(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>,
 }
 
 /// etcd's warnings about settings that a cleartext URL leaves without effect.
-fn warn_of_cleartext(port: &str, files: &TlsFiles, listen: &[&Urls]) {
+fn warn_if_cleartext(port: &str, files: &TlsFiles, listen: &[&Urls]) {
     let urls = listen.iter().flat_map(|urls| urls.iter());
     for url in urls.filter(|url| !url.scheme().is_secure()) {
         if files.has_certificate() {
@@ -83,7 +83,7 @@ fn warn_of_cleartext(port: &str, files: &TlsFiles, listen: &[&Urls]) {
             tracing::warn!(
                 port,
                 %url,
-                "scheme is HTTP while client certificates are asked for; ignoring client \
+                "scheme is HTTP while client certificates are required; ignoring client \
                  cert auth for this URL"
             );
         }
@@ -96,7 +96,7 @@ fn settings(
     endpoint: Endpoint,
     files: &TlsFiles,
     listen: &[&Urls],
-    known_as: &[&Urls],
+    san_urls: &[&Urls],
 ) -> Result<Option<Settings>, StartError> {
     if !listen.iter().flat_map(|urls| urls.iter()).any(|url| url.scheme().is_secure()) {
         return Ok(None);
@@ -110,7 +110,7 @@ fn settings(
         tracing::warn!(port, "ignoring auto TLS since certs given");
     } else if files.auto_tls {
         let dir = config.data_dir.join(GENERATED_DIR).join(port);
-        (settings.cert_file, settings.key_file) = generated(config, &dir, known_as)?;
+        (settings.cert_file, settings.key_file) = generate_self_signed(config, &dir, san_urls)?;
         // Who made his own certificate has nobody to vouch for it.
         settings.self_signed = settings.trusted_ca_file.as_os_str().is_empty();
     }
@@ -120,7 +120,7 @@ fn settings(
 fn from_files(config: &Config, files: &TlsFiles) -> Settings {
     Settings {
         endpoint: Endpoint::default(),
-        client_certificates_are_optional: false,
+        client_cert_optional: false,
         cert_file: PathBuf::from(&files.cert_file),
         key_file: PathBuf::from(&files.key_file),
         client_cert_file: PathBuf::from(&files.client_cert_file),
@@ -139,12 +139,12 @@ fn from_files(config: &Config, files: &TlsFiles) -> Settings {
     }
 }
 
-fn generated(
+fn generate_self_signed(
     config: &Config,
     dir: &Path,
-    known_as: &[&Urls],
+    san_urls: &[&Urls],
 ) -> Result<(PathBuf, PathBuf), tls::Error> {
-    let urls = known_as.iter().flat_map(|urls| urls.iter()).filter(|url| !url.scheme().is_unix());
+    let urls = san_urls.iter().flat_map(|urls| urls.iter()).filter(|url| !url.scheme().is_unix());
     let hosts: BTreeSet<String> = urls.map(|url| url.host().to_owned()).collect();
     let hosts: Vec<String> = hosts.into_iter().collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

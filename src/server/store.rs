@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
 
 use tripod_raft::{
-    Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, Node, NodeId, Peer,
-    PeerTransport, fetch_state,
+    Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, NodeId, Peer, PeerTransport,
+    RaftNode, fetch_snapshot,
 };
 use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine};
 
@@ -16,52 +16,52 @@ pub(super) const DIR: &str = "store";
 const PRE_RELEASE_ENTRIES: [&str; 2] = ["db", "db.current"];
 
 /// Everything that starts a member beside its store.
-pub(super) struct Start {
+pub(super) struct RaftStarter {
     pub(super) raft: RaftConfig,
     pub(super) bootstrap: Bootstrap,
     /// Who is asked for a state where the log does not know the members.
-    pub(super) founders: BTreeMap<NodeId, Peer>,
+    pub(super) initial_members: BTreeMap<NodeId, Peer>,
     pub(super) transport: Arc<dyn PeerTransport>,
     pub(super) fatal: FatalHook,
 }
 
-impl Start {
+impl RaftStarter {
     /// Opens the store and starts consensus on it. A member whose store is damaged has its state from
     /// another one first. Blocks.
-    pub(super) fn run(self, kind: EngineKind) -> Result<(Node, Arc<dyn Engine>), StartError> {
+    pub(super) fn run(self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
         let pre_release = PRE_RELEASE_ENTRIES.map(|name| self.raft.data_dir.join(name));
         if let Some(path) = pre_release.into_iter().find(|path| path.exists()) {
             return Err(StartError::PreReleaseFormat { path });
         }
-        let damage = match self.begin(kind) {
-            Err(RaftError::DamagedState(damage)) => damage,
+        let detail = match self.try_start(kind) {
+            Err(RaftError::CorruptState(detail)) => detail,
             Err(error @ RaftError::ForeignLog { .. }) => {
                 let path = self.raft.data_dir.join(identity::FILE);
-                return Err(StartError::DamagedIdentity { path, detail: error.to_string() });
+                return Err(StartError::CorruptIdentity { path, detail: error.to_string() });
             }
-            begun => return Ok(begun?),
+            result => return Ok(result?),
         };
-        if self.bootstrap == Bootstrap::Alone {
-            return Err(StartError::Damaged { damage });
+        if self.bootstrap == Bootstrap::ForceNewCluster {
+            return Err(StartError::CorruptStore { detail });
         }
-        tracing::error!(%damage, "this member cannot use its store: asks the others for their state");
-        match fetch_state(&self.raft, &self.founders, self.transport.clone()) {
-            Err(RaftError::Alone) => return Err(StartError::Damaged { damage }),
+        tracing::error!(%detail, "this member cannot use its store: asks the others for their state");
+        match fetch_snapshot(&self.raft, &self.initial_members, self.transport.clone()) {
+            Err(RaftError::NoPeers) => return Err(StartError::CorruptStore { detail }),
             fetched => fetched?,
         }
         // From here on the state is there to be installed, whatever happens.
         remove(&self.raft.data_dir.join(DIR))?;
-        Ok(self.begin(kind)?)
+        Ok(self.try_start(kind)?)
     }
 
-    fn begin(&self, kind: EngineKind) -> Result<(Node, Arc<dyn Engine>), RaftError> {
+    fn try_start(&self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), RaftError> {
         let engine: Arc<dyn Engine> = match kind {
             EngineKind::Memory => Arc::new(MemoryEngine::new()),
             EngineKind::Disk => open(&self.raft.data_dir)?,
         };
         let (raft, bootstrap) = (self.raft.clone(), self.bootstrap.clone());
         let (transport, fatal) = (self.transport.clone(), self.fatal.clone());
-        let node = Node::start(raft, bootstrap, engine.clone(), transport, fatal)?;
+        let node = RaftNode::start(raft, bootstrap, engine.clone(), transport, fatal)?;
         Ok((node, engine))
     }
 }
@@ -70,7 +70,7 @@ fn open(member_dir: &Path) -> Result<Arc<dyn Engine>, RaftError> {
     let opened = DiskEngine::open(&member_dir.join(DIR)).map(Arc::new);
     match opened {
         Ok(engine) => Ok(engine),
-        Err(error) if error.is_damage() => Err(RaftError::DamagedState(error.to_string())),
+        Err(error) if error.is_corruption() => Err(RaftError::CorruptState(error.to_string())),
         Err(error) => Err(error.into()),
     }
 }

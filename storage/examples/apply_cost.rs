@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use tripod_storage::{
     Command,
-    apply::{Mark, Options, StateMachine},
+    apply::{LastApplied, Options, StateMachine},
     command::{Compact, Put, Range},
     engine::{DiskEngine, Engine, MemoryEngine},
 };
@@ -44,26 +44,30 @@ fn main() -> anyhow::Result<()> {
     println!("{puts} puts of {VALUE_BYTES} B over {keys} keys, entries of {BATCH}");
     println!("memory at the start {} MB", resident_mb());
 
-    let (mut applying, mut flushing) = (Duration::ZERO, Duration::ZERO);
-    let began = Instant::now();
+    let (mut apply_time, mut flush_time) = (Duration::ZERO, Duration::ZERO);
+    let started = Instant::now();
     for batch in 0..puts / BATCH {
-        let commands: Vec<Command> = (0..BATCH).map(|at| put(batch * BATCH + at, keys)).collect();
-        let mark = Mark { index: batch + 1, payload: Bytes::from_static(b"mark") };
+        let commands: Vec<Command> = (0..BATCH).map(|i| put(batch * BATCH + i, keys)).collect();
+        let last_applied = LastApplied { index: batch + 1, payload: Bytes::from_static(b"mark") };
         let start = cpu_time();
-        let answers = machine.apply(mark, commands)?;
-        applying += cpu_time() - start;
-        drop(answers);
+        let responses = machine.apply(last_applied, commands)?;
+        apply_time += cpu_time() - start;
+        drop(responses);
         if machine.pending_bytes() >= FLUSH_BYTES {
             let start = cpu_time();
             flush(&mut machine, &*engine)?;
-            flushing += cpu_time() - start;
+            flush_time += cpu_time() - start;
         }
     }
     flush(&mut machine, &*engine)?;
     engine.sync()?;
-    let each = |time: Duration| time.as_secs_f64() * 1e6 / puts as f64;
-    println!("CPU: apply {:.2} us a put, flush {:.2} us a put", each(applying), each(flushing));
-    println!("all of it {:.1} s", began.elapsed().as_secs_f64());
+    let micros_per_put = |time: Duration| time.as_secs_f64() * 1e6 / puts as f64;
+    println!(
+        "CPU: apply {:.2} us a put, flush {:.2} us a put",
+        micros_per_put(apply_time),
+        micros_per_put(flush_time)
+    );
+    println!("all of it {:.1} s", started.elapsed().as_secs_f64());
     println!("memory {} MB, in use {} MB", resident_mb(), machine.size_in_use_bytes() >> 20);
 
     let all = Range { key: b"\0"[..].into(), range_end: b"\0"[..].into(), ..Range::default() };
@@ -76,8 +80,9 @@ fn main() -> anyhow::Result<()> {
     })?;
     let _ = timed("hash of all history", || machine.hash_kv(0))?;
 
-    let mark = Mark { index: puts, payload: Bytes::new() };
-    machine.apply(mark, vec![Command::Compact(Compact { revision: machine.revision() })])?;
+    let last_applied = LastApplied { index: puts, payload: Bytes::new() };
+    machine
+        .apply(last_applied, vec![Command::Compact(Compact { revision: machine.revision() })])?;
     let start = cpu_time();
     let mut longest = Duration::ZERO;
     loop {
@@ -124,12 +129,12 @@ fn flush(machine: &mut StateMachine, engine: &dyn Engine) -> anyhow::Result<()> 
 }
 
 fn timed<T, E: Into<anyhow::Error>>(
-    what: &str,
+    label: &str,
     run: impl FnOnce() -> Result<T, E>,
 ) -> anyhow::Result<T> {
     let start = cpu_time();
     let result = run().map_err(Into::into)?;
-    println!("{what} {:.1} ms of CPU", ms(cpu_time() - start));
+    println!("{label} {:.1} ms of CPU", ms(cpu_time() - start));
     Ok(result)
 }
 

@@ -11,42 +11,43 @@ use std::{error::Error, fs, io::Write as _, path::Path, time::Instant};
 use tripod_storage::log::{Wal, WalOptions};
 
 /// Microseconds by rank, for a sorted list.
-fn show(what: &str, mut micros: Vec<u128>) {
+fn print_latencies(label: &str, mut micros: Vec<u128>) {
     micros.sort_unstable();
-    let at = |permille: usize| micros.get(micros.len() * permille / 1000).copied().unwrap_or(0);
+    let quantile =
+        |permille: usize| micros.get(micros.len() * permille / 1000).copied().unwrap_or(0);
     let mean = micros.iter().sum::<u128>() / micros.len().max(1) as u128;
     println!(
-        "{what:<44} mean {mean:>6} us, p50 {:>6}, p90 {:>6}, p99 {:>6}, max {:>7}",
-        at(500),
-        at(900),
-        at(990),
+        "{label:<44} mean {mean:>6} us, p50 {:>6}, p90 {:>6}, p99 {:>6}, max {:>7}",
+        quantile(500),
+        quantile(900),
+        quantile(990),
         micros.last().copied().unwrap_or(0)
     );
 }
 
-struct Load {
+struct Workload {
     wal: Wal,
     index: u64,
 }
 
-impl Load {
-    fn drains(
+impl Workload {
+    fn write_batches(
         &mut self,
-        drains: usize,
-        rows: u64,
-        row: &[u8],
+        batches: usize,
+        entries: u64,
+        entry: &[u8],
         purge: bool,
     ) -> Result<Vec<u128>, Box<dyn Error>> {
-        let mut micros = Vec::with_capacity(drains);
-        for drain in 0..drains {
+        let mut micros = Vec::with_capacity(batches);
+        for batch in 0..batches {
             let start = Instant::now();
-            for _ in 0..rows {
+            for _ in 0..entries {
                 self.index += 1;
-                self.wal.append(self.index, &[row])?;
+                self.wal.append(self.index, &[entry])?;
             }
             self.wal.sync()?;
             micros.push(start.elapsed().as_micros());
-            if purge && drain % 1000 == 999 {
+            if purge && batch % 1000 == 999 {
                 self.wal.purge_to(self.index - 10, b"id")?;
                 self.wal.sync()?;
             }
@@ -55,13 +56,13 @@ impl Load {
     }
 }
 
-fn growing(dir: &Path, drains: usize, bytes: usize) -> Result<Vec<u128>, Box<dyn Error>> {
+fn append_to_file(dir: &Path, batches: usize, bytes: usize) -> Result<Vec<u128>, Box<dyn Error>> {
     let mut file = fs::File::create(dir.join("growing"))?;
-    let drain = vec![7; bytes];
-    let mut micros = Vec::with_capacity(drains);
-    for _ in 0..drains {
+    let batch = vec![7; bytes];
+    let mut micros = Vec::with_capacity(batches);
+    for _ in 0..batches {
         let start = Instant::now();
-        file.write_all(&drain)?;
+        file.write_all(&batch)?;
         file.sync_data()?;
         micros.push(start.elapsed().as_micros());
     }
@@ -72,24 +73,36 @@ fn growing(dir: &Path, drains: usize, bytes: usize) -> Result<Vec<u128>, Box<dyn
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let parent = args.next().unwrap_or_else(|| ".".to_owned());
-    let drains = args.next().map_or(Ok(3000), |drains| drains.parse::<usize>())?;
+    let batches = args.next().map_or(Ok(3000), |batches| batches.parse::<usize>())?;
     let dir = tempfile::tempdir_in(parent)?;
     let start = Instant::now();
     let wal = Wal::open(&dir.path().join("wal"), WalOptions::default())?;
     println!("a new log with a segment of 64 MB: {} ms", start.elapsed().as_millis());
-    let mut load = Load { wal, index: 0 };
-    let (row, small) = ([7; 1000], [7; 256]);
-    show("16 KB, first segment", load.drains(drains, 16, &row, false)?);
-    show("16 KB appended to a growing file", growing(dir.path(), drains, 16 << 10)?);
-    show("one row of 256 bytes", load.drains(drains, 1, &small, false)?);
-    show("256 bytes appended to a growing file", growing(dir.path(), drains, 256)?);
-    show("16 KB, with segments made ahead", load.drains(3 * drains, 16, &row, false)?);
-    show("16 KB, purged and recycled every 16 MB", load.drains(5 * drains, 16, &row, true)?);
-    let bytes = load.wal.size_bytes();
-    drop(load);
+    let mut workload = Workload { wal, index: 0 };
+    let (entry, small) = ([7; 1000], [7; 256]);
+    print_latencies("16 KB, first segment", workload.write_batches(batches, 16, &entry, false)?);
+    print_latencies(
+        "16 KB appended to a growing file",
+        append_to_file(dir.path(), batches, 16 << 10)?,
+    );
+    print_latencies("one entry of 256 bytes", workload.write_batches(batches, 1, &small, false)?);
+    print_latencies(
+        "256 bytes appended to a growing file",
+        append_to_file(dir.path(), batches, 256)?,
+    );
+    print_latencies(
+        "16 KB, with segments made ahead",
+        workload.write_batches(3 * batches, 16, &entry, false)?,
+    );
+    print_latencies(
+        "16 KB, purged and recycled every 16 MB",
+        workload.write_batches(5 * batches, 16, &entry, true)?,
+    );
+    let bytes = workload.wal.size_bytes();
+    drop(workload);
     let start = Instant::now();
     let wal = Wal::open(&dir.path().join("wal"), WalOptions::default())?;
-    println!("opened again: {} MB of files, {} ms", bytes >> 20, start.elapsed().as_millis());
+    println!("reopened: {} MB of files, {} ms", bytes >> 20, start.elapsed().as_millis());
     drop(wal);
     Ok(())
 }

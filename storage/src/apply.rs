@@ -21,7 +21,7 @@ use std::sync::{
 
 use bytes::Bytes;
 
-pub(crate) use self::open::{FORMAT, encode_mark};
+pub(crate) use self::open::{FORMAT, encode_last_applied};
 pub use self::{
     flush::Flush,
     read::{HashKv, HistoryPage},
@@ -29,10 +29,12 @@ pub use self::{
 use self::{flush::Maintenance, tables::Tables};
 use crate::{
     Error, LeaseId, Rejected,
-    auth::{Ask, Auth, AuthChange, Caller, LoginFeed},
+    auth::{AccessRequest, Auth, AuthChange, Caller, LoginFeed},
     command::{AlarmAction, AlarmKind, Applied, Command, Response},
     lease::{LeaseChange, LeaseFeed},
-    mvcc::{Answer, Store, compact::Pruning, index::WARM_KEYS_MAX, txn, validate, write::Writer},
+    mvcc::{
+        Outcome, Store, compact::PruneState, index::PREFETCH_KEYS_MAX, txn, validate, write::Writer,
+    },
     v2,
 };
 
@@ -64,7 +66,7 @@ impl Default for Options {
 /// How far the log is applied: an index and bytes that the raft crate encodes (log id and
 /// membership). Stored in the same engine batch as the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct LastApplied {
     /// Log index of the last applied entry.
     pub index: u64,
     /// Opaque here.
@@ -98,15 +100,15 @@ pub struct StateMachine {
     tables: Tables,
     v2: v2::Tree,
     options: Options,
-    mark: Option<Mark>,
+    last_applied: Option<LastApplied>,
     /// The mark changed since the last flush began.
-    mark_is_new: bool,
-    pruning: Pruning,
+    last_applied_dirty: bool,
+    pruning: PruneState,
     maintenance: Maintenance,
     lease_feed: LeaseFeed,
     auth: Auth,
     /// Whether authentication is on, for threads that do not hold the lock.
-    auth_switch: Arc<AtomicBool>,
+    auth_enabled_flag: Arc<AtomicBool>,
     login_feed: LoginFeed,
     /// Held by exports and hashes: compacted history stays while they do.
     pin: Arc<()>,
@@ -116,7 +118,7 @@ impl StateMachine {
     /// Lease changes wait to be taken.
     #[must_use]
     pub fn has_lease_changes(&self) -> bool {
-        self.lease_feed.is_waiting()
+        self.lease_feed.has_pending()
     }
 
     /// Takes the lease changes applied since the last call, for the leader's deadlines; `None`
@@ -129,35 +131,39 @@ impl StateMachine {
     ///
     /// # Errors
     /// [`Error`] stops the node: the engine failed or is corrupt. Never because of a command.
-    pub fn apply(&mut self, mark: Mark, commands: Vec<Command>) -> Result<Vec<Applied>, Error> {
-        let mut answers = Vec::with_capacity(commands.len());
+    pub fn apply(
+        &mut self,
+        last_applied: LastApplied,
+        commands: Vec<Command>,
+    ) -> Result<Vec<Applied>, Error> {
+        let mut responses = Vec::with_capacity(commands.len());
         let mut commands = commands.into_iter();
         while commands.len() > 0 {
-            let next = commands.as_slice().iter().take(WARM_KEYS_MAX);
-            self.store.index.warm(next.filter_map(key_put));
-            for command in commands.by_ref().take(WARM_KEYS_MAX) {
-                let outcome = self.apply_for(command, mark.index)?;
-                answers.push(Applied { revision: self.store.revision, outcome });
+            let next = commands.as_slice().iter().take(PREFETCH_KEYS_MAX);
+            self.store.index.prefetch(next.filter_map(put_key));
+            for command in commands.by_ref().take(PREFETCH_KEYS_MAX) {
+                let outcome = self.authorize_and_apply(command, last_applied.index)?;
+                responses.push(Applied { revision: self.store.revision, outcome });
             }
         }
-        self.mark = Some(mark);
-        self.mark_is_new = true;
-        Ok(answers)
+        self.last_applied = Some(last_applied);
+        self.last_applied_dirty = true;
+        Ok(responses)
     }
 
     /// Opens the envelope, decides whether its sender may, and applies.
-    fn apply_for(&mut self, command: Command, index: u64) -> Answer<Response> {
+    fn authorize_and_apply(&mut self, command: Command, index: u64) -> Outcome<Response> {
         let (caller, command) = match command {
             Command::As { caller, command } => (caller, *command),
             command => (Caller::Anonymous, command),
         };
-        if let Err(rejected) = self.authorize(&caller, &Ask::Command(&command)) {
+        if let Err(rejected) = self.authorize(&caller, &AccessRequest::Command(&command)) {
             return Ok(Err(rejected));
         }
-        self.apply_one(command, index)
+        self.apply_command(command, index)
     }
 
-    fn apply_one(&mut self, command: Command, index: u64) -> Answer<Response> {
+    fn apply_command(&mut self, command: Command, index: u64) -> Outcome<Response> {
         if let Err(rejected) = self.check_alarms(&command) {
             return Ok(Err(rejected));
         }
@@ -172,7 +178,7 @@ impl StateMachine {
                 Ok(Ok(Response::Put(response)))
             }
             Command::DeleteRange(delete) => {
-                if let Err(rejected) = self.store.delete_answer_bytes(&delete)? {
+                if let Err(rejected) = self.store.delete_response_bytes(&delete)? {
                     return Ok(Err(rejected));
                 }
                 let mut writer = Writer::new(&mut self.store);
@@ -182,18 +188,18 @@ impl StateMachine {
             }
             Command::Txn(txn) => Ok(txn::apply(&mut self.store, &txn)?.map(Response::Txn)),
             Command::Compact(compact) => {
-                let answer = self.store.compact(compact);
-                if answer.is_ok() {
+                let result = self.store.compact(compact);
+                if result.is_ok() {
                     self.tables.set_compact_revision(compact.revision);
                 }
-                Ok(answer.map(|()| Response::Done))
+                Ok(result.map(|()| Response::Done))
             }
             Command::LeaseGrant { id, ttl_s } => Ok(self.grant(id, ttl_s)),
             Command::LeaseRevoke { id } => self.revoke(id),
             Command::LeaseExpire { id, .. } => {
-                let answer = self.revoke(id)?;
-                self.store.counts.leases_expired += u64::from(answer.is_ok());
-                Ok(answer)
+                let result = self.revoke(id)?;
+                self.store.counters.leases_expired += u64::from(result.is_ok());
+                Ok(result)
             }
             Command::LeaseCheckpoint { remaining_s, .. } => {
                 for (id, remaining_s) in remaining_s {
@@ -219,7 +225,7 @@ impl StateMachine {
             Command::Auth(change) => Ok(self.change_auth(change, index)),
             // Opened before; one inside another was refused.
             Command::As { .. } => Ok(Err(Rejected::PermissionDenied)),
-            Command::InTerm { .. } => Ok(Err(Rejected::OtherTerm)),
+            Command::InTerm { .. } => Ok(Err(Rejected::StaleTerm)),
             Command::V2(change) => Ok(Ok(match *change {
                 v2::Change::Write(write) => Response::V2(Box::new(self.v2.write(&write))),
                 v2::Change::Expire { cutoff_ns } => {
@@ -265,24 +271,24 @@ impl StateMachine {
         if !self.store.leases.grant(id, ttl_s) {
             return Err(Rejected::LeaseExists);
         }
-        self.store.counts.leases_granted += 1;
+        self.store.counters.leases_granted += 1;
         self.tables.set_lease(id, self.store.leases.row(id));
         self.lease_feed.push(LeaseChange::Granted { id, ttl_s });
         Ok(Response::LeaseGrant { id, ttl_s })
     }
 
-    fn revoke(&mut self, id: LeaseId) -> Answer<Response> {
+    fn revoke(&mut self, id: LeaseId) -> Outcome<Response> {
         if !self.store.leases.contains(id) {
             return Ok(Err(Rejected::LeaseNotFound));
         }
-        let keys = self.store.leases.keys_shared(id);
+        let keys = self.store.leases.keys_owned(id);
         let mut writer = Writer::new(&mut self.store);
         for key in &keys {
             writer.delete(key)?;
         }
-        writer.counts.deletes = keys.len() as u64;
+        writer.counters.deletes = keys.len() as u64;
         writer.finish();
-        self.store.counts.leases_revoked += 1;
+        self.store.counters.leases_revoked += 1;
         self.store.leases.remove(id);
         self.tables.set_lease(id, None);
         self.lease_feed.push(LeaseChange::Revoked { id });
@@ -297,7 +303,7 @@ impl StateMachine {
         if let Some(change) = effect.login {
             self.login_feed.push(change);
         }
-        self.auth_switch.store(self.auth.is_enabled(), Ordering::Release);
+        self.auth_enabled_flag.store(self.auth.is_enabled(), Ordering::Release);
         Ok(Response::Done)
     }
 
@@ -307,19 +313,19 @@ impl StateMachine {
         member_id: u64,
         alarm: AlarmKind,
     ) -> Vec<(u64, AlarmKind)> {
-        let concerned = match action {
+        let is_affected = match action {
             AlarmAction::Activate => {
                 self.tables.raise(member_id, alarm);
                 true
             }
             AlarmAction::Deactivate => self.tables.clear(member_id, alarm),
         };
-        if concerned { vec![(member_id, alarm)] } else { Vec::new() }
+        if is_affected { vec![(member_id, alarm)] } else { Vec::new() }
     }
 }
 
 /// The key that `command` puts, if that is what it does.
-fn key_put(command: &Command) -> Option<&[u8]> {
+fn put_key(command: &Command) -> Option<&[u8]> {
     let command = if let Command::As { command, .. } = command { command } else { command };
     if let Command::Put(put) = command { Some(&put.key) } else { None }
 }

@@ -36,7 +36,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    access::Ask,
+    access::AccessRequest,
     feed::{LoginChange, LoginChanges},
 };
 pub(crate) use self::{feed::LoginFeed, tables::Auth};
@@ -105,11 +105,11 @@ pub struct Permission {
 }
 
 impl Permission {
-    fn reads(&self) -> bool {
+    fn allows_read(&self) -> bool {
         matches!(self.kind, 0 | 2)
     }
 
-    fn writes(&self) -> bool {
+    fn allows_write(&self) -> bool {
         matches!(self.kind, 1 | 2)
     }
 
@@ -119,8 +119,8 @@ impl Permission {
 
     /// No key can lie in it. etcd refuses such since 3.5.8.
     fn is_empty(&self) -> bool {
-        let ends_below = !matches!(&self.range_end[..], [] | [0]) && self.range_end <= self.key;
-        self.key.is_empty() || ends_below
+        let is_inverted = !matches!(&self.range_end[..], [] | [0]) && self.range_end <= self.key;
+        self.key.is_empty() || is_inverted
     }
 }
 

@@ -3,11 +3,11 @@
 //! ```text
 //! page: id u64 | flags u16 | count u16 | overflow u32 | body      (little endian, 16 bytes of header)
 //! meta (pages 0 and 1): magic u32 | version u32 | page size u32 | flags u32 | root page u64 |
-//!     sequence u64 | freelist page u64 | pages u64 | transaction u64 | FNV-1a of all before u64
+//!     sequence u64 | freelist page u64 | pages u64 | transaction u64 | FNV-1a checksum u64
 //! leaf element: flags u32 | offset u32 | key length u32 | value length u32
 //! branch element: offset u32 | key length u32 | page u64        (offsets count from the element)
-//! bucket (a value of a leaf element with flag 1): root page u64 | sequence u64 | where the root
-//!     is 0, a leaf page of its own ("inline")
+//! bucket (a value of a leaf element with flag 1): root page u64 | sequence u64 | if the root
+//!     is 0, an inline leaf page
 //! ```
 //! A page with an overflow of N is N pages longer. The newer valid meta page counts.
 //!
@@ -29,7 +29,7 @@ mod writer;
 use std::io;
 
 pub use self::{
-    reader::{Place, Reader, Source},
+    reader::{Item, Reader, Source},
     writer::Writer,
 };
 
@@ -47,23 +47,23 @@ pub enum Error {
     )]
     NotADatabase(&'static str),
     /// Its end is missing.
-    #[error("the file is cut short: {have} of {want} bytes are there; copy or save it again")]
-    CutShort {
+    #[error("the file is cut short: {actual} of {expected} bytes are there; copy or save it again")]
+    Truncated {
         /// Bytes there are.
-        have: u64,
+        actual: u64,
         /// Bytes there should be.
-        want: u64,
+        expected: u64,
     },
     /// Its pages do not fit together.
-    #[error("page {page} is damaged: {detail}; copy or save the file again")]
-    Damaged {
+    #[error("page {page} is corrupt: {detail}; copy or save the file again")]
+    Corrupt {
         /// Number of the page.
         page: u64,
         /// What does not hold.
         detail: &'static str,
     },
     /// The bucket that a caller needs is not there, or its rows are none of etcd's.
-    #[error("no etcd data: {0}; save the file again from a running etcd")]
+    #[error("invalid etcd data: {0}; save the file again from a running etcd")]
     NotEtcd(String),
 }
 

@@ -107,28 +107,28 @@ pub enum Command {
 impl Command {
     /// Values that it writes without bringing them: puts that keep the present one.
     #[must_use]
-    pub fn copies(&self) -> usize {
+    pub fn copied_values(&self) -> usize {
         match self {
             Self::Put(put) => usize::from(put.ignore_value),
-            Self::Txn(txn) => txn.copies(),
+            Self::Txn(txn) => txn.copied_values(),
             Self::V2(change) => match &**change {
                 v2::Change::Write(write) => usize::from(write.refresh),
                 v2::Change::Expire { .. } => 0,
             },
-            Self::As { command, .. } | Self::InTerm { command, .. } => command.copies(),
+            Self::As { command, .. } | Self::InTerm { command, .. } => command.copied_values(),
             _ => 0,
         }
     }
 }
 
 impl Txn {
-    fn copies(&self) -> usize {
-        let copies = |op: &TxnOp| match op {
+    fn copied_values(&self) -> usize {
+        let copied_values = |op: &TxnOp| match op {
             TxnOp::Put(put) => usize::from(put.ignore_value),
-            TxnOp::Txn(child) => child.copies(),
+            TxnOp::Txn(child) => child.copied_values(),
             _ => 0,
         };
-        self.success.iter().chain(&self.failure).map(copies).sum()
+        self.success.iter().chain(&self.failure).map(copied_values).sum()
     }
 }
 
@@ -286,7 +286,7 @@ impl AlarmKind {
 
     /// The alarm of a number; `None` for one that is not known.
     #[must_use]
-    pub fn of_number(number: u8) -> Option<Self> {
+    pub fn from_number(number: u8) -> Option<Self> {
         match number {
             1 => Some(Self::NoSpace),
             2 => Some(Self::Corrupt),

@@ -19,7 +19,7 @@ mod fault;
 use std::{fmt, io, sync::Arc};
 
 pub use self::{
-    dir::{DirDisk, private_file, sync_above},
+    dir::{DirDisk, create_private_file, sync_ancestors},
     fault::{FaultDisk, Faults},
 };
 
@@ -103,12 +103,13 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// As [`DiskFile::write_at`].
     fn zero_fill(&self, from: u64, to: u64) -> io::Result<()> {
         static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
-        let mut at = from;
-        while at < to {
+        let mut offset = from;
+        while offset < to {
             // The minimum fits: it is at most the length of ZEROS.
-            let part = usize::try_from(to - at).map_or(ZEROS.len(), |left| left.min(ZEROS.len()));
-            self.write_at(&ZEROS[..part], at)?;
-            at += part as u64;
+            let len = usize::try_from(to - offset)
+                .map_or(ZEROS.len(), |remaining| remaining.min(ZEROS.len()));
+            self.write_at(&ZEROS[..len], offset)?;
+            offset += len as u64;
         }
         Ok(())
     }
@@ -124,7 +125,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
 
     /// Says that `bytes` written at `offset` are synced soon, so that the disk may begin with them.
     /// Promises nothing.
-    fn expect_sync(&self, _offset: u64, _bytes: u64) {}
+    fn start_writeback(&self, _offset: u64, _bytes: u64) {}
 
     /// Makes the bytes, and the length if it changed, durable.
     ///
@@ -155,16 +156,16 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
 
 /// Reads or writes a file from its beginning on.
 #[derive(Clone, Debug)]
-pub struct Sequential {
+pub struct FileCursor {
     file: Arc<dyn DiskFile>,
-    at: u64,
+    offset: u64,
 }
 
-impl Sequential {
+impl FileCursor {
     /// Begins with the first byte of `file`.
     #[must_use]
     pub fn new(file: Arc<dyn DiskFile>) -> Self {
-        Self { file, at: 0 }
+        Self { file, offset: 0 }
     }
 
     /// The file.
@@ -174,20 +175,21 @@ impl Sequential {
     }
 }
 
-impl io::Read for Sequential {
+impl io::Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.file.len()?.saturating_sub(self.at)).unwrap_or(usize::MAX);
-        let part = buffer.len().min(left);
-        self.file.read_at(&mut buffer[..part], self.at)?;
-        self.at += part as u64;
-        Ok(part)
+        let remaining =
+            usize::try_from(self.file.len()?.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let len = buffer.len().min(remaining);
+        self.file.read_at(&mut buffer[..len], self.offset)?;
+        self.offset += len as u64;
+        Ok(len)
     }
 }
 
-impl io::Write for Sequential {
+impl io::Write for FileCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write_at(bytes, self.at)?;
-        self.at += bytes.len() as u64;
+        self.file.write_at(bytes, self.offset)?;
+        self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 

@@ -1,6 +1,6 @@
 //! Ordered bytes on disk or in memory, written in atomic batches.
 //!
-//! | engine | for |
+//! | engine | use |
 //! |---|---|
 //! | [`DiskEngine`] | a member's data directory: a log, with sled as its index |
 //! | [`MemoryEngine`] | tests and simulation; can lose its unsynced tail on demand |
@@ -96,7 +96,7 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Nothing was changed: the engine serves as before, so the node need not stop.
-    fn give_back_space(&self) -> Result<(), Error> {
+    fn defragment(&self) -> Result<(), Error> {
         Ok(())
     }
 
@@ -108,7 +108,7 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Nothing was changed. An engine that can be read but not replaced always answers one.
-    fn successor(&self) -> Result<Box<dyn Successor + '_>, Error> {
+    fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
         Err(Error::Io {
             action: "put another engine in the place of this one".to_owned(),
             source: io::ErrorKind::Unsupported.into(),
@@ -118,7 +118,7 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
 
 /// An engine on its way to take another one's place. Dropped before, it leaves nothing; dropped
 /// after, it lets go of the one before, which takes a while.
-pub trait Successor {
+pub trait Replacement {
     /// The engine to fill.
     fn engine(&self) -> Arc<dyn Engine>;
 
@@ -127,7 +127,7 @@ pub trait Successor {
     ///
     /// # Errors
     /// [`Error`]: the node must stop.
-    fn take_over(&mut self) -> Result<(), Error>;
+    fn commit(&mut self) -> Result<(), Error>;
 }
 
 /// True where no key can lie between the bounds; ordered maps panic or err on some of these.

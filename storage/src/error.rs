@@ -94,16 +94,16 @@ pub enum Rejected {
     #[error("etcdserver: revision of auth store is old")]
     AuthOldRevision,
     /// The reads of a transaction, or the previous values that a delete asks for, would answer more
-    /// than [`TXN_ANSWER_BYTES_MAX`](crate::mvcc::answer::TXN_ANSWER_BYTES_MAX). etcd has no such
+    /// than [`TXN_RESPONSE_BYTES_MAX`](crate::mvcc::answer::TXN_ANSWER_BYTES_MAX). etcd has no such
     /// limit.
     #[error(
         "etcdserver: the answer is too large: read page by page outside of a transaction, delete \
          in parts or without the previous values"
     )]
-    AnswerTooLarge,
+    ResponseTooLarge,
     /// The command was decided by the leader of a term that is over.
     #[error("etcdserver: leader changed")]
-    OtherTerm,
+    StaleTerm,
 }
 
 /// A failure of this node alone: it must stop serving, never answer, or replicas diverge.
@@ -120,10 +120,10 @@ pub enum Error {
         source: std::io::Error,
     },
     /// Stored bytes are not what was written.
-    #[error("{what} is corrupt: {detail}; restore this member from a peer or a backup")]
+    #[error("{subject} is corrupt: {detail}; restore this member from a peer or a backup")]
     Corrupt {
         /// File or table and position.
-        what: String,
+        subject: String,
         /// What does not hold.
         detail: String,
     },
@@ -141,7 +141,7 @@ pub enum Error {
 impl Error {
     /// What was stored cannot be had back from this disk: its bytes are wrong, or its sectors cannot be read.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::Corrupt { .. } => true,
             Self::Io { source, .. } => {

@@ -28,8 +28,8 @@ pub(crate) mod wire;
 
 pub use self::{
     auth::{AuthTables, Permission, Role, User},
-    export::{About, Backup, BackupMember, BackupWriter, Page},
-    import::{Bump, ImportError, Imported, import},
+    export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page},
+    import::{ImportError, ImportSummary, RevisionBump, import},
     status::{FileStatus, file_status},
 };
 

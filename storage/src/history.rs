@@ -49,8 +49,8 @@ pub(crate) struct BlockInfo {
 impl BlockInfo {
     /// Bytes of its live changes, about: dead ones count as the average.
     fn live_bytes(&self) -> u64 {
-        let share = u64::from(self.bytes / self.count.max(1));
-        u64::from(self.bytes).saturating_sub(share * self.dead.len() as u64)
+        let average_bytes = u64::from(self.bytes / self.count.max(1));
+        u64::from(self.bytes).saturating_sub(average_bytes * self.dead.len() as u64)
     }
 }
 
@@ -59,7 +59,7 @@ impl BlockInfo {
 pub(crate) struct History {
     engine: Arc<dyn Engine>,
     /// The block being filled.
-    building: BlockBuilder,
+    builder: BlockBuilder,
     /// Full blocks that are not known to be in the engine, ascending.
     sealed: Vec<Arc<Block>>,
     /// How many of `sealed`, from the front, a flush has taken.
@@ -70,8 +70,8 @@ pub(crate) struct History {
     sealed_bytes: u64,
     /// All sealed and stored blocks by first change.
     pub(crate) blocks: BTreeMap<Rev, BlockInfo>,
-    /// Blocks from which changes were dropped since the last [`Self::take_touched`].
-    touched: BTreeSet<Rev>,
+    /// Blocks from which changes were dropped since the last [`Self::take_dirty`].
+    dirty: BTreeSet<Rev>,
     /// Recently read engine blocks, latest last.
     cache: Mutex<Vec<Arc<Block>>>,
     /// Bytes of all live changes, about (dead ones count at their block's average).
@@ -82,13 +82,13 @@ impl History {
     pub(crate) fn new(engine: Arc<dyn Engine>) -> Self {
         Self {
             engine,
-            building: BlockBuilder::default(),
+            builder: BlockBuilder::default(),
             sealed: Vec::new(),
             flushing: 0,
             is_rewriting: false,
             sealed_bytes: 0,
             blocks: BTreeMap::new(),
-            touched: BTreeSet::new(),
+            dirty: BTreeSet::new(),
             cache: Mutex::new(Vec::new()),
             live_bytes: 0,
         }
@@ -96,26 +96,26 @@ impl History {
 
     /// Adds a change; revisions only grow.
     pub(crate) fn push(&mut self, change: ChangeRef<'_>) {
-        if self.building.ends_before(&change) {
+        if self.builder.must_seal_before(&change) {
             self.seal();
         }
-        self.live_bytes += self.building.push(change);
-        if self.building.is_full() {
+        self.live_bytes += self.builder.push(change);
+        if self.builder.is_full() {
             self.seal();
         }
     }
 
     /// Closes the block being filled.
     pub(crate) fn seal(&mut self) {
-        self.live_bytes -= self.building.bytes();
-        let Some(block) = self.building.take() else { return };
+        self.live_bytes -= self.builder.bytes();
+        let Some(block) = self.builder.take() else { return };
         self.sealed_bytes += block.bytes().len() as u64;
-        self.note(&block, DeadSet::default());
+        self.register(&block, DeadSet::default());
         self.sealed.push(Arc::new(block));
     }
 
     /// Registers a sealed or stored block, and counts what lives in it.
-    pub(crate) fn note(&mut self, block: &Block, dead: DeadSet) {
+    pub(crate) fn register(&mut self, block: &Block, dead: DeadSet) {
         let info = BlockInfo {
             count: u32::try_from(block.len()).unwrap_or(u32::MAX),
             bytes: u32::try_from(block.bytes().len()).unwrap_or(u32::MAX),
@@ -126,7 +126,7 @@ impl History {
     }
 
     /// A block that is no longer in the engine.
-    pub(crate) fn forget(&mut self, first: Rev) -> Option<BlockInfo> {
+    pub(crate) fn unregister(&mut self, first: Rev) -> Option<BlockInfo> {
         let info = self.blocks.remove(&first)?;
         self.live_bytes = self.live_bytes.saturating_sub(info.live_bytes());
         Some(info)
@@ -137,9 +137,9 @@ impl History {
         self.engine = engine;
     }
 
-    /// Changes were dropped from the block since the last [`Self::take_touched`].
-    pub(crate) fn is_touched(&self, first: Rev) -> bool {
-        self.touched.contains(&first)
+    /// Changes were dropped from the block since the last [`Self::take_dirty`].
+    pub(crate) fn is_dirty(&self, first: Rev) -> bool {
+        self.dirty.contains(&first)
     }
 
     /// Blocks that the next flush writes.
@@ -148,28 +148,28 @@ impl History {
     }
 
     /// Blocks from which changes were dropped since the last call.
-    pub(crate) fn take_touched(&mut self) -> BTreeSet<Rev> {
-        std::mem::take(&mut self.touched)
+    pub(crate) fn take_dirty(&mut self) -> BTreeSet<Rev> {
+        std::mem::take(&mut self.dirty)
     }
 
     /// Bytes pushed and not yet taken by a flush.
     pub(crate) fn pending_bytes(&self) -> u64 {
-        self.sealed_bytes + self.building.bytes()
+        self.sealed_bytes + self.builder.bytes()
     }
 
     /// Revisions below this one are in the engine; values at them may leave memory.
     pub(crate) fn unflushed_from(&self) -> Rev {
-        let building = self.building.first().unwrap_or(Rev { main: i64::MAX, sub: u32::MAX });
-        self.sealed.first().map_or(building, |block| block.first())
+        let unsealed = self.builder.first().unwrap_or(Rev { main: i64::MAX, sub: u32::MAX });
+        self.sealed.first().map_or(unsealed, |block| block.first())
     }
 
     /// Hands everything pending to a flush; it stays readable until [`Self::end_flush`].
     pub(crate) fn begin_flush(&mut self) -> Vec<Arc<Block>> {
         self.seal();
-        let taken = self.sealed[self.flushing..].to_vec();
+        let blocks = self.sealed[self.flushing..].to_vec();
         self.flushing = self.sealed.len();
         self.sealed_bytes = 0;
-        taken
+        blocks
     }
 
     /// The first `count` blocks that flushes hold are in the engine now.
@@ -193,13 +193,13 @@ impl History {
     pub(crate) fn get_many(
         &self,
         revs: impl Iterator<Item = Rev>,
-        mut found: impl FnMut(Rev, KeyValue),
+        mut visit: impl FnMut(Rev, KeyValue),
     ) -> Result<(), Error> {
         let mut current: Option<Arc<Block>> = None;
         for rev in revs {
-            if self.building.covers(rev) {
-                let change = self.building.get(rev).ok_or_else(|| missing(rev))?;
-                found(rev, change.to_key_value());
+            if self.builder.covers(rev) {
+                let change = self.builder.get(rev).ok_or_else(|| missing(rev))?;
+                visit(rev, change.to_key_value());
                 continue;
             }
             let block = match current.take().filter(|block| block.covers(rev)) {
@@ -207,7 +207,7 @@ impl History {
                 None => self.block_at(rev)?.ok_or_else(|| missing(rev))?,
             };
             let change = block.get(rev)?.ok_or_else(|| missing(rev))?;
-            found(rev, block.key_value(change));
+            visit(rev, block.key_value(change));
             current = Some(block);
         }
         Ok(())
@@ -216,7 +216,7 @@ impl History {
     /// The sealed or stored block that would hold `rev`.
     fn block_at(&self, rev: Rev) -> Result<Option<Arc<Block>>, Error> {
         let after = self.sealed.partition_point(|block| block.first() <= rev);
-        if let Some(block) = after.checked_sub(1).and_then(|at| self.sealed.get(at)) {
+        if let Some(block) = after.checked_sub(1).and_then(|i| self.sealed.get(i)) {
             return Ok(Some(Arc::clone(block)));
         }
         self.stored_block_at(rev)
@@ -224,8 +224,8 @@ impl History {
 
     fn stored_block_at(&self, rev: Rev) -> Result<Option<Arc<Block>>, Error> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(at) = cache.iter().position(|block| block.covers(rev)) {
-            let block = cache.remove(at);
+        if let Some(i) = cache.iter().position(|block| block.covers(rev)) {
+            let block = cache.remove(i);
             cache.push(Arc::clone(&block));
             return Ok(Some(block));
         }
@@ -235,7 +235,7 @@ impl History {
         if key.first() != Some(&keys::HISTORY) {
             return Ok(None);
         }
-        let block = Arc::new(Block::decode(keys::rev_of_key(&key)?, bytes)?);
+        let block = Arc::new(Block::decode(keys::decode_rev_key(&key)?, bytes)?);
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if cache.len() >= CACHED_BLOCKS_MAX {
             cache.remove(0);
@@ -245,7 +245,7 @@ impl History {
     }
 
     /// Drops what was read from engine blocks that are being replaced.
-    pub(crate) fn forget_cached(&self) {
+    pub(crate) fn clear_cache(&self) {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
@@ -258,40 +258,40 @@ impl History {
             }
             // What a flush is writing is whole here; there a later block may show before an earlier one.
             let unflushed = self.unflushed_from();
-            let later = Self::load_page(&*self.engine, from, 1)?.pop();
-            let later = later.filter(|block| block.first() < unflushed);
+            let next = Self::load_page(&*self.engine, from, 1)?.pop();
+            let next = next.filter(|block| block.first() < unflushed);
             if self.is_rewriting {
                 // The one before may have grown since we looked at it.
-                let bound = later.as_ref().map_or(unflushed, Block::first);
-                let grown = self.stored_block_at(rev_before(bound))?;
-                if let Some(grown) = grown.filter(|grown| grown.last() >= from) {
-                    return Ok(Some(grown));
+                let bound = next.as_ref().map_or(unflushed, Block::first);
+                let merged = self.stored_block_at(prev_rev(bound))?;
+                if let Some(merged) = merged.filter(|merged| merged.last() >= from) {
+                    return Ok(Some(merged));
                 }
             }
-            if let Some(block) = later {
+            if let Some(block) = next {
                 return Ok(Some(Arc::new(block)));
             }
         }
-        let at = self.sealed.partition_point(|block| block.last() < from);
-        Ok(self.sealed.get(at).cloned())
+        let i = self.sealed.partition_point(|block| block.last() < from);
+        Ok(self.sealed.get(i).cloned())
     }
 
     /// Changes from `from` on that are physically there, in order, until `each` returns false.
     pub(crate) fn scan(
         &self,
         mut from: Rev,
-        mut each: impl FnMut(ChangeRef<'_>) -> Result<bool, Error>,
+        mut visit: impl FnMut(ChangeRef<'_>) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         while let Some(block) = self.next_block(from)? {
-            for at in block.position(from)..block.len() {
-                if !each(block.at(at)?)? {
+            for i in block.position(from)..block.len() {
+                if !visit(block.change_at(i)?)? {
                     return Ok(());
                 }
             }
             from = next_rev(block.last());
         }
-        for change in self.building.changes(self.building.position(from)) {
-            if !each(change)? {
+        for change in self.builder.changes(self.builder.position(from)) {
+            if !visit(change)? {
                 return Ok(());
             }
         }
@@ -306,14 +306,14 @@ impl History {
 
     /// Notes that compaction dropped the change at `rev`. The block must be sealed.
     pub(crate) fn mark_dead(&mut self, rev: Rev) {
-        if self.building.covers(rev) {
+        if self.builder.covers(rev) {
             self.seal();
         }
         let Some((&first, info)) = self.blocks.range_mut(..=rev).next_back() else { return };
-        let share = u64::from(info.bytes / info.count.max(1));
+        let average_bytes = u64::from(info.bytes / info.count.max(1));
         if info.dead.insert(rev) {
-            self.touched.insert(first);
-            self.live_bytes = self.live_bytes.saturating_sub(share);
+            self.dirty.insert(first);
+            self.live_bytes = self.live_bytes.saturating_sub(average_bytes);
         }
     }
 
@@ -333,7 +333,9 @@ impl History {
         let end = [keys::HISTORY + 1];
         let range = (Bound::Included(&key[..]), Bound::Excluded(&end[..]));
         let rows: Vec<(Bytes, Bytes)> = engine.scan(range, max)?;
-        rows.into_iter().map(|(key, bytes)| Block::decode(keys::rev_of_key(&key)?, bytes)).collect()
+        rows.into_iter()
+            .map(|(key, bytes)| Block::decode(keys::decode_rev_key(&key)?, bytes))
+            .collect()
     }
 }
 
@@ -346,7 +348,7 @@ pub(crate) fn next_rev(rev: Rev) -> Rev {
 }
 
 /// The greatest revision below `rev`.
-fn rev_before(rev: Rev) -> Rev {
+fn prev_rev(rev: Rev) -> Rev {
     match rev.sub.checked_sub(1) {
         Some(sub) => Rev { main: rev.main, sub },
         None => Rev { main: rev.main - 1, sub: u32::MAX },

@@ -3,13 +3,13 @@
 //! | key | value |
 //! |---|---|
 //! | `h` + main (u64 BE) + sub (u32 BE) | a history block, keyed by its first change |
-//! | `d` + main (u64 BE) + sub (u32 BE) | list of changes in that block which compaction dropped |
+//! | `d` + main (u64 BE) + sub (u32 BE) | the dead set of that block |
 //! | `l` + lease id (i64, order-preserving BE) | a lease row |
 //! | `a` + member id (u64 BE) + alarm number | empty: the alarm is raised |
 //! | `n` + member id (u64 BE) | attributes of a member |
 //! | `u` + name | a user |
 //! | `r` + name | a role |
-//! | `m` + name | single rows: format, mark, compact revision, auth, v2 counters, remote members, incomplete import |
+//! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, incomplete import |
 //! | `2` + path | a node of the v2 tree |
 //! | `3` + index (u64 BE) | an event of the v2 tree |
 //!
@@ -33,7 +33,7 @@ pub(crate) const V2_EVENT: u8 = b'3';
 
 /// Single rows.
 pub(crate) const FORMAT_ROW: &[u8] = b"mformat";
-pub(crate) const MARK_ROW: &[u8] = b"mmark";
+pub(crate) const LAST_APPLIED_ROW: &[u8] = b"mmark";
 pub(crate) const COMPACT_ROW: &[u8] = b"mcompact";
 pub(crate) const AUTH_ROW: &[u8] = b"mauth";
 pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
@@ -50,7 +50,7 @@ pub(crate) fn rev_key(table: u8, rev: Rev) -> Vec<u8> {
 }
 
 /// The revision in a key made by [`rev_key`].
-pub(crate) fn rev_of_key(key: &[u8]) -> Result<Rev, Error> {
+pub(crate) fn decode_rev_key(key: &[u8]) -> Result<Rev, Error> {
     let bad = || corrupt("engine key", "it is no revision key");
     let body = key.get(1..).ok_or_else(bad)?;
     let (main, sub) = body.split_at_checked(8).ok_or_else(bad)?;
@@ -69,8 +69,8 @@ pub(crate) fn lease_key(id: LeaseId) -> Vec<u8> {
 }
 
 /// The lease id in a key made by [`lease_key`].
-pub(crate) fn lease_of_key(key: &[u8]) -> Result<LeaseId, Error> {
-    let id = u64_of_key(key)?;
+pub(crate) fn decode_lease_key(key: &[u8]) -> Result<LeaseId, Error> {
+    let id = decode_u64_key(key)?;
     Ok((id ^ (1 << 63)).cast_signed())
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn v2_event_key(index: u64) -> Vec<u8> {
 }
 
 /// The number after the table byte.
-pub(crate) fn u64_of_key(key: &[u8]) -> Result<u64, Error> {
+pub(crate) fn decode_u64_key(key: &[u8]) -> Result<u64, Error> {
     key.get(1..9)
         .and_then(|body| body.try_into().ok())
         .map(u64::from_be_bytes)
@@ -147,8 +147,8 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// [`Error::Corrupt`] in fewer words.
-pub(crate) fn corrupt(what: impl Into<String>, detail: impl Into<String>) -> Error {
-    Error::Corrupt { what: what.into(), detail: detail.into() }
+pub(crate) fn corrupt(subject: impl Into<String>, detail: impl Into<String>) -> Error {
+    Error::Corrupt { subject: subject.into(), detail: detail.into() }
 }
 
 #[cfg(test)]
@@ -162,18 +162,18 @@ mod tests {
             revs.iter().map(|&(main, sub)| rev_key(HISTORY, Rev { main, sub })).collect();
         assert!(keys.is_sorted());
         for (&(main, sub), key) in revs.iter().zip(&keys) {
-            assert_eq!(rev_of_key(key).unwrap(), Rev { main, sub });
+            assert_eq!(decode_rev_key(key).unwrap(), Rev { main, sub });
         }
         let ids = [i64::MIN, -1, 1, 77, i64::MAX];
         let keys: Vec<_> = ids.iter().map(|&id| lease_key(id)).collect();
         assert!(keys.is_sorted());
         for (&id, key) in ids.iter().zip(&keys) {
-            assert_eq!(lease_of_key(key).unwrap(), id);
+            assert_eq!(decode_lease_key(key).unwrap(), id);
         }
     }
 
     #[test]
-    fn varints_come_back_and_overlong_ones_are_refused() {
+    fn varints_round_trip_and_reject_overflow() {
         for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
             let mut out = Vec::new();
             put_varint(&mut out, value);

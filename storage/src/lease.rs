@@ -21,7 +21,7 @@ pub use self::lessor::{CHECKPOINT_INTERVAL_MS, Checkpoint, EXPIRED_RETRY_MS, Les
 use crate::{
     Error, LeaseId,
     apply::LeaseInfo,
-    keys::{corrupt, lease_of_key},
+    keys::{corrupt, decode_lease_key},
 };
 
 /// One lease.
@@ -66,8 +66,8 @@ impl LeaseTable {
     /// nothing changed.
     pub(crate) fn checkpoint(&mut self, id: LeaseId, remaining_s: i64) -> bool {
         let Some(lease) = self.leases.get_mut(&id) else { return false };
-        let is_part = remaining_s > 0 && remaining_s < lease.ttl_s;
-        let remaining_s = if is_part { remaining_s } else { 0 };
+        let is_partial = remaining_s > 0 && remaining_s < lease.ttl_s;
+        let remaining_s = if is_partial { remaining_s } else { 0 };
         std::mem::replace(&mut lease.remaining_s, remaining_s) != remaining_s
     }
 
@@ -103,7 +103,7 @@ impl LeaseTable {
     }
 
     /// As [`Self::keys`], copied.
-    pub(crate) fn keys_shared(&self, id: LeaseId) -> Vec<Bytes> {
+    pub(crate) fn keys_owned(&self, id: LeaseId) -> Vec<Bytes> {
         self.keys(id).map(Bytes::copy_from_slice).collect()
     }
 
@@ -118,7 +118,7 @@ impl LeaseTable {
     /// # Errors
     /// [`Error::Corrupt`].
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
-        let id = lease_of_key(key)?;
+        let id = decode_lease_key(key)?;
         let (numbers, rest) = row.as_chunks::<8>();
         let (&[ttl_s, remaining_s], []) = (numbers, rest) else {
             return Err(corrupt(format!("lease {id:x}"), "its row has a wrong length"));

@@ -27,32 +27,32 @@
 //! time of appending to a growing file.
 
 mod fuzz;
-mod mark;
 mod options;
+mod pool;
 mod record;
 mod recover;
 mod scan;
 mod segments;
-mod supply;
+mod watermark;
 
 use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
-pub(crate) use self::supply::damaged;
+pub(crate) use self::pool::corrupt_segment;
 pub use self::{
     fuzz::fuzz_segment,
-    options::{Space, WalOptions},
+    options::{Preallocation, WalOptions},
 };
 use self::{
-    mark::{Mark, Synced},
+    pool::{SegmentPool, check_meta, invalid_input, lock_error, segment_name},
     record::{
-        Header, Kind, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Stamp, payload_offset,
+        Header, Kind, RECORD_HEADER_BYTES, RecordCodec, SEGMENT_HEADER_BYTES, payload_offset,
         record_bytes,
     },
     recover::{Contents, Recovered},
     segments::{Run, Segment},
-    supply::{Supply, check_meta, lock_error, misuse, segment_name},
+    watermark::{SyncedPosition, Watermark},
 };
 use crate::{
     Error,
@@ -61,15 +61,15 @@ use crate::{
 
 /// Most bytes of one row. A segment of its own is made for a row above the segment size. Near the 4 GiB that offsets allow:
 /// what one entry of the Raft log changes is one row of the store, and a member whose store refuses it never starts again.
-pub const ROW_BYTES_MAX: usize = 3 << 30;
+pub const ENTRY_BYTES_MAX: usize = 3 << 30;
 /// Most bytes of one meta record or purge payload: all of them go into each new segment.
 pub const META_BYTES_MAX: usize = 64 << 10;
-/// The meta record of [`Wal::note_synced`]. It is empty: that it was made later says all.
+/// The meta record of [`Wal::write_sync_marker`]. It is empty: that it was made later says all.
 const META_SYNCED: u8 = u8::MAX;
 /// Bytes buffered before they are handed to the system without being asked for.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Capacity kept for the next drain.
-const BUFFER_BYTES_KEPT: usize = 1 << 20;
+const BUFFER_CAPACITY: usize = 1 << 20;
 
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -86,11 +86,11 @@ pub struct Position {
 /// What an open finds, row by row, while it checks the log.
 ///
 /// A row may be seen that was purged; none that was truncated is asked for by those who use this.
-pub type RowVisitor<'a> = &'a mut dyn FnMut(u64, Position, &[u8]) -> Result<(), String>;
+pub type EntryVisitor<'a> = &'a mut dyn FnMut(u64, Position, &[u8]) -> Result<(), String>;
 
 /// One row: a Raft log index and bytes that the raft crate encodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct WalEntry {
     /// Raft log index.
     pub index: u64,
     /// The caller's bytes.
@@ -111,8 +111,8 @@ pub struct Wal {
     released: Vec<(u64, u64)>,
     /// What failed first; nothing works from then on.
     failed: Option<String>,
-    supply: Supply,
-    mark: Mark,
+    pool: SegmentPool,
+    watermark: Watermark,
     /// Last, so that it is let go last. None once it is closed.
     lock: Option<Box<dyn DiskLock>>,
 }
@@ -124,7 +124,7 @@ impl Wal {
     /// Cost: reads every segment once, in pieces of 1 MB.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] with file and offset if durable records are damaged or files are
+    /// [`Error::Corrupt`] with file and offset if durable records are invalid or files are
     /// missing; [`Error::Io`] if another process has the log open, or the disk fails.
     pub fn open(dir: &Path, options: WalOptions) -> Result<Self, Error> {
         let disk = DirDisk::open(dir).map_err(|source| Error::Io {
@@ -139,7 +139,7 @@ impl Wal {
     /// # Errors
     /// As [`Wal::open`].
     pub fn open_in(disk: Arc<dyn Disk>, options: WalOptions) -> Result<Self, Error> {
-        Self::open_reading(disk, options, &mut |_, _, _| Ok(()))
+        Self::open_with_visitor(disk, options, &mut |_, _, _| Ok(()))
     }
 
     /// As [`Wal::open_in`], and shows every row that is there to `visitor`, in order, with where its
@@ -148,18 +148,19 @@ impl Wal {
     /// # Errors
     /// As [`Wal::open`]; what `visitor` answers becomes [`Error::Corrupt`] with file and offset.
     #[expect(clippy::needless_pass_by_value, reason = "the shape of `open`")]
-    pub fn open_reading(
+    pub fn open_with_visitor(
         disk: Arc<dyn Disk>,
         options: WalOptions,
-        visitor: RowVisitor<'_>,
+        visitor: EntryVisitor<'_>,
     ) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| lock_error(&*disk, source))?;
         let segment_bytes = options.segment_bytes.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
         let segment_bytes = segment_bytes.next_multiple_of(SEGMENT_HEADER_BYTES);
         let action = || format!("open the mark of the log in {}", disk.path());
-        let mark = Mark::open(&*disk).map_err(|source| Error::Io { action: action(), source })?;
-        let (mut supply, sequences) = Supply::open(disk, segment_bytes, options.space)?;
-        let recovered = recover::recover(&mut supply, &sequences, mark.read(), visitor)?;
+        let watermark =
+            Watermark::open(&*disk).map_err(|source| Error::Io { action: action(), source })?;
+        let (mut pool, sequences) = SegmentPool::open(disk, segment_bytes, options.preallocation)?;
+        let recovered = recover::recover(&mut pool, &sequences, watermark.read(), visitor)?;
         let Recovered { contents, end, recycle } = recovered;
         let mut wal = Self {
             contents,
@@ -168,8 +169,8 @@ impl Wal {
             synced: end.unwrap_or_default(),
             released: recycle,
             failed: None,
-            supply,
-            mark,
+            pool,
+            watermark,
             lock: Some(lock),
         };
         match end {
@@ -177,12 +178,12 @@ impl Wal {
                 if let Some(last) = wal.contents.segments.current() {
                     // What it purges may be known to the system alone.
                     let synced = last.file.sync();
-                    wal.settle("sync", synced)?;
+                    wal.check_io("sync", synced)?;
                     wal.recycle()?;
                 }
-                wal.begin_segment(0)?;
+                wal.start_segment(0)?;
             }
-            Some(end) => wal.repeat_known(end == SEGMENT_HEADER_BYTES)?,
+            Some(end) => wal.rewrite_preamble(end == SEGMENT_HEADER_BYTES)?,
         }
         wal.sync()?;
         wal.recycle()?;
@@ -210,7 +211,7 @@ impl Wal {
     /// Bytes of all files, those waiting for use among them.
     pub fn size_bytes(&self) -> u64 {
         let in_use: u64 = self.contents.segments.iter().map(|segment| segment.file_bytes).sum();
-        in_use + self.supply.spare_bytes()
+        in_use + self.pool.spare_bytes()
     }
 
     /// Number and file of every segment in use, ascending. The files stay readable when their
@@ -226,31 +227,32 @@ impl Wal {
     ///
     /// # Errors
     /// [`Error::Corrupt`] if a row does not verify, [`Error::Io`] if the disk fails.
-    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Row>, Error> {
-        self.check()?;
-        let mut rows = Vec::new();
-        let Some((first, _)) = self.bounds() else { return Ok(rows) };
-        let (mut index, mut left) = (from.max(first), max_bytes);
-        while let Some(run) = self.contents.segments.run(index, to, left) {
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<WalEntry>, Error> {
+        self.check_not_failed()?;
+        let mut entries = Vec::new();
+        let Some((first, _)) = self.bounds() else { return Ok(entries) };
+        let (mut index, mut remaining) = (from.max(first), max_bytes);
+        while let Some(run) = self.contents.segments.run(index, to, remaining) {
             let bytes = self.read_run(run, max_bytes)?;
             let start = run.offsets[0];
             for &offset in run.offsets {
                 // Offsets of one run are in ascending order.
-                let row = row_at(&bytes, (offset - start) as usize, run.segment.stamp, index);
-                let is_bad = || {
+                let entry =
+                    decode_entry(&bytes, (offset - start) as usize, run.segment.codec, index);
+                let corrupt = || {
                     let detail = format!("row {index} does not verify");
-                    let dir = self.supply.disk().path();
-                    damaged(&dir, run.segment.sequence, u64::from(offset), detail)
+                    let dir = self.pool.disk().path();
+                    corrupt_segment(&dir, run.segment.sequence, u64::from(offset), detail)
                 };
-                rows.push(row.ok_or_else(is_bad)?);
+                entries.push(entry.ok_or_else(corrupt)?);
                 index += 1;
             }
-            left = left.saturating_sub(bytes.len());
-            if left == 0 {
+            remaining = remaining.saturating_sub(bytes.len());
+            if remaining == 0 {
                 break;
             }
         }
-        Ok(rows)
+        Ok(entries)
     }
 
     /// The bytes that hold a run, from the disk or the buffer.
@@ -268,7 +270,7 @@ impl Wal {
             // Dead records may lie between this row and the next: take its own length.
             let mut header = [0; RECORD_HEADER_BYTES];
             run.segment.file.read_at(&mut header, start).map_err(error)?;
-            if let Some(header) = run.segment.stamp.parse(&header) {
+            if let Some(header) = run.segment.codec.parse(&header) {
                 end = end.min(start + record_bytes(header.len as usize) as u64);
             }
         }
@@ -289,14 +291,15 @@ impl Wal {
 }
 
 /// The row `index` at `at`, if it verifies.
-fn row_at(bytes: &Bytes, at: usize, stamp: Stamp, index: u64) -> Option<Row> {
-    let raw = bytes.get(at..)?.first_chunk::<RECORD_HEADER_BYTES>()?;
-    let header = stamp.parse(raw)?;
-    let start = at + RECORD_HEADER_BYTES;
+fn decode_entry(bytes: &Bytes, offset: usize, codec: RecordCodec, index: u64) -> Option<WalEntry> {
+    let raw = bytes.get(offset..)?.first_chunk::<RECORD_HEADER_BYTES>()?;
+    let header = codec.parse(raw)?;
+    let start = offset + RECORD_HEADER_BYTES;
     let end = start.checked_add(header.len as usize)?;
     let payload = bytes.get(start..end)?;
-    let is_it = header.kind == Kind::Row && header.index == index && stamp.verify(raw, payload);
-    is_it.then(|| Row { index, payload: bytes.slice(start..end) })
+    let is_valid =
+        header.kind == Kind::Entry && header.index == index && codec.verify(raw, payload);
+    is_valid.then(|| WalEntry { index, payload: bytes.slice(start..end) })
 }
 
 /// Changes. All are buffered: durable after [`Wal::sync`], in the order of the calls.
@@ -305,19 +308,23 @@ impl Wal {
     /// contiguous: a row follows the last one, or the purged one in an empty log.
     ///
     /// # Errors
-    /// [`Error::Io`] if the index does not follow or the row is above [`ROW_BYTES_MAX`], if no
+    /// [`Error::Io`] if the index does not follow or the row is above [`ENTRY_BYTES_MAX`], if no
     /// new segment can be made, or if the log has failed before.
     pub fn append(&mut self, index: u64, parts: &[&[u8]]) -> Result<Position, Error> {
-        self.check()?;
+        self.check_not_failed()?;
         let next = self.contents.next_index();
         if next.is_some_and(|next| next != index) || index == u64::MAX {
-            return Err(misuse(format!("append row {index} to the log where {next:?} follows")));
+            return Err(invalid_input(format!(
+                "append row {index} to the log where {next:?} follows"
+            )));
         }
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        if bytes > ROW_BYTES_MAX {
-            return Err(misuse(format!("append a row of {bytes} bytes, above {ROW_BYTES_MAX}")));
+        if bytes > ENTRY_BYTES_MAX {
+            return Err(invalid_input(format!(
+                "append a row of {bytes} bytes, above {ENTRY_BYTES_MAX}"
+            )));
         }
-        let (offset, end) = self.put(Kind::Row, 0, index, parts)?;
+        let (offset, end) = self.put(Kind::Entry, 0, index, parts)?;
         self.contents.segments.push(index, offset, end);
         Ok(Position { segment: self.current()?.sequence, offset: payload_offset(offset) })
     }
@@ -327,9 +334,9 @@ impl Wal {
     /// # Errors
     /// [`Error::Io`] above [`META_BYTES_MAX`], and as [`Wal::append`].
     pub fn set_meta(&mut self, kind: u8, payload: &[u8]) -> Result<(), Error> {
-        self.check()?;
+        self.check_not_failed()?;
         check_meta(payload)?;
-        if self.contents.meta.get(&kind).is_some_and(|present| present == payload) {
+        if self.contents.meta.get(&kind).is_some_and(|current| current == payload) {
             return Ok(());
         }
         self.put(Kind::Meta, kind, 0, &[payload])?;
@@ -342,7 +349,7 @@ impl Wal {
     /// # Errors
     /// As [`Wal::append`].
     pub fn truncate_after(&mut self, index: Option<u64>) -> Result<(), Error> {
-        self.check()?;
+        self.check_not_failed()?;
         let Some((_, last)) = self.bounds() else { return Ok(()) };
         if index.is_some_and(|index| index >= last) {
             return Ok(());
@@ -359,7 +366,7 @@ impl Wal {
     /// # Errors
     /// [`Error::Io`] if the payload is above [`META_BYTES_MAX`], and as [`Wal::append`].
     pub fn purge_to(&mut self, index: u64, payload: &[u8]) -> Result<(), Error> {
-        self.check()?;
+        self.check_not_failed()?;
         check_meta(payload)?;
         if self.contents.purged.as_ref().is_some_and(|(purged, _)| *purged >= index) {
             return Ok(());
@@ -376,21 +383,21 @@ impl Wal {
     /// # Errors
     /// [`Error::Io`] if the disk refuses or the log has failed before. Nothing works after.
     pub fn write(&mut self) -> Result<(), Error> {
-        self.check()?;
+        self.check_not_failed()?;
         if self.buffer.is_empty() {
             return Ok(());
         }
         let segment = self.current()?;
         let bytes = self.buffer.len() as u64;
         let result = segment.file.write_at(&self.buffer, self.written);
-        segment.file.expect_sync(self.written, bytes);
+        segment.file.start_writeback(self.written, bytes);
         let half_full = self.written > segment.file_bytes / 2;
-        self.settle("write", result)?;
+        self.check_io("write", result)?;
         self.written += bytes;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_BYTES_KEPT);
+        self.buffer.shrink_to(BUFFER_CAPACITY);
         if half_full {
-            self.supply.prepare();
+            self.pool.prepare();
         }
         Ok(())
     }
@@ -403,10 +410,10 @@ impl Wal {
         self.write()?;
         if self.written > self.synced {
             let result = self.current()?.file.sync();
-            self.settle("sync", result)?;
+            self.check_io("sync", result)?;
             self.synced = self.written;
             let sequence = self.current()?.sequence;
-            self.mark.note(Synced { sequence, offset: self.synced });
+            self.watermark.write(SyncedPosition { sequence, offset: self.synced });
             self.recycle()?;
         }
         Ok(())
@@ -417,8 +424,8 @@ impl Wal {
     ///
     /// # Errors
     /// As [`Wal::write`].
-    pub fn note_synced(&mut self) -> Result<(), Error> {
-        self.check()?;
+    pub fn write_sync_marker(&mut self) -> Result<(), Error> {
+        self.check_not_failed()?;
         self.put(Kind::Meta, META_SYNCED, 0, &[])?;
         self.write()
     }
@@ -428,42 +435,42 @@ impl Wal {
     /// # Errors
     /// As [`Wal::write`].
     pub fn release_spare(&mut self) -> Result<(), Error> {
-        self.check()?;
-        let released = self.supply.release_spare();
-        self.fail(released)
+        self.check_not_failed()?;
+        let released = self.pool.release_spare();
+        self.record_failure(released)
     }
 
     /// Lets another owner have the directory. What was not synced may be lost, and every use from now on fails.
     pub fn close(&mut self) {
         self.failed.get_or_insert_with(|| "it was closed".to_owned());
-        self.supply.rest();
+        self.pool.wait_for_preallocation();
         self.lock = None;
     }
 }
 
 /// Inside.
 impl Wal {
-    fn check(&self) -> Result<(), Error> {
+    fn check_not_failed(&self) -> Result<(), Error> {
         match &self.failed {
             None => Ok(()),
-            Some(first) => Err(Error::Io {
+            Some(cause) => Err(Error::Io {
                 action: "use the log: it failed before, this member must be restarted".to_owned(),
-                source: io::Error::other(first.clone()),
+                source: io::Error::other(cause.clone()),
             }),
         }
     }
 
     /// Passes a result of the disk on; an error is the end of this log.
-    fn settle(&mut self, action: &str, result: io::Result<()>) -> Result<(), Error> {
+    fn check_io(&mut self, action: &str, result: io::Result<()>) -> Result<(), Error> {
         result.or_else(|source| {
             let name = segment_name(self.current()?.sequence);
             let error = Error::Io { action: format!("{action} log segment {name}"), source };
-            self.fail(Err(error))
+            self.record_failure(Err(error))
         })
     }
 
     /// Remembers a failure, if it is one.
-    fn fail<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+    fn record_failure<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &result {
             let source = std::error::Error::source(error).map(ToString::to_string);
             self.failed = Some(format!("{error}: {}", source.unwrap_or_default()));
@@ -472,7 +479,10 @@ impl Wal {
     }
 
     fn current(&self) -> Result<&Segment, Error> {
-        self.contents.segments.current().ok_or_else(|| misuse("write a log without a segment"))
+        self.contents
+            .segments
+            .current()
+            .ok_or_else(|| invalid_input("write a log without a segment"))
     }
 
     /// Encodes a record behind the buffer, in a new segment if the present one is full.
@@ -487,10 +497,10 @@ impl Wal {
         let bytes = record_bytes(parts.iter().map(|part| part.len()).sum());
         let end = self.written + (self.buffer.len() + bytes + record_bytes(0)) as u64;
         if end > self.current()?.file_bytes {
-            self.end_segment()?;
+            self.seal_segment()?;
             // What was purged is known to be, now: on a full disk there may be no other place.
             self.recycle()?;
-            self.begin_segment(bytes)?;
+            self.start_segment(bytes)?;
         } else if self.buffer.len() >= BUFFER_BYTES_MAX {
             self.write()?;
         }
@@ -504,38 +514,38 @@ impl Wal {
         index: u64,
         parts: &[&[u8]],
     ) -> Result<(u32, u32), Error> {
-        let narrow = |bytes: u64| {
-            u32::try_from(bytes).map_err(|_| misuse("write behind the end of a log segment"))
+        let to_u32 = |bytes: u64| {
+            u32::try_from(bytes).map_err(|_| invalid_input("write past the end of a log segment"))
         };
-        let start = narrow(self.written + self.buffer.len() as u64)?;
+        let start = to_u32(self.written + self.buffer.len() as u64)?;
         let len = parts.iter().map(|part| part.len() as u64).sum();
-        let header = Header { kind, arg, index, len: narrow(len)?, synced: narrow(self.synced)? };
-        let stamp = self.current()?.stamp;
-        stamp.encode(header, parts, &mut self.buffer);
-        Ok((start, narrow(self.written + self.buffer.len() as u64)?))
+        let header = Header { kind, arg, index, len: to_u32(len)?, synced: to_u32(self.synced)? };
+        let codec = self.current()?.codec;
+        codec.encode(header, parts, &mut self.buffer);
+        Ok((start, to_u32(self.written + self.buffer.len() as u64)?))
     }
 
     /// Makes the present segment complete and durable: only then may a next one exist.
-    fn end_segment(&mut self) -> Result<(), Error> {
+    fn seal_segment(&mut self) -> Result<(), Error> {
         self.encode(Kind::Seal, 0, 0, &[])?;
         self.write()?;
         let result = self.current()?.file.sync();
-        self.settle("sync", result)
+        self.check_io("sync", result)
     }
 
     /// Takes a new segment with room for a record of `bytes`, and writes into it everything
     /// that a reader who has lost the older ones must know.
-    fn begin_segment(&mut self, bytes: usize) -> Result<(), Error> {
+    fn start_segment(&mut self, bytes: usize) -> Result<(), Error> {
         let meta = self.contents.meta.clone();
         let purged = self.contents.purged.clone();
         let payloads = meta.values().chain(purged.as_ref().map(|(_, payload)| payload));
-        let known: usize = payloads.map(|payload| record_bytes(payload.len())).sum();
+        let preamble_bytes: usize = payloads.map(|payload| record_bytes(payload.len())).sum();
         // Besides it: base and seal.
-        let needed =
-            SEGMENT_HEADER_BYTES + (known + record_bytes(8) + record_bytes(0) + bytes) as u64;
+        let needed = SEGMENT_HEADER_BYTES
+            + (preamble_bytes + record_bytes(8) + record_bytes(0) + bytes) as u64;
         let sequence = self.contents.segments.current().map_or(0, |segment| segment.sequence) + 1;
-        let taken = self.supply.take(sequence, needed);
-        let segment = self.fail(taken)?;
+        let result = self.pool.take(sequence, needed);
+        let segment = self.record_failure(result)?;
         self.contents.segments.add(segment);
         (self.written, self.synced) = (SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES);
         self.put_base()?;
@@ -558,7 +568,7 @@ impl Wal {
 
     /// Completes what a segment begins with, where a crash may have cut it: older segments,
     /// which hold the same, are recycled in the belief that it is there.
-    fn repeat_known(&mut self, is_blank: bool) -> Result<(), Error> {
+    fn rewrite_preamble(&mut self, is_blank: bool) -> Result<(), Error> {
         if is_blank {
             self.put_base()?;
         }
@@ -573,8 +583,8 @@ impl Wal {
 
     fn recycle(&mut self) -> Result<(), Error> {
         for (sequence, bytes) in std::mem::take(&mut self.released) {
-            let given_back = self.supply.give_back(sequence, bytes);
-            self.fail(given_back)?;
+            let result = self.pool.recycle(sequence, bytes);
+            self.record_failure(result)?;
         }
         Ok(())
     }

@@ -14,28 +14,28 @@
 //! | `range` | reads with every option of etcd |
 //! | `write` | puts and deletes: index, history, leases and events together |
 //! | `txn` | compares, checks, then operations |
-//! | [`answer`] | how much the reads of a transaction will answer |
+//! | [`response_size`] | how much the reads of a transaction will answer |
 //! | `compact` | dropping history, hashing what is kept |
 //! | [`validate`] | what can be refused without the state |
 //!
 //! Source: etcd data model, <https://etcd.io/docs/latest/learning/data_model/>.
 
-pub mod answer;
 pub(crate) mod compact;
-mod counts;
+mod counters;
 pub(crate) mod entry;
 mod hints;
 pub(crate) mod index;
 mod key;
 mod older;
 pub(crate) mod range;
+pub mod response_size;
 pub(crate) mod txn;
 pub mod validate;
 pub(crate) mod write;
 
 use std::sync::Arc;
 
-pub use self::counts::Counts;
+pub use self::counters::OpCounters;
 use self::index::Index;
 pub use self::range::RangePage;
 use crate::{
@@ -50,7 +50,7 @@ pub(crate) const FIRST_REVISION: Revision = 1;
 pub(crate) const NEVER_COMPACTED: Revision = -1;
 
 /// An answer, or why it is refused; outside of it, a failure of this node.
-pub(crate) type Answer<T> = Result<Result<T, Rejected>, Error>;
+pub(crate) type Outcome<T> = Result<Result<T, Rejected>, Error>;
 
 /// The key space with all that a change of a key touches.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(crate) struct Store {
     pub(crate) ring: EventRing,
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
-    pub(crate) counts: Counts,
+    pub(crate) counters: OpCounters,
 }
 
 impl Store {
@@ -73,7 +73,7 @@ impl Store {
             ring,
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
-            counts: Counts::default(),
+            counters: OpCounters::default(),
         }
     }
 
@@ -88,34 +88,34 @@ impl Store {
             return Ok(None);
         }
         let Some(entry) = self.index.get(key) else { return Ok(None) };
-        match entry.at(revision) {
-            entry::Found::None => Ok(None),
-            entry::Found::Newest(newest) => match newest.key_value(key.len()) {
+        match entry.lookup(revision) {
+            entry::Lookup::None => Ok(None),
+            entry::Lookup::Newest(newest) => match newest.key_value(key.len()) {
                 Some(kv) => Ok(Some(kv)),
                 None => self.history.get(newest.rev()).map(Some),
             },
-            entry::Found::Older(rev) => self.history.get(rev).map(Some),
+            entry::Lookup::Older(rev) => self.history.get(rev).map(Some),
         }
     }
 }
 
 /// Where a range of etcd's convention ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End<'a> {
+pub(crate) enum RangeEnd<'a> {
     /// One key.
     Single,
     /// Every key from the first on.
-    Open,
+    Unbounded,
     /// Exclusive.
-    At(&'a [u8]),
+    Exclusive(&'a [u8]),
 }
 
-impl<'a> End<'a> {
+impl<'a> RangeEnd<'a> {
     pub(crate) fn new(range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::Single,
-            [0] => Self::Open,
-            end => Self::At(end),
+            [0] => Self::Unbounded,
+            end => Self::Exclusive(end),
         }
     }
 
@@ -123,8 +123,8 @@ impl<'a> End<'a> {
     pub(crate) fn contains(self, start: &[u8], key: &[u8]) -> bool {
         match self {
             Self::Single => key == start,
-            Self::Open => start <= key,
-            Self::At(end) => start <= key && key < end,
+            Self::Unbounded => start <= key,
+            Self::Exclusive(end) => start <= key && key < end,
         }
     }
 }
@@ -133,12 +133,12 @@ impl KeyRange {
     /// True where `key` lies in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
-        End::new(&self.end).contains(&self.key, key)
+        RangeEnd::new(&self.end).contains(&self.key, key)
     }
 
     /// True where no key can lie in the range (an end at or below the key).
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        matches!(End::new(&self.end), End::At(end) if end <= &self.key[..])
+        matches!(RangeEnd::new(&self.end), RangeEnd::Exclusive(end) if end <= &self.key[..])
     }
 }

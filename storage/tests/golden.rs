@@ -16,7 +16,7 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer as Args, Command as Line, Context, Runner};
 use tripod_storage::{
     Command, KeyValue,
-    apply::{Mark, Options, StateMachine},
+    apply::{LastApplied, Options, StateMachine},
     command::{
         AlarmAction, AlarmKind, Compact, Compare, CompareTarget, DeleteRange, EventKind, Put,
         Range, RangeResponse, Response, Txn, TxnOp, TxnOpResponse,
@@ -45,13 +45,14 @@ impl Machine {
 
     fn apply(&mut self, command: Command) -> Outcome<String> {
         self.index += 1;
-        let mark = Mark { index: self.index, payload: Bytes::from(self.index.to_string()) };
-        let applied = self.state.apply(mark, vec![command])?.remove(0);
-        let said = match applied.outcome {
+        let last_applied =
+            LastApplied { index: self.index, payload: Bytes::from(self.index.to_string()) };
+        let applied = self.state.apply(last_applied, vec![command])?.remove(0);
+        let output = match applied.outcome {
             Ok(response) => response_text(&response),
             Err(rejected) => format!("rejected: {rejected}\n"),
         };
-        Ok(format!("{said}revision={}\n", applied.revision))
+        Ok(format!("{output}revision={}\n", applied.revision))
     }
 
     fn reopen(&mut self) -> Outcome<()> {
@@ -105,12 +106,12 @@ impl Runner for Machine {
 
     fn run(&mut self, line: &Line, _context: &Context) -> Outcome<String> {
         let mut args = line.consume_args();
-        let said = match line.name.as_str() {
+        let output = match line.name.as_str() {
             "put" => self.put(&mut args)?,
             "get" => self.get(&mut args)?,
             "txn" => self.txn(&mut args)?,
             "del" => {
-                let mut words = rest(&mut args);
+                let mut words = positional_args(&mut args);
                 let prev_kv = words.iter().any(|word| word == "prev_kv");
                 words.retain(|word| word != "prev_kv");
                 self.apply(Command::DeleteRange(delete(&words, prev_kv)))?
@@ -145,14 +146,14 @@ impl Runner for Machine {
             other => return Err(format!("unknown command {other}").into()),
         };
         args.reject_next()?;
-        Ok(said)
+        Ok(output)
     }
 }
 
 impl Machine {
     fn put(&mut self, args: &mut Args<'_>) -> Outcome<String> {
         let lease = key_number(args, "lease")?;
-        let mut words = rest(args).into_iter();
+        let mut words = positional_args(args).into_iter();
         let mut put = Put {
             key: Bytes::from(words.next().unwrap_or_default()),
             value: Bytes::from(words.next().unwrap_or_default()),
@@ -181,13 +182,13 @@ impl Machine {
             sort_target: i32::try_from(key_number(args, "target")?)?,
             ..Range::default()
         };
-        let mut words = rest(args);
+        let mut words = positional_args(args);
         range.keys_only = words.iter().any(|word| word == "keys_only");
         range.count_only = words.iter().any(|word| word == "count_only");
         words.retain(|word| word != "keys_only" && word != "count_only");
         (range.key, range.range_end) = key_and_end(&words);
         Ok(match self.state.range(&range)? {
-            Ok(answer) => range_text(&answer),
+            Ok(response) => range_text(&response),
             Err(rejected) => format!("rejected: {rejected}\n"),
         })
     }
@@ -215,7 +216,7 @@ impl Machine {
     }
 }
 
-fn rest(args: &mut Args<'_>) -> Vec<String> {
+fn positional_args(args: &mut Args<'_>) -> Vec<String> {
     std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect()
 }
 
@@ -230,7 +231,7 @@ fn key_number(args: &mut Args<'_>, name: &str) -> Outcome<i64> {
 
 /// `\0` is written `%` in scripts.
 fn key_and_end(words: &[String]) -> (Bytes, Bytes) {
-    let part = |at: usize| words.get(at).map(|word| word.replace('%', "\0")).unwrap_or_default();
+    let part = |i: usize| words.get(i).map(|word| word.replace('%', "\0")).unwrap_or_default();
     (Bytes::from(part(0)), Bytes::from(part(1)))
 }
 
@@ -249,7 +250,7 @@ fn parts(text: &str) -> impl Iterator<Item = Vec<String>> {
 
 fn compare(words: Vec<String>) -> Outcome<Compare> {
     let [target, key, operator, operand] = words.as_slice() else {
-        return Err("a compare is: TARGET KEY OPERATOR OPERAND".into());
+        return Err("expected TARGET KEY OPERATOR OPERAND".into());
     };
     let result = match operator.as_str() {
         "=" => 0,
@@ -293,17 +294,18 @@ fn pair_text(kv: &KeyValue) -> String {
     )
 }
 
-fn range_text(answer: &RangeResponse) -> String {
+fn range_text(response: &RangeResponse) -> String {
     let mut text = String::new();
-    for kv in &answer.kvs {
+    for kv in &response.kvs {
         let _ = writeln!(text, "{}", pair_text(kv));
     }
-    let _ = writeln!(text, "count={} more={} at={}", answer.count, answer.more, answer.revision);
+    let _ =
+        writeln!(text, "count={} more={} at={}", response.count, response.more, response.revision);
     text
 }
 
-fn op_text(answer: &TxnOpResponse) -> String {
-    match answer {
+fn op_text(response: &TxnOpResponse) -> String {
+    match response {
         TxnOpResponse::Range(range) => format!("get: {}", range_text(range)),
         TxnOpResponse::Put(put) => format!("put: at={}\n", put.revision),
         TxnOpResponse::DeleteRange(delete) => {
@@ -328,8 +330,8 @@ fn response_text(response: &Response) -> String {
         }
         Response::Txn(txn) => {
             let mut text = format!("succeeded={}\n", txn.succeeded);
-            for answer in &txn.responses {
-                text.push_str(&op_text(answer));
+            for op_response in &txn.responses {
+                text.push_str(&op_text(op_response));
             }
             text
         }
@@ -339,14 +341,14 @@ fn response_text(response: &Response) -> String {
     }
 }
 
-fn run(folder: &str) {
-    let folder = format!("{}/testdata/{folder}", env!("CARGO_MANIFEST_DIR"));
-    let mut scripts: Vec<_> = std::fs::read_dir(&folder)
+fn run(dir: &str) {
+    let dir = format!("{}/testdata/{dir}", env!("CARGO_MANIFEST_DIR"));
+    let mut scripts: Vec<_> = std::fs::read_dir(&dir)
         .expect("the folder of scripts")
         .map(|entry| entry.expect("a readable entry").path())
         .collect();
     scripts.sort();
-    assert!(!scripts.is_empty(), "{folder} holds no script");
+    assert!(!scripts.is_empty(), "{dir} holds no script");
     for script in scripts {
         if let Err(error) = goldenscript::run(&mut Machine::new(), &script) {
             panic!("{}: {error}", script.display());
@@ -355,16 +357,16 @@ fn run(folder: &str) {
 }
 
 #[test]
-fn the_key_space_does_what_its_scripts_say() {
+fn mvcc_scripts() {
     run("mvcc");
 }
 
 #[test]
-fn transactions_do_what_their_scripts_say() {
+fn txn_scripts() {
     run("txn");
 }
 
 #[test]
-fn leases_and_alarms_do_what_their_scripts_say() {
+fn lease_and_alarm_scripts() {
     run("lease");
 }

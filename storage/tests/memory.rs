@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use tripod_storage::{
     Command,
-    apply::{Mark, Options, StateMachine},
+    apply::{LastApplied, Options, StateMachine},
     command::Put,
     engine::{DiskEngine, Engine},
 };
@@ -52,26 +52,26 @@ fn put(number: u64) -> Command {
 }
 
 #[test]
-fn history_on_disk_does_not_stay_in_memory_neither_when_written_nor_when_opened() -> Result<()> {
+fn history_is_not_resident_after_write_or_open() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (engine, mut machine) = open(dir.path())?;
     for entry in 0..PUTS / BATCH {
-        let commands = (0..BATCH).map(|at| put(entry * BATCH + at)).collect();
-        machine.apply(Mark { index: entry + 1, payload: Bytes::new() }, commands)?;
+        let commands = (0..BATCH).map(|i| put(entry * BATCH + i)).collect();
+        machine.apply(LastApplied { index: entry + 1, payload: Bytes::new() }, commands)?;
         if entry % ENTRIES_PER_FLUSH == 0 {
             flush(&engine, &mut machine)?;
         }
     }
     flush(&engine, &mut machine)?;
     engine.sync()?;
-    let written = resident_mb()?;
-    assert!(written <= RESIDENT_MB_MAX, "{written} MB after the writes");
+    let after_writes = resident_mb()?;
+    assert!(after_writes <= RESIDENT_MB_MAX, "{after_writes} MB after the writes");
     let revision = machine.revision();
     drop((machine, engine));
 
     let (_engine, machine) = open(dir.path())?;
     assert_eq!(machine.revision(), revision);
-    let opened = resident_mb()?;
-    assert!(opened <= RESIDENT_MB_MAX, "{opened} MB after opening");
+    let after_open = resident_mb()?;
+    assert!(after_open <= RESIDENT_MB_MAX, "{after_open} MB after opening");
     Ok(())
 }

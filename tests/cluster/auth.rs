@@ -9,7 +9,7 @@ use tripod::etcd::proto::{authpb, etcdserverpb as pb};
 
 use crate::support::{
     client::Client,
-    cluster::{Cluster, Options, START_LIMIT},
+    cluster::{Cluster, Options, START_TIMEOUT},
     wait,
 };
 
@@ -18,10 +18,10 @@ pub(crate) const USER_PASSWORD: &str = "tr0ub4dor-and-3";
 /// Shorter than is wise.
 const SHORT_PASSWORD: &str = "x7%Qz!w";
 /// bcrypt's cheapest work factor: these tests are not about its strength.
-pub(crate) const CHEAP: &str = "--bcrypt-cost=4";
+pub(crate) const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 
 /// A message with a token, or without one where it is empty.
-pub(crate) fn with<T>(token: &str, message: T) -> Request<T> {
+pub(crate) fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let (false, Ok(token)) = (token.is_empty(), token.parse()) {
         request.metadata_mut().insert("token", token);
@@ -32,12 +32,12 @@ pub(crate) fn with<T>(token: &str, message: T) -> Request<T> {
 async fn add_user(client: &Client, token: &str, name: &str, password: &str) -> Result<(), Status> {
     let (name, password) = (name.to_owned(), password.to_owned());
     let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
-    client.auth().user_add(with(token, request)).await.map(drop)
+    client.auth().user_add(with_token(token, request)).await.map(drop)
 }
 
 async fn grant_role(client: &Client, token: &str, user: &str, role: &str) -> Result<(), Status> {
     let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-    client.auth().user_grant_role(with(token, request)).await.map(drop)
+    client.auth().user_grant_role(with_token(token, request)).await.map(drop)
 }
 
 /// Root, and a user who may read and write `k`; then authentication is on.
@@ -60,28 +60,32 @@ pub(crate) async fn login(client: &Client, name: &str, password: &str) -> Result
 
 async fn get(client: &Client, token: &str, key: &'static str) -> Result<(), Status> {
     let request = pb::RangeRequest { key: key.into(), ..Default::default() };
-    client.kv().range(with(token, request)).await.map(drop)
+    client.kv().range(with_token(token, request)).await.map(drop)
 }
 
 async fn put(client: &Client, token: &str, key: &'static str) -> Result<(), Status> {
     let request = pb::PutRequest { key: key.into(), ..Default::default() };
-    client.kv().put(with(token, request)).await.map(drop)
+    client.kv().put(with_token(token, request)).await.map(drop)
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) -> Result<()> {
+fn ensure_rejected<T: std::fmt::Debug>(
+    result: Result<T, Status>,
+    code: Code,
+    text: &str,
+) -> Result<()> {
     let status = result.err().context("it should be refused")?;
     ensure!(status.code() == code && status.message() == text, "{status:?}");
     Ok(())
 }
 
 const DENIED: &str = "etcdserver: permission denied";
-const OLD: &str = "etcdserver: revision of auth store is old";
+const STALE_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
 /// Repeats what came to a member that had not heard of a change of users yet, as clients do.
-async fn again(call: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
+async fn retry_stale(call: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
     for _ in 0..100 {
         match call().await {
-            Err(status) if status.message() == OLD => {}
+            Err(status) if status.message() == STALE_AUTH_REVISION => {}
             other => return other,
         }
     }
@@ -89,39 +93,39 @@ async fn again(call: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_on_one_member_is_good_on_all_and_changes_bind_all() -> Result<()> {
-    let cluster = Cluster::start(Options::candidate(3)?.flag(CHEAP)).await?;
+async fn tokens_and_auth_changes_apply_to_all_members() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(3)?.flag(MIN_BCRYPT_COST)).await?;
     let members: Vec<_> = cluster.members.iter().map(|member| member.client()).collect();
     enable(&members[0]).await?;
     // The switch is replicated: a member that has not applied it yet still answers in order.
     let root = login(&members[0], "root", ROOT_PASSWORD).await?;
     let user = login(&members[1], "user", USER_PASSWORD).await?;
     for member in &members {
-        again(async || put(member, &user, "k").await).await?;
-        again(async || get(member, &user, "k").await).await?;
-        refused(
-            again(async || get(member, &user, "other").await).await,
+        retry_stale(async || put(member, &user, "k").await).await?;
+        retry_stale(async || get(member, &user, "k").await).await?;
+        ensure_rejected(
+            retry_stale(async || get(member, &user, "other").await).await,
             Code::PermissionDenied,
             DENIED,
         )?;
-        refused(
-            again(async || put(member, &user, "other").await).await,
+        ensure_rejected(
+            retry_stale(async || put(member, &user, "other").await).await,
             Code::PermissionDenied,
             DENIED,
         )?;
-        again(async || put(member, &root, "other").await).await?;
+        retry_stale(async || put(member, &root, "other").await).await?;
     }
     let revoke = pb::AuthUserRevokeRoleRequest { name: "user".into(), role: "role".into() };
-    members[2].auth().user_revoke_role(with(&root, revoke)).await?;
+    members[2].auth().user_revoke_role(with_token(&root, revoke)).await?;
     for member in &members {
-        let call = again(async || get(member, &user, "k").await);
-        refused(call.await, Code::PermissionDenied, DENIED)?;
-        let call = again(async || put(member, &user, "k").await);
-        refused(call.await, Code::PermissionDenied, DENIED)?;
+        let call = retry_stale(async || get(member, &user, "k").await);
+        ensure_rejected(call.await, Code::PermissionDenied, DENIED)?;
+        let call = retry_stale(async || put(member, &user, "k").await);
+        ensure_rejected(call.await, Code::PermissionDenied, DENIED)?;
     }
     grant_role(&members[1], &root, "user", "role").await?;
     for member in &members {
-        again(async || get(member, &user, "k").await).await?;
+        retry_stale(async || get(member, &user, "k").await).await?;
     }
     // A new password ends the token everywhere.
     let change = pb::AuthUserChangePasswordRequest {
@@ -129,11 +133,11 @@ async fn a_login_on_one_member_is_good_on_all_and_changes_bind_all() -> Result<(
         password: "new".into(),
         ..Default::default()
     };
-    members[0].auth().user_change_password(with(&root, change)).await?;
+    members[0].auth().user_change_password(with_token(&root, change)).await?;
     for member in &members {
-        wait::eventually("the token ends", START_LIMIT, || async {
-            refused(
-                again(async || get(member, &user, "k").await).await,
+        wait::eventually("the token ends", START_TIMEOUT, || async {
+            ensure_rejected(
+                retry_stale(async || get(member, &user, "k").await).await,
                 Code::Unauthenticated,
                 "etcdserver: invalid auth token",
             )
@@ -145,12 +149,12 @@ async fn a_login_on_one_member_is_good_on_all_and_changes_bind_all() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_token_is_good_on_all_members_until_users_change() -> Result<()> {
+async fn jwt_is_valid_on_all_members_until_auth_changes() -> Result<()> {
     let key = tempfile::NamedTempFile::new()?;
     std::fs::write(key.path(), "a shared secret of the members")?;
     let flag =
         format!("--auth-token=jwt,priv-key={},sign-method=HS256,ttl=1m", key.path().display());
-    let cluster = Cluster::start(Options::candidate(3)?.flag(CHEAP).flag(flag)).await?;
+    let cluster = Cluster::start(Options::candidate(3)?.flag(MIN_BCRYPT_COST).flag(flag)).await?;
     let members: Vec<_> = cluster.members.iter().map(|member| member.client()).collect();
     enable(&members[0]).await?;
     let user = login(&members[0], "user", USER_PASSWORD).await?;
@@ -161,8 +165,8 @@ async fn a_signed_token_is_good_on_all_members_until_users_change() -> Result<()
     let root = login(&members[1], "root", ROOT_PASSWORD).await?;
     add_user(&members[2], &root, "another", "pw").await?;
     for member in &members {
-        refused(get(member, &user, "k").await, Code::InvalidArgument, OLD)?;
-        refused(put(member, &user, "k").await, Code::InvalidArgument, OLD)?;
+        ensure_rejected(get(member, &user, "k").await, Code::InvalidArgument, STALE_AUTH_REVISION)?;
+        ensure_rejected(put(member, &user, "k").await, Code::InvalidArgument, STALE_AUTH_REVISION)?;
     }
     let user = login(&members[1], "user", USER_PASSWORD).await?;
     put(&members[2], &user, "k").await?;
@@ -170,31 +174,31 @@ async fn a_signed_token_is_good_on_all_members_until_users_change() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_come_by_snapshot_and_survive_a_restart_of_all() -> Result<()> {
+async fn users_survive_snapshot_transfer_and_full_restart() -> Result<()> {
     let options = Options::candidate(3)?
-        .flag(CHEAP)
+        .flag(MIN_BCRYPT_COST)
         .flag("--snapshot-count=100")
         .flag("--snapshot-catchup-entries=50");
     let mut cluster = Cluster::start(options).await?;
-    let away = (cluster.leader().await? + 1) % 3;
-    cluster.members[away].kill()?;
-    let client = cluster.members[(away + 1) % 3].client();
+    let lagging = (cluster.leader().await? + 1) % 3;
+    cluster.members[lagging].kill()?;
+    let client = cluster.members[(lagging + 1) % 3].client();
     enable(&client).await?;
     let root = login(&client, "root", ROOT_PASSWORD).await?;
     // One after the other, so that the log grows by an entry each and is cut.
     for number in 0..600 {
         let key = format!("fill/{number}");
         let request = pb::PutRequest { key: key.into(), ..Default::default() };
-        client.kv().put(with(&root, request)).await?;
+        client.kv().put(with_token(&root, request)).await?;
     }
-    cluster.restart_missing().await?;
-    let log = cluster.members[away].log().to_lowercase();
+    cluster.start_stopped().await?;
+    let log = cluster.members[lagging].log().to_lowercase();
     ensure!(log.contains("snapshot"), "the member caught up without a snapshot");
-    check_users(&cluster.members[away].client()).await?;
+    check_users(&cluster.members[lagging].client()).await?;
     for member in &mut cluster.members {
         member.kill()?;
     }
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     for member in &cluster.members {
         check_users(&member.client()).await?;
     }
@@ -202,20 +206,24 @@ async fn users_come_by_snapshot_and_survive_a_restart_of_all() -> Result<()> {
 }
 
 async fn check_users(client: &Client) -> Result<()> {
-    let user = wait::eventually("a login", START_LIMIT, || async {
+    let user = wait::eventually("a login", START_TIMEOUT, || async {
         anyhow::Ok(login(client, "user", USER_PASSWORD).await?)
     })
     .await?;
-    refused(get(client, "", "k").await, Code::InvalidArgument, "etcdserver: user name is empty")?;
-    refused(get(client, &user, "fill/1").await, Code::PermissionDenied, DENIED)?;
+    ensure_rejected(
+        get(client, "", "k").await,
+        Code::InvalidArgument,
+        "etcdserver: user name is empty",
+    )?;
+    ensure_rejected(get(client, &user, "fill/1").await, Code::PermissionDenied, DENIED)?;
     Ok(put(client, &user, "k").await?)
 }
 
 /// CVE-2021-28235, GHSA-528j: a debug endpoint, logs and the WAL had passwords. Here no file has any,
 /// nor a token, and no log has a key's value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn passwords_and_tokens_are_neither_on_disk_nor_in_the_log() -> Result<()> {
-    let options = Options::candidate(1)?.flag(CHEAP).flag("--log-level=debug");
+async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
+    let options = Options::candidate(1)?.flag(MIN_BCRYPT_COST).flag("--log-level=debug");
     let mut cluster = Cluster::start(options).await?;
     let client = cluster.members[0].client();
     enable(&client).await?;
@@ -230,29 +238,29 @@ async fn passwords_and_tokens_are_neither_on_disk_nor_in_the_log() -> Result<()>
         password: changed.into(),
         ..Default::default()
     };
-    client.auth().user_change_password(with(&root, change)).await?;
+    client.auth().user_change_password(with_token(&root, change)).await?;
     add_user(&client, &root, "careless", SHORT_PASSWORD).await?;
     let value = "a-value-that-is-nobodys-business";
     let secret = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
     let request = Some(pb::request_op::Request::RequestPut(secret.clone()));
     let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
-    client.kv().put(with(&root, secret)).await?;
-    client.kv().txn(with(&root, txn.clone())).await?;
+    client.kv().put(with_token(&root, secret)).await?;
+    client.kv().txn(with_token(&root, txn.clone())).await?;
     // One that is refused: what is wrong may be said, not what it was about.
-    ensure!(client.kv().txn(with("made-up-token.1", txn)).await.is_err());
-    refused(
+    ensure!(client.kv().txn(with_token("made-up-token.1", txn)).await.is_err());
+    ensure_rejected(
         get(&client, "made-up-token.1", "k").await,
         Code::Unauthenticated,
         "etcdserver: invalid auth token",
     )?;
-    let letters = |token: &str| token.split('.').next().unwrap_or_default().to_owned();
+    let token_prefix = |token: &str| token.split('.').next().unwrap_or_default().to_owned();
     let secrets = [
         ROOT_PASSWORD.to_owned(),
         USER_PASSWORD.to_owned(),
         wrong.to_owned(),
         changed.to_owned(),
-        letters(&root),
-        letters(&user),
+        token_prefix(&root),
+        token_prefix(&user),
         "made-up-token".to_owned(),
         SHORT_PASSWORD.to_owned(),
     ];
@@ -263,9 +271,9 @@ async fn passwords_and_tokens_are_neither_on_disk_nor_in_the_log() -> Result<()>
     let log = member.log();
     ensure!(!log.contains(value), "its log holds a value");
     // CVE-2020-15115: a password may be of any length, as in etcd, and whoever runs this is told.
-    let warned = log.lines().filter(|line| line.contains("easy to guess"));
-    let warned: Vec<_> = warned.collect();
-    ensure!(warned.len() == 1 && warned[0].contains("careless"), "{warned:?}");
+    let warnings = log.lines().filter(|line| line.contains("easy to guess"));
+    let warnings: Vec<_> = warnings.collect();
+    ensure!(warnings.len() == 1 && warnings[0].contains("careless"), "{warnings:?}");
     let mut texts = vec![("its log".to_owned(), log.into_bytes())];
     while let Some(path) = stack.pop() {
         if path.is_dir() {
@@ -278,29 +286,29 @@ async fn passwords_and_tokens_are_neither_on_disk_nor_in_the_log() -> Result<()>
     }
     for (path, bytes) in &texts {
         for secret in &secrets {
-            ensure!(!holds(bytes, secret.as_bytes()), "{path} holds {secret}");
+            ensure!(!contains(bytes, secret.as_bytes()), "{path} holds {secret}");
         }
-        hashes += usize::from(holds(bytes, b"$2b$04$"));
+        hashes += usize::from(contains(bytes, b"$2b$04$"));
     }
     ensure!(hashes > 0, "no hash was found, so this proves nothing");
-    cluster.hush();
+    cluster.suppress_logs();
     Ok(())
 }
 
-fn holds(bytes: &[u8], wanted: &[u8]) -> bool {
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
     // A log is mostly zeros that wait for use.
     const BLANK: [u8; 4096] = [0; 4096];
     let blank = bytes.rchunks(BLANK.len()).take_while(|page| *page == BLANK).count();
-    bytes[..bytes.len() - blank * BLANK.len()].windows(wanted.len()).any(|window| window == wanted)
+    bytes[..bytes.len() - blank * BLANK.len()].windows(needle.len()).any(|window| window == needle)
 }
 
 /// CVE-2020-15115: short passwords are guessed one login after the other; what logins may take is
 /// bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_logins_is_refused_and_leaves_other_clients_alone() -> Result<()> {
+async fn login_flood_is_rejected_without_slowing_other_clients() -> Result<()> {
     const LOGINS: usize = 400;
     /// Far above what a put takes, far below what hundreds of hashes take.
-    const PUT_LIMIT: Duration = Duration::from_millis(1_000);
+    const PUT_LATENCY_MAX: Duration = Duration::from_millis(1_000);
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
     enable(&client).await?;
@@ -308,37 +316,37 @@ async fn a_flood_of_logins_is_refused_and_leaves_other_clients_alone() -> Result
     let url = cluster.members[0].client_url();
     let flood: Vec<_> = (0..LOGINS)
         .map(|_| {
-            let client = Client::with_limit(&url, Duration::from_secs(60));
+            let client = Client::with_timeout(&url, Duration::from_secs(60));
             tokio::spawn(async move { login(&client, "user", "wrong").await })
         })
         .collect();
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..50 {
         let start = Instant::now();
         put(&client, &user, "k").await?;
-        times.push(start.elapsed());
+        latencies.push(start.elapsed());
     }
     // Behind hundreds of logins all would be slow.
-    times.sort_unstable();
-    let slow = times[times.len() - 3];
-    let mut refused = 0;
+    latencies.sort_unstable();
+    let slow = latencies[latencies.len() - 3];
+    let mut rejected = 0;
     for login in flood {
         let status = login.await?.err().context("the password is wrong")?;
         match status.code() {
-            Code::ResourceExhausted => refused += 1,
+            Code::ResourceExhausted => rejected += 1,
             Code::InvalidArgument => {}
             _ => anyhow::bail!("{status:?}"),
         }
     }
-    eprintln!("flood: {refused} of {LOGINS} logins refused, third slowest put {slow:?}");
-    ensure!(refused > 0, "the queue has no end");
-    ensure!(slow < PUT_LIMIT, "puts took {slow:?}");
+    eprintln!("flood: {rejected} of {LOGINS} logins refused, third slowest put {slow:?}");
+    ensure!(rejected > 0, "the queue has no end");
+    ensure!(slow < PUT_LATENCY_MAX, "puts took {slow:?}");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unused_token_ends_after_its_time() -> Result<()> {
-    let options = Options::candidate(1)?.flag(CHEAP).flag("--auth-token-ttl=1");
+async fn unused_token_expires() -> Result<()> {
+    let options = Options::candidate(1)?.flag(MIN_BCRYPT_COST).flag("--auth-token-ttl=1");
     let cluster = Cluster::start(options).await?;
     let client = cluster.members[0].client();
     enable(&client).await?;
@@ -347,6 +355,6 @@ async fn an_unused_token_ends_after_its_time() -> Result<()> {
     // Looking for it would renew it, so there is nothing to wait for but the time itself.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let text = "etcdserver: invalid auth token";
-    refused(get(&client, &user, "k").await, Code::Unauthenticated, text)?;
+    ensure_rejected(get(&client, &user, "k").await, Code::Unauthenticated, text)?;
     cluster.close()
 }

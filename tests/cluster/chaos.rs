@@ -14,7 +14,7 @@ use crate::{
         client::Client,
         cluster::{Cluster, Member, Options},
         history::{Change, History, Pair, text},
-        random::{Random, number, seed},
+        random::{Random, env_number, seed},
     },
 };
 
@@ -23,19 +23,19 @@ const ROUNDS: u64 = 25;
 /// Tasks that read and write.
 const CLIENTS: usize = 8;
 /// Every so many rounds all members die at once.
-const ALL_AT_ONCE_EVERY: u64 = 5;
+const KILL_ALL_EVERY: u64 = 5;
 /// History kept behind when a round compacts, in revisions.
-const COMPACT_BEHIND: i64 = 300;
+const RETAINED_REVISIONS: i64 = 300;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_acknowledged_is_lost_when_members_are_killed_under_load() -> Result<()> {
+async fn acknowledged_writes_survive_kills_under_load() -> Result<()> {
     let seed = seed();
-    let rounds = number("TRIPOD_CHAOS_ROUNDS").unwrap_or(ROUNDS);
+    let rounds = env_number("TRIPOD_CHAOS_ROUNDS").unwrap_or(ROUNDS);
     eprintln!("chaos: TRIPOD_TEST_SEED={seed} TRIPOD_CHAOS_ROUNDS={rounds}");
     let outcome = chaos(seed, rounds).await;
     let report = outcome.with_context(|| format!("seed {seed}"))?;
     eprintln!("chaos: {report:?}");
-    ensure!(report.summary.answered > 100, "too little load to prove anything: {report:?}");
+    ensure!(report.summary.completed > 100, "too little load to prove anything: {report:?}");
     ensure!(report.watch_reconnects > 0, "the watcher never had to reconnect: {report:?}");
     Ok(())
 }
@@ -62,14 +62,14 @@ async fn chaos(seed: u64, rounds: u64) -> Result<Report> {
     let mut report = Report::default();
     let mut changes = Vec::new();
     for round in 1..=rounds {
-        pause(300, 900, &mut random).await;
-        kill_some(&mut cluster, round, &mut random, &mut report).await?;
-        pause(0, 900, &mut random).await;
+        sleep_between(300, 900, &mut random).await;
+        kill_members(&mut cluster, round, &mut random, &mut report).await?;
+        sleep_between(0, 900, &mut random).await;
         let start = Instant::now();
-        cluster.restart_missing().await.with_context(|| format!("round {round}: restart"))?;
+        cluster.start_stopped().await.with_context(|| format!("round {round}: restart"))?;
         report.slowest_recovery = report.slowest_recovery.max(start.elapsed());
 
-        let guard = load.quiet().await;
+        let guard = load.quiesce().await;
         let checked = verify(&cluster, first, &mut changes, &load, &mut random).await;
         report.summary = checked.with_context(|| format!("round {round}"))?;
         watcher.check(&changes).await.with_context(|| format!("round {round}"))?;
@@ -85,18 +85,18 @@ async fn chaos(seed: u64, rounds: u64) -> Result<Report> {
     Ok(report)
 }
 
-pub(crate) async fn pause(low_ms: i64, high_ms: i64, random: &mut Random) {
+pub(crate) async fn sleep_between(low_ms: i64, high_ms: i64, random: &mut Random) {
     let time = random.between(low_ms, high_ms).unsigned_abs();
     tokio::time::sleep(Duration::from_millis(time)).await;
 }
 
-async fn kill_some(
+async fn kill_members(
     cluster: &mut Cluster,
     round: u64,
     random: &mut Random,
     report: &mut Report,
 ) -> Result<()> {
-    if round.is_multiple_of(ALL_AT_ONCE_EVERY) {
+    if round.is_multiple_of(KILL_ALL_EVERY) {
         for member in &mut cluster.members {
             member.kill()?;
             report.kills += 1;
@@ -130,11 +130,11 @@ pub(crate) async fn verify(
     for event in witness.events(known + 1, last).await? {
         changes.push(Change::from_event(&event).context("an event has a key")?);
     }
-    cluster.agree_at(last).await?;
+    cluster.wait_consistent(last).await?;
     let expected = replay(changes);
     for member in &cluster.members {
-        let have = contents(&member.client(), last).await?;
-        ensure!(have == expected, "{} differs from its history at {last}", member.name);
+        let actual = contents(&member.client(), last).await?;
+        ensure!(actual == expected, "{} differs from its history at {last}", member.name);
     }
     let history = History { operations: load.operations(), changes: changes.clone() };
     checker::check(&history, first).map_err(|violations| {
@@ -155,8 +155,8 @@ fn replay(changes: &[Change]) -> BTreeMap<String, Pair> {
 }
 
 async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<String, Pair>> {
-    let answer = client.everything(revision).await?;
-    Ok(answer.kvs.iter().map(|kv| (text(&kv.key), Pair::from(kv))).collect())
+    let response = client.range_all(revision).await?;
+    Ok(response.kvs.iter().map(|kv| (text(&kv.key), Pair::from(kv))).collect())
 }
 
 pub(crate) async fn compact(
@@ -165,7 +165,7 @@ pub(crate) async fn compact(
     random: &mut Random,
 ) -> Result<()> {
     let Some(last) = changes.last() else { return Ok(()) };
-    let revision = last.revision - COMPACT_BEHIND;
+    let revision = last.revision - RETAINED_REVISIONS;
     if revision < 2 {
         return Ok(());
     }

@@ -9,16 +9,16 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use crate::support::{
+    binary::{repository, tool},
     cluster::{Cluster, Options},
-    program::{repository, tool},
     wait,
 };
 
 /// Limit of one client program.
-const PROGRAM_LIMIT: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Something that `scripts/setup.sh` put under target/tools.
-pub(crate) fn installed(path: &str) -> Result<PathBuf> {
+pub(crate) fn tool_path(path: &str) -> Result<PathBuf> {
     let full = repository().join("target/tools").join(path);
     ensure!(full.exists(), "{} is missing: run scripts/setup.sh", full.display());
     Ok(full)
@@ -35,18 +35,18 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
         .stderr(err.reopen()?)
         .spawn()
         .with_context(|| format!("cannot run {name}: run scripts/setup.sh"))?;
-    let status = wait::eventually_blocking(&name, PROGRAM_LIMIT, || {
+    let status = wait::eventually_blocking(&name, COMMAND_TIMEOUT, || {
         child.try_wait()?.context("still running")
     });
     if status.is_err() {
         child.kill()?;
         child.wait()?;
     }
-    let printed = std::fs::read_to_string(out.path())?;
-    let errors = std::fs::read_to_string(err.path())?;
-    let status = status.with_context(|| format!("{printed}{errors}"))?;
-    ensure!(status.success(), "{name}: {status}\n{printed}{errors}");
-    Ok(printed)
+    let stdout = std::fs::read_to_string(out.path())?;
+    let stderr = std::fs::read_to_string(err.path())?;
+    let status = status.with_context(|| format!("{stdout}{stderr}"))?;
+    ensure!(status.success(), "{name}: {status}\n{stdout}{stderr}");
+    Ok(stdout)
 }
 
 async fn with_cluster(check: impl FnOnce(&Cluster) -> Result<()> + Send + 'static) -> Result<()> {
@@ -90,8 +90,8 @@ async fn etcdctl_works() -> Result<()> {
             (&["del", "k/1"], "0\n"),
         ];
         for (arguments, want) in cases {
-            let printed = ctl(arguments)?;
-            ensure!(printed == want, "etcdctl {arguments:?} prints {printed:?}, not {want:?}");
+            let stdout = ctl(arguments)?;
+            ensure!(stdout == want, "etcdctl {arguments:?} prints {stdout:?}, not {want:?}");
         }
         // Command and a part of what it prints.
         let lease = ctl(&["lease", "grant", "60"])?;
@@ -109,11 +109,8 @@ async fn etcdctl_works() -> Result<()> {
             (&["compaction", "5"], "compacted revision 5"),
         ];
         for (arguments, want) in parts {
-            let printed = ctl(arguments)?;
-            ensure!(
-                printed.contains(want),
-                "etcdctl {arguments:?} prints {printed:?}, no {want:?}"
-            );
+            let stdout = ctl(arguments)?;
+            ensure!(stdout.contains(want), "etcdctl {arguments:?} prints {stdout:?}, no {want:?}");
         }
         ensure!(ctl(&["get", "leased"])?.is_empty(), "the revoked lease left its key");
         Ok(())
@@ -136,32 +133,32 @@ async fn etcdctl_transactions_and_watches_work() -> Result<()> {
             cat "$OUT"
         "#;
         let out = tempfile::NamedTempFile::new()?;
-        let printed = run(Command::new("bash")
+        let stdout = run(Command::new("bash")
             .args(["-c", script])
             .env("CTL", &etcdctl)
             .env("OUT", out.path())
             .env("ETCDCTL_API", "3")
             .env("ETCDCTL_ENDPOINTS", cluster.endpoints()))?;
         let want = "SUCCESS\n\nOK\n\nfoo\n2\nFAILURE\n\nfoo\n2\nPUT\nfoo\n1\nPUT\nfoo\n2\n";
-        ensure!(printed == want, "printed {printed:?}, not {want:?}");
+        ensure!(stdout == want, "printed {stdout:?}, not {want:?}");
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_etcd_client_crate_works() -> Result<()> {
+async fn etcd_client_crate_works() -> Result<()> {
     with_cluster(|cluster| {
-        let program = installed("rust-client/debug/etcd-client-smoke")?;
-        run(Command::new(program).arg(cluster.endpoints())).map(drop)
+        let binary = tool_path("rust-client/debug/etcd-client-smoke")?;
+        run(Command::new(binary).arg(cluster.endpoints())).map(drop)
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_python_clients_work() -> Result<()> {
+async fn python_clients_work() -> Result<()> {
     with_cluster(|cluster| {
-        let python = installed("python/bin/python")?;
+        let python = tool_path("python/bin/python")?;
         for script in ["etcd3gw_smoke.py", "etcd3_smoke.py"] {
             let port = cluster.members[1].client_port().to_string();
             let script = repository().join("tests/clients").join(script);
@@ -173,9 +170,9 @@ async fn the_python_clients_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_node_client_works() -> Result<()> {
+async fn nodejs_client_works() -> Result<()> {
     with_cluster(|cluster| {
-        let modules = installed("node/node_modules")?;
+        let modules = tool_path("node/node_modules")?;
         run(Command::new("node")
             .env("NODE_PATH", modules)
             .arg(repository().join("tests/clients/etcd3_smoke.js"))

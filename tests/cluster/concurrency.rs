@@ -19,15 +19,15 @@ use tripod::etcd::proto::{
 
 use crate::support::{
     client::Client,
-    cluster::{Cluster, Member, Options, START_LIMIT},
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
     http::Http,
     wait,
 };
 
 /// Longest wait of one lock in these tests.
-const PATIENCE: Duration = Duration::from_secs(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a waiter is left alone before it is taken to be waiting.
-const SOON: Duration = Duration::from_millis(300);
+const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 async fn lease(client: &Client, id: i64, ttl: i64) -> Result<i64> {
     Ok(client.lease().lease_grant(LeaseGrantRequest { ttl, id }).await?.into_inner().id)
@@ -49,12 +49,12 @@ async fn campaign(url: String, lease: i64, value: &'static str) -> Result<Campai
 
 async fn keys(member: &Member, prefix: &'static str, end: &'static str) -> Result<Vec<String>> {
     let request = RangeRequest { key: prefix.into(), range_end: end.into(), ..Default::default() };
-    let answer = member.client().kv().range(request).await?.into_inner();
-    Ok(answer.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect())
+    let response = member.client().kv().range(request).await?.into_inner();
+    Ok(response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect())
 }
 
-async fn keys_become(member: &Member, want: &[&str]) -> Result<()> {
-    wait::eventually(&format!("the queue is {want:?}"), START_LIMIT, || async {
+async fn wait_for_keys(member: &Member, want: &[&str]) -> Result<()> {
+    wait::eventually(&format!("the queue is {want:?}"), START_TIMEOUT, || async {
         let keys = keys(member, "L/", "L0").await?;
         ensure!(keys == want, "it is {keys:?}");
         Ok(())
@@ -63,7 +63,7 @@ async fn keys_become(member: &Member, want: &[&str]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_goes_away_leaves_the_queue() -> Result<()> {
+async fn disconnected_waiter_leaves_queue() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?).await?;
     let (first, second) = (&cluster.members[0], &cluster.members[1]);
     for id in [10, 11, 12] {
@@ -73,30 +73,30 @@ async fn a_waiter_that_goes_away_leaves_the_queue() -> Result<()> {
     assert_eq!(held.key, "L/a");
     // Over gRPC: the stream is reset.
     let waiting = tokio::spawn(lock(second.client_url(), "L", 11));
-    keys_become(second, &["L/a", "L/b"]).await?;
+    wait_for_keys(second, &["L/a", "L/b"]).await?;
     waiting.abort();
-    keys_become(second, &["L/a"]).await?;
+    wait_for_keys(second, &["L/a"]).await?;
     // Over HTTP: the connection closes.
     let port = second.client_port();
     tokio::task::spawn_blocking(move || {
         let body = json!({"name": "TA==", "lease": 12});
-        Http::new(port).timeout(SOON).post("/v3/lock/lock", &body)
+        Http::new(port).timeout(SHORT_WAIT).post("/v3/lock/lock", &body)
     })
     .await?
     .expect_err("the lock is held");
-    keys_become(second, &["L/a"]).await?;
+    wait_for_keys(second, &["L/a"]).await?;
     // With a deadline.
-    let mut impatient = LockClient::connect(second.client_url()).await?;
+    let mut lock_client = LockClient::connect(second.client_url()).await?;
     let mut request = tonic::Request::new(LockRequest { name: "L".into(), lease: 12 });
-    request.set_timeout(SOON);
-    let refused = impatient.lock(request).await.expect_err("the lock is held");
-    assert!(matches!(refused.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled));
-    keys_become(second, &["L/a"]).await?;
+    request.set_timeout(SHORT_WAIT);
+    let status = lock_client.lock(request).await.expect_err("the lock is held");
+    assert!(matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled));
+    wait_for_keys(second, &["L/a"]).await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_the_owners_lease_lets_the_next_one_in() -> Result<()> {
+async fn lease_expiry_passes_lock_to_next_waiter() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?).await?;
     let [first, second, third] = &cluster.members[..] else { anyhow::bail!("three members") };
     // The owner's lease expires by itself, the one of a waiter behind it is revoked.
@@ -105,27 +105,30 @@ async fn the_end_of_the_owners_lease_lets_the_next_one_in() -> Result<()> {
     lease(&first.client(), 12, 600).await?;
     lock(first.client_url(), "L", 10).await?;
     let revoked = tokio::spawn(lock(second.client_url(), "L", 11));
-    keys_become(second, &["L/a", "L/b"]).await?;
+    wait_for_keys(second, &["L/a", "L/b"]).await?;
     let next = tokio::spawn(lock(third.client_url(), "L", 12));
-    keys_become(second, &["L/a", "L/b", "L/c"]).await?;
+    wait_for_keys(second, &["L/a", "L/b", "L/c"]).await?;
     first.client().lease().lease_revoke(LeaseRevokeRequest { id: 11 }).await?;
-    let lost = tokio::time::timeout(PATIENCE, revoked).await??.expect_err("its key is gone");
-    assert_eq!((lost.code(), lost.message()), (tonic::Code::Unknown, "mutex: session is expired"));
-    let won = tokio::time::timeout(PATIENCE, next).await???;
-    assert_eq!(won.key, "L/c");
-    keys_become(first, &["L/c"]).await?;
+    let error = tokio::time::timeout(LOCK_TIMEOUT, revoked).await??.expect_err("its key is gone");
+    assert_eq!(
+        (error.code(), error.message()),
+        (tonic::Code::Unknown, "mutex: session is expired")
+    );
+    let acquired = tokio::time::timeout(LOCK_TIMEOUT, next).await???;
+    assert_eq!(acquired.key, "L/c");
+    wait_for_keys(first, &["L/c"]).await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_whose_key_went_away_is_not_told_that_it_leads() -> Result<()> {
+async fn candidate_with_deleted_key_does_not_win() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let member = &cluster.members[0];
     lease(&member.client(), 10, 600).await?;
     lease(&member.client(), 11, 600).await?;
     let first = campaign(member.client_url(), 10, "one").await?;
     let second = tokio::spawn(campaign(member.client_url(), 11, "two"));
-    wait::eventually("both stand", START_LIMIT, || async {
+    wait::eventually("both stand", START_TIMEOUT, || async {
         ensure!(keys(member, "E/", "E0").await?.len() == 2);
         Ok(())
     })
@@ -133,17 +136,17 @@ async fn a_candidate_whose_key_went_away_is_not_told_that_it_leads() -> Result<(
     member.client().lease().lease_revoke(LeaseRevokeRequest { id: 11 }).await?;
     let mut election = ElectionClient::connect(member.client_url()).await?;
     election.resign(ResignRequest { leader: first.leader }).await?;
-    let lost = tokio::time::timeout(PATIENCE, second).await??.expect_err("its key is gone");
-    assert!(format!("{lost:#}").contains("election: not leader"), "{lost:#}");
-    let nobody = election.leader(LeaderRequest { name: "E".into() }).await.expect_err("nobody");
-    assert_eq!(nobody.message(), "election: no leader");
+    let error = tokio::time::timeout(LOCK_TIMEOUT, second).await??.expect_err("its key is gone");
+    assert!(format!("{error:#}").contains("election: not leader"), "{error:#}");
+    let status = election.leader(LeaderRequest { name: "E".into() }).await.expect_err("nobody");
+    assert_eq!(status.message(), "election: no leader");
     cluster.close()
 }
 
 /// What every owner was told, checked against the history of the store: at the revision of its
 /// answer its key was the oldest one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_two_own_a_lock_while_leaders_die() -> Result<()> {
+async fn lock_stays_exclusive_across_leader_failures() -> Result<()> {
     const OWNERS: i64 = 6;
     const ROUNDS: usize = 8;
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
@@ -155,38 +158,42 @@ async fn no_two_own_a_lock_while_leaders_die() -> Result<()> {
         .map(|id| {
             let urls = urls.clone();
             tokio::spawn(async move {
-                let mut won: Vec<(i64, Bytes)> = Vec::new();
+                let mut acquired: Vec<(i64, Bytes)> = Vec::new();
                 let started = Instant::now();
-                let mut at = usize::try_from(id).unwrap_or(0);
-                while won.len() < ROUNDS {
-                    ensure!(started.elapsed() < 4 * PATIENCE, "owner {id} won {won:?} only");
-                    at += 1;
-                    let url = urls[at % urls.len()].clone();
+                let mut index = usize::try_from(id).unwrap_or(0);
+                while acquired.len() < ROUNDS {
+                    ensure!(
+                        started.elapsed() < 4 * LOCK_TIMEOUT,
+                        "owner {id} won {acquired:?} only"
+                    );
+                    index += 1;
+                    let url = urls[index % urls.len()].clone();
                     let Ok(Ok(held)) =
-                        tokio::time::timeout(PATIENCE, lock(url.clone(), "L", id)).await
+                        tokio::time::timeout(LOCK_TIMEOUT, lock(url.clone(), "L", id)).await
                     else {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                         continue;
                     };
                     let revision = held.header.context("a header")?.revision;
-                    won.push((revision, held.key.clone()));
-                    wait::eventually("the lock is given back", PATIENCE, || {
-                        at += 1;
-                        let client = Client::with_limit(&urls[at % urls.len()], SOON * 4);
+                    acquired.push((revision, held.key.clone()));
+                    wait::eventually("the lock is given back", LOCK_TIMEOUT, || {
+                        index += 1;
+                        let client =
+                            Client::with_timeout(&urls[index % urls.len()], SHORT_WAIT * 4);
                         let key = held.key.clone();
                         async move { Ok(client.delete(key).await?) }
                     })
                     .await?;
                 }
-                Ok(won)
+                Ok(acquired)
             })
         })
         .collect();
     for _ in 0..2 {
-        tokio::time::sleep(SOON).await;
+        tokio::time::sleep(SHORT_WAIT).await;
         let leader = cluster.leader().await?;
         cluster.members[leader].kill()?;
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
     }
     let mut wins = 0;
     for owner in owners {
@@ -200,8 +207,8 @@ async fn no_two_own_a_lock_while_leaders_die() -> Result<()> {
                 limit: 1,
                 ..Default::default()
             };
-            let answer = cluster.members[0].client().kv().range(request).await?.into_inner();
-            let first = answer.kvs.first().map(|kv| kv.key.clone());
+            let response = cluster.members[0].client().kv().range(request).await?.into_inner();
+            let first = response.kvs.first().map(|kv| kv.key.clone());
             assert_eq!(first, Some(key), "at revision {revision}");
             wins += 1;
         }
@@ -211,10 +218,10 @@ async fn no_two_own_a_lock_while_leaders_die() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ctl_locks_around_a_command_and_elects() -> Result<()> {
+async fn ctl_lock_and_elect() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let endpoints = format!("--endpoints={}", cluster.endpoints());
-    let printed = tokio::task::spawn_blocking(move || -> Result<Vec<(i32, String, String)>> {
+    let outputs = tokio::task::spawn_blocking(move || -> Result<Vec<(i32, String, String)>> {
         let ctl = |args: &[&str]| -> Result<(i32, String, String)> {
             let output = Command::new(env!("CARGO_BIN_EXE_tripod"))
                 .args(["ctl", &endpoints])
@@ -233,7 +240,7 @@ async fn ctl_locks_around_a_command_and_elects() -> Result<()> {
         ])
     })
     .await??;
-    let [failed, done, no_name, no_value, left] = printed.try_into().expect("five");
+    let [failed, done, no_name, no_value, remaining] = outputs.try_into().expect("five");
     assert_eq!(failed.0, 7, "{failed:?}");
     assert!(failed.1.starts_with("L/") && failed.1.ends_with(" 2\n"), "{failed:?}");
     assert_eq!((done.0, done.1.as_str()), (0, ""), "{done:?}");
@@ -245,6 +252,6 @@ async fn ctl_locks_around_a_command_and_elects() -> Result<()> {
         (no_value.0, no_value.2.as_str()),
         (128, "Error: no proposal argument but -l not set\n")
     );
-    assert_eq!(left.1, "", "the lock was given back");
+    assert_eq!(remaining.1, "", "the lock was given back");
     cluster.close()
 }

@@ -6,19 +6,19 @@ use anyhow::{Result, ensure};
 use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
 
 use crate::support::{
+    binary::tool,
     cluster::{Cluster, Options},
-    program::tool,
 };
 
 /// Exit code and standard output.
 fn run(
     mut command: Command,
-    variables: &[(&str, String)],
+    env_vars: &[(&str, String)],
     arguments: &[String],
 ) -> Result<(Option<i32>, String)> {
     let output = command
         .env("ETCDCTL_API", "3")
-        .envs(variables.iter().map(|(name, value)| (name, value)))
+        .envs(env_vars.iter().map(|(name, value)| (name, value)))
         .arg("--command-timeout=5s")
         .args(arguments)
         .output()?;
@@ -26,15 +26,15 @@ fn run(
 }
 
 /// Names and values of variables.
-type Variables = &'static [(&'static str, &'static str)];
+type EnvVars = &'static [(&'static str, &'static str)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_variables_and_flags_are_written_as_for_etcdctl() -> Result<()> {
+async fn parses_endpoints_env_and_flags_like_etcdctl() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     cluster.members[0].client().put("a", "1").await?;
     // PORT stands for the port; the last word of a case is the whole output.
-    let cases: [(Variables, &[&str], &str); 12] = [
+    let cases: [(EnvVars, &[&str], &str); 12] = [
         (&[], &["--endpoints=:PORT", "get", "a"], "a\n1\n"),
         (&[], &["--endpoints=http://:PORT", "get", "a"], "a\n1\n"),
         (&[], &["--endpoints=127.0.0.1:PORT, 127.0.0.1:PORT", "get", "a"], "a\n1\n"),
@@ -53,30 +53,32 @@ async fn endpoints_variables_and_flags_are_written_as_for_etcdctl() -> Result<()
         (&[], &["--endpoints=", "get", "a"], ""),
     ];
     let with_port = |text: &str| text.replace("PORT", &port.to_string());
-    for (variables, arguments, want) in cases {
-        let named: Vec<_> =
-            variables.iter().map(|(name, value)| (*name, with_port(value))).collect();
+    for (env_vars, arguments, want) in cases {
+        let env: Vec<_> = env_vars.iter().map(|(name, value)| (*name, with_port(value))).collect();
         let arguments: Vec<String> = arguments.iter().map(|text| with_port(text)).collect();
-        let mut ours = Command::new(env!("CARGO_BIN_EXE_tripod"));
-        ours.arg("ctl");
-        let ours = run(ours, &named, &arguments)?;
-        let etcds = run(Command::new(tool("etcdctl")?), &named, &arguments)?;
-        ensure!(ours == etcds, "{variables:?} {arguments:?}: {ours:?}, etcdctl {etcds:?}");
-        ensure!(ours.1 == want, "{variables:?} {arguments:?}: {ours:?}");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+        command.arg("ctl");
+        let actual = run(command, &env, &arguments)?;
+        let reference = run(Command::new(tool("etcdctl")?), &env, &arguments)?;
+        ensure!(
+            actual == reference,
+            "{env_vars:?} {arguments:?}: {actual:?}, etcdctl {reference:?}"
+        );
+        ensure!(actual.1 == want, "{env_vars:?} {arguments:?}: {actual:?}");
     }
     cluster.close()
 }
 
 /// What etcdctl 3.6 has and 3.5 has not yet; and a member that lost its quorum still tells what it knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn newer_flags_do_what_they_say() -> Result<()> {
+async fn supports_etcdctl_3_6_flags() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(2)?).await?;
     let client = cluster.members[0].client();
     for key in ["a", "b", "a"] {
         client.put(key, "1").await?;
     }
     let first = client.get("b").await?.kvs[0].mod_revision;
-    let ours = |arguments: &[&str]| {
+    let ctl = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.arg("ctl").arg(format!("--endpoints={}", cluster.members[0].client_url()));
         run(command, &[], &arguments.iter().map(|&text| text.to_owned()).collect::<Vec<_>>())
@@ -88,10 +90,13 @@ async fn newer_flags_do_what_they_say() -> Result<()> {
         ("--max-mod-rev", first, "b\n"),
     ] {
         let flag = format!("{flag}={revision}");
-        let (code, said) = ours(&["get", "--prefix", "", "--keys-only", &flag])?;
-        let keys: String =
-            said.lines().filter(|line| !line.is_empty()).map(|line| format!("{line}\n")).collect();
-        ensure!(code == Some(0) && keys == want, "{flag}: {code:?} {said:?}");
+        let (code, output) = ctl(&["get", "--prefix", "", "--keys-only", &flag])?;
+        let keys: String = output
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| format!("{line}\n"))
+            .collect();
+        ensure!(code == Some(0) && keys == want, "{flag}: {code:?} {output:?}");
     }
     let status = client.status().await?;
     ensure!(status.storage_version == status.version, "{status:?}");
@@ -100,49 +105,49 @@ async fn newer_flags_do_what_they_say() -> Result<()> {
     ensure!(version == Some(status.storage_version), "a snapshot is of {version:?}");
     drop(snapshot);
     cluster.members[1].kill()?;
-    let ours = |consistency: &str| {
+    let ctl = |consistency: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.arg("ctl").arg(format!("--endpoints={}", cluster.members[0].client_url()));
         run(command, &[], &["member", "list", "--consistency", consistency].map(str::to_owned))
     };
-    let (code, said) = ours("s")?;
-    ensure!(code == Some(0) && said.lines().count() == 2, "{code:?} {said:?}");
-    let (code, _) = ours("l")?;
+    let (code, output) = ctl("s")?;
+    ensure!(code == Some(0) && output.lines().count() == 2, "{code:?} {output:?}");
+    let (code, _) = ctl("l")?;
     ensure!(code != Some(0), "nobody could confirm it");
     cluster.close()
 }
 
 /// Without a port, where a file's permissions say who may come.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_reached_by_its_socket_file() -> Result<()> {
+async fn serves_clients_on_unix_socket() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("member.sock");
     let url = format!("unix://{}", file.display());
     let member = &mut cluster.members[0];
     member.add_flag(format!("--listen-client-urls={},{url}", member.client_url()));
-    cluster.restart_missing().await?;
-    let asked = |path: &str| {
+    cluster.start_stopped().await?;
+    let http_get = |path: &str| {
         let url = format!("http://member{path}");
         crate::clients::run(
             Command::new("curl").arg("-sS").arg("--unix-socket").arg(&file).arg(url),
         )
     };
     let endpoint = format!("--endpoints={url}");
-    for (program, given) in
+    for (binary, base_args) in
         [(tool("etcdctl")?, &[][..]), (PathBuf::from(env!("CARGO_BIN_EXE_tripod")), &["ctl"][..])]
     {
         let ctl = |arguments: [&str; 3]| {
-            let mut command = Command::new(&program);
-            command.env("ETCDCTL_API", "3").args(given).arg(&endpoint).args(arguments);
+            let mut command = Command::new(&binary);
+            command.env("ETCDCTL_API", "3").args(base_args).arg(&endpoint).args(arguments);
             crate::clients::run(&mut command)
         };
         ensure!(ctl(["put", "by", "file"])? == "OK\n");
         ensure!(ctl(["get", "by", "--print-value-only"])? == "file\n");
-        ensure!(asked("/version")?.contains("etcdserver"));
+        ensure!(http_get("/version")?.contains("etcdserver"));
         // The file of a member that was killed is in nobody's way.
         cluster.members[0].kill()?;
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
         ensure!(ctl(["get", "by", "--print-value-only"])? == "file\n");
     }
     cluster.close()

@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::support::{
     client::Client,
-    cluster::{Cluster, Options, START_LIMIT},
+    cluster::{Cluster, Options, START_TIMEOUT},
     wait,
 };
 
 /// System calls that change what is on disk.
-const CHANGES: [&str; 5] = [
+const WRITE_SYSCALLS: [&str; 5] = [
     "write,pwrite64",
     "rename,renameat2",
     "unlink,unlinkat,rmdir",
@@ -26,7 +26,7 @@ const CHANGES: [&str; 5] = [
 /// More calls of one kind than a thread of a start makes.
 const CALLS_MAX: u64 = 200;
 /// Time a start has to be refused or to serve.
-const DECIDED_LIMIT: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Puts after which the log was cut several times.
 const PUTS: usize = 900;
 
@@ -45,20 +45,20 @@ async fn fill(client: &Client) -> Result<i64> {
 }
 
 /// Everything a client could see, history included.
-async fn seen(client: &Client, revision: i64) -> Result<(u32, usize)> {
+async fn fingerprint(client: &Client, revision: i64) -> Result<(u32, usize)> {
     let hash = client.hash_kv(revision).await?.hash;
     Ok((hash, client.events(2, revision).await?.len()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_killed_at_any_change_of_its_files_loses_nothing() -> Result<()> {
+async fn survives_kill_at_every_startup_write() -> Result<()> {
     let mut cluster = Cluster::start(options(1)?).await?;
     let client = cluster.members[0].client();
     let revision = fill(&client).await?;
-    let want = seen(&client, revision).await?;
+    let want = fingerprint(&client, revision).await?;
     cluster.members[0].kill()?;
     let mut killed = 0;
-    for calls in CHANGES {
+    for calls in WRITE_SYSCALLS {
         for nth in 1.. {
             ensure!(nth <= CALLS_MAX, "no start gets past its calls of {calls}");
             let (trace, inject) =
@@ -66,37 +66,37 @@ async fn a_start_killed_at_any_change_of_its_files_loses_nothing() -> Result<()>
             let tracer =
                 ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", &trace, "-e", &inject];
             cluster.members[0].start_under(&tracer)?;
-            if cluster.members[0].healthy_within(START_LIMIT).await.is_ok() {
+            if cluster.members[0].wait_healthy(START_TIMEOUT).await.is_ok() {
                 // It makes fewer such calls.
                 cluster.members[0].kill()?;
                 break;
             }
-            cluster.members[0].exit_within(DECIDED_LIMIT)?;
+            cluster.members[0].wait_exit(STARTUP_TIMEOUT)?;
             killed += 1;
         }
-        cluster.restart_missing().await.with_context(|| calls.to_owned())?;
-        let found = seen(&cluster.members[0].client(), revision).await?;
+        cluster.start_stopped().await.with_context(|| calls.to_owned())?;
+        let found = fingerprint(&cluster.members[0].client(), revision).await?;
         ensure!(found == want, "after kills at {calls}: {found:?} is not {want:?}");
         cluster.members[0].kill()?;
     }
     eprintln!("damage: {killed} starts killed");
     ensure!(killed >= 10, "strace killed only {killed} starts");
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     cluster.close()
 }
 
 /// A change of one file.
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     /// A bit at this part of the file's used length, in thousandths.
     Flip(usize),
-    Gone,
+    Delete,
 }
 
-fn damage(path: &Path, how: Damage) -> Result<()> {
-    match how {
-        Damage::Gone => fs::remove_file(path)?,
-        Damage::Flip(thousandths) => {
+fn corrupt(path: &Path, corruption: Corruption) -> Result<()> {
+    match corruption {
+        Corruption::Delete => fs::remove_file(path)?,
+        Corruption::Flip(thousandths) => {
             let mut bytes = fs::read(path)?;
             let used = bytes.iter().rposition(|byte| *byte != 0).context("the file is empty")?;
             bytes[used * thousandths / 1000] ^= 4;
@@ -126,57 +126,60 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_alone_refuses_damaged_files_or_has_all_its_data() -> Result<()> {
+async fn single_member_rejects_corrupt_files_or_keeps_all_data() -> Result<()> {
     let mut cluster = Cluster::start(options(1)?).await?;
     let client = cluster.members[0].client();
     let revision = fill(&client).await?;
-    let want = seen(&client, revision).await?;
+    let want = fingerprint(&client, revision).await?;
     cluster.members[0].stop()?;
-    let (data, whole) = (cluster.members[0].data_dir.clone(), tempfile::tempdir()?);
-    copy(&data, whole.path())?;
-    let (mut refused, mut harmless) = (0, 0);
-    for file in files(whole.path())? {
+    let (data, backup) = (cluster.members[0].data_dir.clone(), tempfile::tempdir()?);
+    copy(&data, backup.path())?;
+    let (mut rejected, mut harmless) = (0, 0);
+    for file in files(backup.path())? {
         let name = file.file_name().context("a file has a name")?.to_string_lossy().into_owned();
         let is_empty = fs::metadata(&file)?.len() == 0;
         // Space that waits for use holds nothing.
         if is_empty || name.ends_with(".free") || name.ends_with(".new") {
             continue;
         }
-        for how in [Damage::Flip(0), Damage::Flip(500), Damage::Flip(999), Damage::Gone] {
+        for corruption in
+            [Corruption::Flip(0), Corruption::Flip(500), Corruption::Flip(999), Corruption::Delete]
+        {
             fs::remove_dir_all(&data)?;
-            copy(whole.path(), &data)?;
-            damage(&data.join(file.strip_prefix(whole.path())?), how)?;
+            copy(backup.path(), &data)?;
+            corrupt(&data.join(file.strip_prefix(backup.path())?), corruption)?;
             let before = cluster.members[0].log().len();
             cluster.members[0].start()?;
-            let context = format!("{} {how:?}", file.display());
-            if cluster.members[0].healthy_within(DECIDED_LIMIT).await.is_ok() {
-                let found = seen(&cluster.members[0].client(), revision).await;
+            let context = format!("{} {corruption:?}", file.display());
+            if cluster.members[0].wait_healthy(STARTUP_TIMEOUT).await.is_ok() {
+                let found = fingerprint(&cluster.members[0].client(), revision).await;
                 let found = found.with_context(|| context.clone())?;
                 ensure!(found == want, "{context}: {found:?} is not {want:?}");
                 cluster.members[0].kill()?;
                 harmless += 1;
                 continue;
             }
-            let status = cluster.members[0].exit_within(DECIDED_LIMIT).context(context.clone())?;
+            let status = cluster.members[0].wait_exit(STARTUP_TIMEOUT).context(context.clone())?;
             ensure!(!status.success(), "{context}: it ended as if nothing were wrong");
             let log = cluster.members[0].log()[before..].to_owned();
-            let is_named = log.contains(&name) || matches!(how, Damage::Gone);
-            let is_located = !name.ends_with(".wal") || log.contains("at offset");
-            let is_named = is_named && (is_located || matches!(how, Damage::Gone));
-            ensure!(is_named, "{context}: nobody says where the damage is: {log}");
+            let names_file = log.contains(&name) || matches!(corruption, Corruption::Delete);
+            let names_offset = !name.ends_with(".wal") || log.contains("at offset");
+            let names_file =
+                names_file && (names_offset || matches!(corruption, Corruption::Delete));
+            ensure!(names_file, "{context}: nobody says where the damage is: {log}");
             ensure!(log.contains("restore"), "{context}: nobody says what to do: {log}");
-            refused += 1;
+            rejected += 1;
         }
     }
-    eprintln!("damage: {refused} starts refused, {harmless} harmless");
-    ensure!(refused >= 4, "only {refused} starts were refused");
-    cluster.hush();
+    eprintln!("damage: {rejected} starts refused, {harmless} harmless");
+    ensure!(rejected >= 4, "only {rejected} starts were refused");
+    cluster.suppress_logs();
     Ok(())
 }
 
 /// Right after its first start all that it has acknowledged is in the log alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_member_that_loses_its_log_does_not_begin_anew() -> Result<()> {
+async fn new_member_with_lost_log_does_not_bootstrap_again() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let member = &mut cluster.members[0];
     member.client().put("k", "v").await?;
@@ -185,17 +188,17 @@ async fn a_new_member_that_loses_its_log_does_not_begin_anew() -> Result<()> {
     // A service manager tries again.
     for attempts in 1..=2 {
         member.start()?;
-        let (status, log) = (member.exit_within(DECIDED_LIMIT)?, member.log());
+        let (status, log) = (member.wait_exit(STARTUP_TIMEOUT)?, member.log());
         let advice = log.matches("tripod snapshot restore").count();
         ensure!(!status.success() && advice >= attempts, "{status}: {log}");
     }
-    cluster.hush();
+    cluster.suppress_logs();
     Ok(())
 }
 
 /// A torn end of the log is cut off, since no answer depended on it. On this end one did.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_in_the_last_acknowledged_write_is_no_torn_end() -> Result<()> {
+async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> {
     const LAST: &[u8] = b"the last acknowledged value";
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     cluster.members[0].client().put("k", LAST).await?;
@@ -203,36 +206,36 @@ async fn a_flipped_bit_in_the_last_acknowledged_write_is_no_torn_end() -> Result
     let mut flipped = 0;
     for file in files(&cluster.members[0].data_dir.join("member/wal"))? {
         let mut bytes = fs::read(&file)?;
-        if let Some(at) = bytes.windows(LAST.len()).rposition(|part| part == LAST) {
-            bytes[at + 5] ^= 1;
+        if let Some(offset) = bytes.windows(LAST.len()).rposition(|part| part == LAST) {
+            bytes[offset + 5] ^= 1;
             fs::write(&file, bytes)?;
             flipped += 1;
         }
     }
     ensure!(flipped == 1, "the value is in {flipped} files");
     cluster.members[0].start()?;
-    let status = cluster.members[0].exit_within(DECIDED_LIMIT)?;
+    let status = cluster.members[0].wait_exit(STARTUP_TIMEOUT)?;
     let log = cluster.members[0].log();
     ensure!(!status.success() && log.contains(".wal at offset"), "{status}: {log}");
-    cluster.hush();
+    cluster.suppress_logs();
     Ok(())
 }
 
 /// The file that a log ends in.
 fn newest_log(dir: &Path) -> Result<PathBuf> {
-    let is_log = |file: &PathBuf| file.extension().is_some_and(|end| end == "wal");
+    let is_log = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "wal");
     files(dir)?.into_iter().rfind(is_log).context("a log has a file")
 }
 
 /// What was written to a file that is longer than that.
-fn used(file: &Path) -> Result<Vec<u8>> {
+fn read_written_bytes(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = fs::read(file)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
     Ok(bytes)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_a_damaged_store_has_the_state_from_the_others() -> Result<()> {
+async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
     let mut cluster = Cluster::start(options(3)?).await?;
     let client = cluster.members[0].client();
     fill(&client).await?;
@@ -244,25 +247,25 @@ async fn a_member_with_a_damaged_store_has_the_state_from_the_others() -> Result
         let store = cluster.members[victim].data_dir.join("member/store");
         let segments: Vec<PathBuf> = files(&store)?
             .into_iter()
-            .filter(|file| file.extension().is_some_and(|end| end == "wal"))
+            .filter(|file| file.extension().is_some_and(|extension| extension == "wal"))
             .collect();
         let first = segments.first().context("the store has a segment")?;
         match round {
-            0 | 1 => damage(first, Damage::Flip(500))?,
-            2 => damage(first, Damage::Gone)?,
+            0 | 1 => corrupt(first, Corruption::Flip(500))?,
+            2 => corrupt(first, Corruption::Delete)?,
             _ => fs::remove_dir_all(&store)?,
         }
         let other = &cluster.members[(victim + 1) % 3].client();
-        wait::eventually("the others go on", START_LIMIT, || async {
+        wait::eventually("the others go on", START_TIMEOUT, || async {
             other.put("meanwhile", round.to_string()).await.map_err(anyhow::Error::from)
         })
         .await?;
         let raft_log = newest_log(&cluster.members[victim].data_dir.join("member/wal"))?;
-        let promised = used(&raft_log)?;
+        let persisted = read_written_bytes(&raft_log)?;
         let before = cluster.members[victim].log().len();
-        cluster.restart_missing().await.with_context(|| format!("round {round}"))?;
+        cluster.start_stopped().await.with_context(|| format!("round {round}"))?;
         ensure!(
-            used(&raft_log)?.starts_with(&promised),
+            read_written_bytes(&raft_log)?.starts_with(&persisted),
             "round {round}: the repaired member has another log"
         );
         let log = cluster.members[victim].log()[before..].to_owned();
@@ -270,15 +273,15 @@ async fn a_member_with_a_damaged_store_has_the_state_from_the_others() -> Result
             bail!("round {round}: the member had no need of the others, so this proves nothing");
         }
         let revision = cluster.members[victim].client().revision().await?;
-        cluster.agree_at(revision).await?;
+        cluster.wait_consistent(revision).await?;
         // It votes and serves: with it alone beside one other the cluster works.
         cluster.members[(victim + 1) % 3].kill()?;
         let client = cluster.members[victim].client();
-        wait::eventually("it makes a quorum", START_LIMIT, || async {
+        wait::eventually("it makes a quorum", START_TIMEOUT, || async {
             client.put("after", round.to_string()).await.map_err(anyhow::Error::from)
         })
         .await?;
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
     }
     cluster.close()
 }

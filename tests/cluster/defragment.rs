@@ -13,13 +13,13 @@ use crate::support::{
 };
 
 /// Bytes of files below a folder.
-fn bytes_below(dir: &Path) -> Result<u64> {
+fn dir_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         // Files come and go meanwhile.
         bytes += match entry.metadata() {
-            Ok(meta) if meta.is_dir() => bytes_below(&entry.path()).unwrap_or_default(),
+            Ok(meta) if meta.is_dir() => dir_size(&entry.path()).unwrap_or_default(),
             Ok(meta) => meta.len(),
             Err(_) => 0,
         };
@@ -29,13 +29,13 @@ fn bytes_below(dir: &Path) -> Result<u64> {
 
 /// Bytes of the member's store.
 fn engine_bytes(member: &Member) -> Result<u64> {
-    bytes_below(&member.data_dir.join("member/store"))
+    dir_size(&member.data_dir.join("member/store"))
 }
 
 /// Writes much and takes most of it away again.
 async fn bloat(client: &Client) -> Result<()> {
-    for at in 0..1_200 {
-        client.put(format!("big{}", at % 300), vec![b'x'; 40_000]).await?;
+    for index in 0..1_200 {
+        client.put(format!("big{}", index % 300), vec![b'x'; 40_000]).await?;
     }
     let range = pb::DeleteRangeRequest {
         key: Bytes::from_static(b"big"),
@@ -50,7 +50,7 @@ async fn bloat(client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn defragmenting_gives_space_back_to_the_file_system() -> Result<()> {
+async fn defragment_reclaims_disk_space() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
     bloat(&client).await?;
@@ -69,7 +69,7 @@ async fn defragmenting_gives_space_back_to_the_file_system() -> Result<()> {
     ensure!(status.db_size * 4 < size, "the size told went from {size} to {}", status.db_size);
     let hash = client.hash_kv(0).await?;
     cluster.members[0].kill()?;
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let client = cluster.members[0].client();
     ensure!(client.hash_kv(0).await?.hash == hash.hash);
     ensure!(client.get("kept").await?.count == 1);
@@ -77,27 +77,27 @@ async fn defragmenting_gives_space_back_to_the_file_system() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_during_defragmentation_loses_nothing() -> Result<()> {
+async fn crash_during_defragment_loses_no_data() -> Result<()> {
     let mut random = Random::new(seed());
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     for round in 0..4 {
         let client = cluster.members[0].client();
-        for at in 0..300 {
-            client.put(format!("k{}", at % 100), vec![b'x'; 20_000]).await?;
+        for index in 0..300 {
+            client.put(format!("k{}", index % 100), vec![b'x'; 20_000]).await?;
         }
         let hash = client.hash_kv(0).await?;
         let defragmenting = tokio::spawn(async move {
             // It may or may not get an answer.
             drop(client.maintenance().defragment(pb::DefragmentRequest {}).await);
         });
-        let pause = random.between(0, 60).unsigned_abs();
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        let delay_ms = random.between(0, 60).unsigned_abs();
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         cluster.members[0].kill()?;
         defragmenting.await?;
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
         let found = cluster.members[0].client().hash_kv(0).await?;
         if found.hash != hash.hash {
-            bail!("round {round}, killed after {pause} ms: {found:?} is not {hash:?}");
+            bail!("round {round}, killed after {delay_ms} ms: {found:?} is not {hash:?}");
         }
     }
     cluster.close()

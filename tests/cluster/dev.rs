@@ -12,29 +12,29 @@ use rustix::process::{Pid, Signal, kill_process};
 use tripod::etcd::proto::etcdserverpb::{PutRequest, RangeRequest};
 
 use crate::support::{
+    binary::tool,
     client::Client,
-    program::tool,
     wait::{eventually, eventually_blocking},
 };
 
 /// Client port of the first member; the others lie 20,000 and 30,000 above, peer ports one more.
 const BASE_PORT: u16 = 2_690;
 /// The first base port whose members would get ports that Linux hands out to outgoing connections.
-const END_OF_BASE_PORTS: u16 = 32_768 - 30_000;
+const BASE_PORT_END: u16 = 32_768 - 30_000;
 /// For three members to find a leader, and to stop.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running `tripod dev`, killed when the test is over.
 pub(crate) struct Dev(Child);
 
 impl Dev {
     /// As the README starts it, but for the ports. `said` gets what it prints.
-    pub(crate) fn start(dir: &Path, said: &Path, base_port: u16) -> Result<Self> {
-        anyhow::ensure!(base_port + 1 < END_OF_BASE_PORTS, "{base_port}: any client may hold it");
+    pub(crate) fn start(dir: &Path, output: &Path, base_port: u16) -> Result<Self> {
+        anyhow::ensure!(base_port + 1 < BASE_PORT_END, "{base_port}: any client may hold it");
         let child = Command::new(env!("CARGO_BIN_EXE_tripod"))
             .args(["--base-port", &base_port.to_string()])
             .current_dir(dir)
-            .stdout(File::create(said)?)
+            .stdout(File::create(output)?)
             .spawn()
             .context("cannot start the program")?;
         Ok(Self(child))
@@ -49,7 +49,7 @@ impl Dev {
     pub(crate) fn stop(mut self) -> Result<()> {
         let id = i32::try_from(self.0.id())?;
         kill_process(Pid::from_raw(id).context("a process id")?, Signal::INT)?;
-        let status = eventually_blocking("the end of the program", LIMIT, || {
+        let status = eventually_blocking("the end of the program", TIMEOUT, || {
             self.0.try_wait()?.context("it still runs")
         })?;
         anyhow::ensure!(status.success(), "ended with {status}");
@@ -65,79 +65,80 @@ impl Drop for Dev {
     }
 }
 
-fn client(step: u16) -> Client {
-    Client::new(&format!("http://127.0.0.1:{}", BASE_PORT + step))
+fn client(port_offset: u16) -> Client {
+    Client::new(&format!("http://127.0.0.1:{}", BASE_PORT + port_offset))
 }
 
-async fn read(step: u16) -> Result<Vec<u8>> {
+async fn read(port_offset: u16) -> Result<Vec<u8>> {
     let range = RangeRequest { key: "dev".into(), ..Default::default() };
-    let pairs = client(step).kv().range(range).await?.into_inner().kvs;
+    let pairs = client(port_offset).kv().range(range).await?.into_inner().kvs;
     Ok(pairs.first().context("the key is missing")?.value.to_vec())
 }
 
 /// `cargo build --examples` makes it.
-fn run_the_client_example() -> Result<()> {
-    let built = std::path::PathBuf::from(env!("CARGO_BIN_EXE_tripod"));
-    let path = built.parent().context("no target directory")?.join("examples/client");
+fn run_client_example() -> Result<()> {
+    let binary = std::path::PathBuf::from(env!("CARGO_BIN_EXE_tripod"));
+    let path = binary.parent().context("no target directory")?.join("examples/client");
     let output = Command::new(&path)
         .arg(format!("http://127.0.0.1:{BASE_PORT}"))
         .output()
         .with_context(|| format!("cannot run {}: cargo build --examples", path.display()))?;
-    let printed = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     anyhow::ensure!(output.status.success(), "the client example ended with {}", output.status);
-    anyhow::ensure!(printed.contains("hello = world"), "the client example printed {printed}");
+    anyhow::ensure!(stdout.contains("hello = world"), "the client example printed {stdout}");
     Ok(())
 }
 
 /// Runs each line that the program offers, in a shell; what they print.
-fn paste(said: &Path) -> Result<Vec<String>> {
-    let said = std::fs::read_to_string(said)?;
+fn run_suggested_commands(output: &Path) -> Result<Vec<String>> {
+    let banner = std::fs::read_to_string(output)?;
     let (_, lines) =
-        said.split_once("Try:\n").with_context(|| format!("nothing to try: {said}"))?;
+        banner.split_once("Try:\n").with_context(|| format!("nothing to try: {banner}"))?;
     let tools = tool("etcdctl")?;
-    let folder = tools.parent().context("a folder of tools")?.display().to_string();
-    let path = format!("{folder}:{}", std::env::var("PATH")?);
+    let dir = tools.parent().context("a folder of tools")?.display().to_string();
+    let path = format!("{dir}:{}", std::env::var("PATH")?);
     lines
         .lines()
         .take_while(|line| !line.is_empty())
         .map(|line| {
             let output = Command::new("sh").args(["-c", line]).env("PATH", &path).output()?;
-            let errors = String::from_utf8_lossy(&output.stderr);
-            anyhow::ensure!(output.status.success(), "{line}: {}: {errors}", output.status);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            anyhow::ensure!(output.status.success(), "{line}: {}: {stderr}", output.status);
             Ok(String::from_utf8(output.stdout)?)
         })
         .collect()
 }
 
 #[tokio::test]
-async fn the_main_command_serves_three_members_and_keeps_its_data() -> Result<()> {
+async fn default_command_runs_three_members_and_persists_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let said = dir.path().join("said");
-    let dev = Dev::start(dir.path(), &said, BASE_PORT)?;
+    let output = dir.path().join("said");
+    let dev = Dev::start(dir.path(), &output, BASE_PORT)?;
     let put = PutRequest { key: "dev".into(), value: "kept".into(), ..Default::default() };
-    eventually("a first write", LIMIT, || {
+    eventually("a first write", TIMEOUT, || {
         let put = put.clone();
         async { Ok(client(0).kv().put(put).await?) }
     })
     .await?;
-    for step in [0, 20_000, 30_000] {
-        assert_eq!(read(step).await?, b"kept", "member at {step}");
+    for port_offset in [0, 20_000, 30_000] {
+        assert_eq!(read(port_offset).await?, b"kept", "member at {port_offset}");
     }
-    let answers = eventually_blocking("lines to paste", LIMIT, || paste(&said))?;
-    let [put, range, get] = &answers[..] else { anyhow::bail!("three lines: {answers:?}") };
-    assert!(put.contains("\"revision\"") && range.contains("\"value\":\"YmFy\""), "{answers:?}");
+    let outputs =
+        eventually_blocking("lines to paste", TIMEOUT, || run_suggested_commands(&output))?;
+    let [put, range, get] = &outputs[..] else { anyhow::bail!("three lines: {outputs:?}") };
+    assert!(put.contains("\"revision\"") && range.contains("\"value\":\"YmFy\""), "{outputs:?}");
     assert_eq!(get, "foo\nbar\n");
-    run_the_client_example()?;
+    run_client_example()?;
     dev.stop()?;
     assert!(dir.path().join("tripod-data/tripod1").is_dir(), "where the README says");
-    let elsewhere = Command::new(env!("CARGO_BIN_EXE_tripod"))
+    let other_port = Command::new(env!("CARGO_BIN_EXE_tripod"))
         .args(["--base-port", &(BASE_PORT + 10).to_string()])
         .current_dir(dir.path())
         .output()?;
-    let refused = String::from_utf8_lossy(&elsewhere.stderr);
-    assert!(refused.contains(&format!("made with --base-port {BASE_PORT}")), "{refused}");
-    let dev = Dev::start(dir.path(), &said, BASE_PORT)?;
-    let kept = eventually("the data after a restart", LIMIT, || read(20_000)).await?;
-    assert_eq!(kept, b"kept");
+    let stderr = String::from_utf8_lossy(&other_port.stderr);
+    assert!(stderr.contains(&format!("made with --base-port {BASE_PORT}")), "{stderr}");
+    let dev = Dev::start(dir.path(), &output, BASE_PORT)?;
+    let value = eventually("the data after a restart", TIMEOUT, || read(20_000)).await?;
+    assert_eq!(value, b"kept");
     dev.stop()
 }

@@ -18,31 +18,36 @@ async fn serve_dns(records: Vec<(String, u16)>) -> Result<(String, JoinHandle<()
     let socket = UdpSocket::bind(("127.0.0.1", 0)).await?;
     let address = socket.local_addr()?.to_string();
     let task = tokio::spawn(async move {
-        let mut question = [0; 1500];
-        while let Ok((length, from)) = socket.recv_from(&mut question).await {
-            if let Some(answer) = answer(&records, &question[..length]) {
-                let _ = socket.send_to(&answer, from).await;
+        let mut query = [0; 1500];
+        while let Ok((length, from)) = socket.recv_from(&mut query).await {
+            if let Some(response) = dns_response(&records, &query[..length]) {
+                let _ = socket.send_to(&response, from).await;
             }
         }
     });
     Ok((address, task))
 }
 
-fn answer(records: &[(String, u16)], question: &[u8]) -> Option<Vec<u8>> {
-    let (mut at, mut labels) = (12, Vec::new());
-    while let length @ 1.. = usize::from(*question.get(at)?) {
-        labels.push(String::from_utf8_lossy(question.get(at + 1..at + 1 + length)?).to_lowercase());
-        at += 1 + length;
+fn dns_response(records: &[(String, u16)], query: &[u8]) -> Option<Vec<u8>> {
+    let (mut offset, mut labels) = (12, Vec::new());
+    while let length @ 1.. = usize::from(*query.get(offset)?) {
+        labels.push(
+            String::from_utf8_lossy(query.get(offset + 1..offset + 1 + length)?).to_lowercase(),
+        );
+        offset += 1 + length;
     }
-    let (name, kind) = (labels.join("."), question.get(at + 1..at + 3)?);
+    let (name, kind) = (labels.join("."), query.get(offset + 1..offset + 3)?);
     let is_srv = kind == SRV.to_be_bytes();
-    let found: Vec<u16> =
-        records.iter().filter(|(of, _)| is_srv && *of == name).map(|(_, port)| *port).collect();
-    let mut bytes = question.get(..2)?.to_vec();
+    let found: Vec<u16> = records
+        .iter()
+        .filter(|(service, _)| is_srv && *service == name)
+        .map(|(_, port)| *port)
+        .collect();
+    let mut bytes = query.get(..2)?.to_vec();
     bytes.extend([0x85, if found.is_empty() { 0x83 } else { 0x80 }, 0, 1]);
     bytes.extend(u16::try_from(found.len()).ok()?.to_be_bytes());
     bytes.extend([0; 4]);
-    bytes.extend_from_slice(question.get(12..at + 5)?);
+    bytes.extend_from_slice(query.get(12..offset + 5)?);
     for port in found {
         bytes.extend([0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60, 0, 17, 0, 0, 0, 10]);
         bytes.extend(port.to_be_bytes());
@@ -52,7 +57,7 @@ fn answer(records: &[(String, u16)], question: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_and_clients_find_the_cluster_by_srv_records() -> Result<()> {
+async fn discovers_cluster_from_srv_records() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     let mut records = Vec::new();
     for member in &cluster.members {
@@ -61,12 +66,12 @@ async fn members_and_clients_find_the_cluster_by_srv_records() -> Result<()> {
     }
     let (dns, task) = serve_dns(records).await?;
     for member in &mut cluster.members {
-        member.forget_initial_cluster();
+        member.clear_initial_cluster();
         member.add_flag("--discovery-srv=example.test");
         member.set_env("TRIPOD_DNS_RESOLVER", &dns);
         member.start()?;
     }
-    cluster.healthy().await?;
+    cluster.wait_healthy().await?;
     let members = cluster.members.len();
     tokio::task::spawn_blocking(move || -> Result<()> {
         let ctl = |arguments: &[&str]| {
@@ -81,28 +86,28 @@ async fn members_and_clients_find_the_cluster_by_srv_records() -> Result<()> {
         ensure!(healthy.lines().count() == members, "{healthy}");
         let listed = ctl(&["member", "list"])?;
         ensure!(listed.matches("started").count() == members, "{listed}");
-        let without = ctl(&[
+        let secure_only = ctl(&[
             "--insecure-discovery=false",
             "--endpoints=127.0.0.1:1",
             "--command-timeout=1s",
             "endpoint",
             "health",
         ]);
-        ensure!(without.is_err(), "cleartext servers are left out: {without:?}");
+        ensure!(secure_only.is_err(), "cleartext servers are left out: {secure_only:?}");
         Ok(())
     })
     .await??;
     // Its log knows the cluster from now on: no DNS is needed.
     task.abort();
     cluster.members[0].stop()?;
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_by_other_names_of_the_same_places() -> Result<()> {
+async fn member_joins_with_equivalent_peer_urls() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
-    let index = cluster.newcomer()?;
+    let index = cluster.prepare_member()?;
     let by_name = |url: String| url.replace("127.0.0.1", "localhost");
     let (m0, m1) = (cluster.members[0].peer_url(), cluster.members[index].peer_url());
     run(Command::new(env!("CARGO_BIN_EXE_tripod"))
@@ -112,20 +117,20 @@ async fn a_member_joins_by_other_names_of_the_same_places() -> Result<()> {
     let list = format!("--initial-cluster=m0={},m1={}", by_name(m0), by_name(m1));
     cluster.members[index].add_flag(list);
     cluster.members[index].start()?;
-    cluster.healthy().await?;
+    cluster.wait_healthy().await?;
     cluster.close()
 }
 
 /// The effect of a warning is one line that names neither key nor value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_steps_are_said_without_keys_or_values() -> Result<()> {
+async fn slow_request_warnings_omit_keys_and_values() -> Result<()> {
     let options = Options::candidate(1)?
         .flag("--warning-apply-duration=1ns")
         .flag("--warning-unary-request-duration=1ns");
     let cluster = Cluster::start(options).await?;
     cluster.members[0].client().put("secret-key", "secret-value").await?;
-    let limit = Duration::from_secs(10);
-    crate::support::wait::eventually("both lines", limit, || async {
+    let timeout = Duration::from_secs(10);
+    crate::support::wait::eventually("both lines", timeout, || async {
         cluster.members[0].client().put("secret-key", "secret-value").await?;
         let log = cluster.members[0].log();
         ensure!(log.contains("apply request took too long"), "{log}");
@@ -144,7 +149,7 @@ async fn slow_steps_are_said_without_keys_or_values() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_check_of_performance_prints_a_verdict_and_leaves_nothing() -> Result<()> {
+async fn check_perf_prints_verdict_and_cleans_up() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let endpoints = cluster.endpoints();
     tokio::task::spawn_blocking(move || -> Result<()> {
@@ -157,23 +162,23 @@ async fn a_check_of_performance_prints_a_verdict_and_leaves_nothing() -> Result<
         // A busy machine may be too slow; what is said is the same but for the verdict.
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.args(["ctl", "--endpoints", &endpoints, "check", "perf"]).args(flags);
-        let printed = String::from_utf8(command.output()?.stdout)?;
-        let lines: Vec<&str> = printed.lines().collect();
-        ensure!(lines.len() == 8, "{printed}");
+        let stdout = String::from_utf8(command.output()?.stdout)?;
+        let lines: Vec<&str> = stdout.lines().collect();
+        ensure!(lines.len() == 8, "{stdout}");
         for (line, want) in lines.iter().zip([
             "Compacting with revision ",
             "Compacted with revision ",
             "Defragmenting \"",
             "Defragmented \"",
         ]) {
-            ensure!(line.starts_with(want), "{printed}");
+            ensure!(line.starts_with(want), "{stdout}");
         }
-        ensure!(lines[4].contains("hroughput") && lines[4].ends_with(" writes/s"), "{printed}");
-        ensure!(["PASS", "FAIL"].contains(&lines[7]), "{printed}");
+        ensure!(lines[4].contains("hroughput") && lines[4].ends_with(" writes/s"), "{stdout}");
+        ensure!(["PASS", "FAIL"].contains(&lines[7]), "{stdout}");
         ensure!(ctl(&["get", "/etcdctl-check-perf/", "--prefix"])?.is_empty(), "keys are left");
         ctl(&["put", "/etcdctl-check-perf/x", "y"])?;
-        let refused = ctl(&["check", "perf"]).expect_err("keys in the way").to_string();
-        ensure!(refused.contains("has keys. Delete with"), "{refused}");
+        let error = ctl(&["check", "perf"]).expect_err("keys in the way").to_string();
+        ensure!(error.contains("has keys. Delete with"), "{error}");
         let unknown = ctl(&["check", "datascale", "--load=q"]).expect_err("no such load");
         ensure!(unknown.to_string().contains("unknown load option q"), "{unknown}");
         Ok(())

@@ -25,7 +25,7 @@ const VALUE_BYTES: usize = 256 * 1024;
 /// Puts after which the disk must be full: more than the disk has room for.
 const PUTS_MAX: usize = 2_000;
 /// Time a server has to end once its disk is full or its log is damaged.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A small file system of its own; unmounted when dropped.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_gives_a_clear_error_and_loses_nothing_acknowledged() -> Result<()> {
+async fn full_disk_fails_clearly_and_keeps_acknowledged_writes() -> Result<()> {
     let Some(disk) = SmallDisk::mount()? else {
         eprintln!("full disk: SKIPPED, mounting a tmpfs needs root");
         return Ok(());
@@ -84,7 +84,7 @@ async fn a_full_disk_gives_a_clear_error_and_loses_nothing_acknowledged() -> Res
     }
     let ballast = disk.fill()?;
     let mut acknowledged = 0;
-    let refused = loop {
+    let error = loop {
         let mut value = format!("{acknowledged:08}").into_bytes();
         value.resize(VALUE_BYTES, b'x');
         match client.put(format!("large/{acknowledged:08}"), value).await {
@@ -93,52 +93,54 @@ async fn a_full_disk_gives_a_clear_error_and_loses_nothing_acknowledged() -> Res
         }
         ensure!(acknowledged < PUTS_MAX, "the disk never filled up");
     };
-    eprintln!("full disk: after {acknowledged} large puts: {refused}");
+    eprintln!("full disk: after {acknowledged} large puts: {error}");
     // Either it answers that the disk is full, or it ends and says why in its log.
-    let ended = cluster.members[0].exit_within(END_LIMIT);
-    let told = refused.code() == Code::ResourceExhausted || says_full(refused.message());
-    let logged = says_full(&cluster.members[0].log());
-    eprintln!("full disk: ended {ended:?}, told {told}, logged {logged}");
-    ensure!(told || logged, "neither answer nor log says that the disk is full: {refused}");
-    match ended {
+    let exit = cluster.members[0].wait_exit(EXIT_TIMEOUT);
+    let reported = error.code() == Code::ResourceExhausted || mentions_disk_full(error.message());
+    let logged = mentions_disk_full(&cluster.members[0].log());
+    eprintln!("full disk: ended {exit:?}, told {reported}, logged {logged}");
+    ensure!(reported || logged, "neither answer nor log says that the disk is full: {error}");
+    match exit {
         Ok(status) => ensure!(!status.success(), "a failed disk is no success"),
         Err(_) => cluster.members[0].kill()?,
     }
     // A start while there is no room serves or ends, and spoils nothing either way.
     drop(disk.fill()?);
     cluster.members[0].start()?;
-    if cluster.members[0].healthy_within(END_LIMIT).await.is_ok() {
+    if cluster.members[0].wait_healthy(EXIT_TIMEOUT).await.is_ok() {
         cluster.members[0].kill()?;
     } else {
-        let status = cluster.members[0].exit_within(END_LIMIT)?;
+        let status = cluster.members[0].wait_exit(EXIT_TIMEOUT)?;
         ensure!(!status.success(), "a start without room is no success");
     }
     fs::remove_file(ballast)?;
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let client = cluster.members[0].client();
     for number in 0..50 {
-        let answer = client.get(format!("small/{number:02}")).await?;
-        ensure!(answer.kvs.len() == 1, "small/{number:02} is lost");
+        let response = client.get(format!("small/{number:02}")).await?;
+        ensure!(response.kvs.len() == 1, "small/{number:02} is lost");
     }
     for number in 0..acknowledged {
-        let answer = client.get(format!("large/{number:08}")).await?;
-        let kv = answer.kvs.first().with_context(|| format!("large/{number:08} is lost"))?;
+        let response = client.get(format!("large/{number:08}")).await?;
+        let kv = response.kvs.first().with_context(|| format!("large/{number:08} is lost"))?;
         ensure!(kv.value.len() == VALUE_BYTES, "large/{number:08} is cut");
     }
     client.put("after", "1").await.context("no write after space came back")?;
     cluster.close()
 }
 
-fn says_full(text: &str) -> bool {
+fn mentions_disk_full(text: &str) -> bool {
     let text = text.to_lowercase();
-    ["no space left", "disk full", "disk is full", "enospc"].iter().any(|one| text.contains(one))
+    ["no space left", "disk full", "disk is full", "enospc"]
+        .iter()
+        .any(|phrase| text.contains(phrase))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_byte_in_the_middle_of_the_log_stops_the_start() -> Result<()> {
+async fn mid_log_corruption_prevents_startup() -> Result<()> {
     const MARKER: &str = "marker that is flipped";
     let options = Options::candidate(1)?;
-    let is_etcd = options.program.is_etcd();
+    let is_etcd = options.binary.is_etcd();
     let mut cluster = Cluster::start(options).await?;
     let client = cluster.members[0].client();
     for number in 0..400 {
@@ -152,7 +154,7 @@ async fn a_flipped_byte_in_the_middle_of_the_log_stops_the_start() -> Result<()>
     let file = flip(&cluster.members[0].data_dir.join("member/wal"), MARKER.as_bytes())?;
     let before = cluster.members[0].log().len();
     cluster.members[0].start()?;
-    let status = cluster.members[0].exit_within(END_LIMIT)?;
+    let status = cluster.members[0].wait_exit(EXIT_TIMEOUT)?;
     ensure!(!status.success(), "it ended as if nothing were wrong");
     let log = cluster.members[0].log()[before..].to_owned();
     let name = file.file_name().context("a file has a name")?.to_string_lossy().into_owned();
@@ -162,10 +164,10 @@ async fn a_flipped_byte_in_the_middle_of_the_log_stops_the_start() -> Result<()>
 
     // The file is as it was found: putting the byte back brings everything back.
     flip_at(&file, MARKER.as_bytes(), flipped)?;
-    cluster.restart_missing().await?;
-    let answer = cluster.members[0].client().get("marked").await?;
-    ensure!(answer.kvs.first().is_some_and(|kv| kv.value == MARKER), "the marked key is lost");
-    let count = cluster.members[0].client().everything(0).await?.count;
+    cluster.start_stopped().await?;
+    let response = cluster.members[0].client().get("marked").await?;
+    ensure!(response.kvs.first().is_some_and(|kv| kv.value == MARKER), "the marked key is lost");
+    let count = cluster.members[0].client().range_all(0).await?.count;
     ensure!(count == 401, "{count} keys of 401");
     cluster.close()
 }
@@ -173,13 +175,13 @@ async fn a_flipped_byte_in_the_middle_of_the_log_stops_the_start() -> Result<()>
 /// Flips a byte of `marker` in the one log file that holds it; that file.
 fn flip(dir: &Path, marker: &[u8]) -> Result<PathBuf> {
     let extension = std::env::var("TRIPOD_LOG_EXTENSION").unwrap_or_else(|_| "wal".to_owned());
-    let mut folders = vec![dir.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder)? {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|have| *have == *extension)
+                dirs.push(path);
+            } else if path.extension().is_some_and(|actual| *actual == *extension)
                 && flip_at(&path, marker, <[u8]>::to_vec).is_ok()
             {
                 return Ok(path);
@@ -190,12 +192,12 @@ fn flip(dir: &Path, marker: &[u8]) -> Result<PathBuf> {
 }
 
 /// Finds `searched(marker)` in a file and flips the lowest bit of its first byte.
-fn flip_at(path: &Path, marker: &[u8], searched: fn(&[u8]) -> Vec<u8>) -> Result<()> {
-    let wanted = searched(marker);
+fn flip_at(path: &Path, marker: &[u8], transform: fn(&[u8]) -> Vec<u8>) -> Result<()> {
+    let needle = transform(marker);
     let mut bytes = fs::read(path)?;
-    let at = bytes.windows(wanted.len()).position(|window| window == wanted);
-    let at = at.context("the marker is not in this file")?;
-    bytes[at] ^= 1;
+    let offset = bytes.windows(needle.len()).position(|window| window == needle);
+    let offset = offset.context("the marker is not in this file")?;
+    bytes[offset] ^= 1;
     fs::write(path, bytes)?;
     Ok(())
 }
@@ -212,7 +214,7 @@ fn flipped(marker: &[u8]) -> Vec<u8> {
 /// As a service has it: its user may pass the folders above its own, and not read them. Its sockets are files, which go
 /// with it.
 #[test]
-fn a_member_starts_below_a_folder_that_its_user_may_not_read() -> Result<()> {
+fn starts_under_unreadable_parent_directory() -> Result<()> {
     const NOBODY: u32 = 65_534;
     ensure!(rustix::process::geteuid().is_root(), "it takes root to become somebody else");
     let dir = tempfile::tempdir()?;
@@ -221,17 +223,17 @@ fn a_member_starts_below_a_folder_that_its_user_may_not_read() -> Result<()> {
     fs::create_dir(&data)?;
     chown(&data, Some(NOBODY), Some(NOBODY))?;
     // The build may lie where nobody else comes.
-    let program = dir.path().join("tripod");
-    fs::copy(env!("CARGO_BIN_EXE_tripod"), &program)?;
+    let binary = dir.path().join("tripod");
+    fs::copy(env!("CARGO_BIN_EXE_tripod"), &binary)?;
     let (clients, peers) = (data.join("clients.sock"), data.join("peers.sock"));
     let (client_url, peer_url) =
         (format!("unix://{}", clients.display()), format!("unix://{}", peers.display()));
-    let by_nobody = || {
+    let unprivileged = || {
         let mut command = Command::new("setpriv");
-        command.args([&format!("--reuid={NOBODY}"), "--clear-groups"]).arg(&program);
+        command.args([&format!("--reuid={NOBODY}"), "--clear-groups"]).arg(&binary);
         command
     };
-    let mut member = by_nobody()
+    let mut member = unprivileged()
         .args(["serve", "--name=a", "--data-dir"])
         .arg(data.join("a"))
         .arg(format!("--listen-client-urls={client_url}"))
@@ -243,21 +245,21 @@ fn a_member_starts_below_a_folder_that_its_user_may_not_read() -> Result<()> {
         .spawn()?;
     let healthy = eventually_blocking("health", Duration::from_secs(20), || {
         let mut curl = Command::new("curl");
-        let asked = curl.arg("-sS").arg("--unix-socket").arg(&clients).arg("http://a/health");
-        let said = String::from_utf8(asked.output()?.stdout)?;
-        ensure!(said.contains(r#""health":"true""#), "{said}");
+        let request = curl.arg("-sS").arg("--unix-socket").arg(&clients).arg("http://a/health");
+        let output = String::from_utf8(request.output()?.stdout)?;
+        ensure!(output.contains(r#""health":"true""#), "{output}");
         Ok(())
     });
     let backup = data.join("backup");
     let endpoints = format!("--endpoints={client_url}");
-    let saved = by_nobody().args(["ctl", &endpoints, "snapshot", "save"]).arg(&backup).output();
+    let saved = unprivileged().args(["ctl", &endpoints, "snapshot", "save"]).arg(&backup).output();
     let id = Pid::from_raw(i32::try_from(member.id())?).context("a process id")?;
     kill_process(id, Signal::TERM)?;
     member.wait()?;
     healthy?;
     ensure!(!clients.exists() && !peers.exists(), "socket files are left");
     ensure!(saved?.status.success(), "no backup");
-    let mut restore = by_nobody();
+    let mut restore = unprivileged();
     restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(data.join("b"));
     let restored = restore.output()?;
     ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));

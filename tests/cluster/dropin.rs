@@ -12,22 +12,22 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{cluster::START_LIMIT, http::Http, port::Port, program::tool, wait};
+use crate::support::{binary::tool, cluster::START_TIMEOUT, http::Http, port::Port, wait};
 
 /// The only line that is awaited at a start.
 const READY: &str = "ready to serve client requests";
 /// Pause between two looks at a log.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a stopped process may take.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 struct Process {
     name: String,
     arguments: Vec<String>,
-    program: PathBuf,
+    binary: PathBuf,
     log: PathBuf,
     /// Log bytes of earlier runs.
-    read: usize,
+    log_offset: usize,
     child: Option<Child>,
     client: Port,
     _peer: Port,
@@ -35,9 +35,9 @@ struct Process {
 
 impl Process {
     fn start(&mut self) -> Result<()> {
-        self.read = self.said().len();
+        self.log_offset = self.read_log().len();
         let log = fs::OpenOptions::new().create(true).append(true).open(&self.log)?;
-        let child = Command::new(&self.program)
+        let child = Command::new(&self.binary)
             .args(&self.arguments)
             .env("ETCD_UNSUPPORTED_ARCH", "arm64")
             .env("ETCD_HEARTBEAT_INTERVAL", "50")
@@ -49,22 +49,26 @@ impl Process {
         Ok(())
     }
 
-    fn said(&self) -> String {
+    fn read_log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     fn await_line(&mut self, line: &str) -> Result<()> {
         let started = Instant::now();
         loop {
-            let said = self.said();
-            if said[self.read..].contains(line) {
+            let output = self.read_log();
+            if output[self.log_offset..].contains(line) {
                 return Ok(());
             }
             let child = self.child.as_mut().context("started")?;
-            let ended = child.try_wait()?;
-            ensure!(ended.is_none(), "{} ended before {line:?}: {said}", self.name);
-            ensure!(started.elapsed() < START_LIMIT, "{} never says {line:?}: {said}", self.name);
-            std::thread::sleep(POLL);
+            let exit = child.try_wait()?;
+            ensure!(exit.is_none(), "{} ended before {line:?}: {output}", self.name);
+            ensure!(
+                started.elapsed() < START_TIMEOUT,
+                "{} never says {line:?}: {output}",
+                self.name
+            );
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -72,14 +76,14 @@ impl Process {
         let mut child = self.child.take().context("started")?;
         let pid = Pid::from_raw(i32::try_from(child.id())?).context("a process id")?;
         kill_process(pid, signal)?;
-        let ended = wait::eventually_blocking("the process ends", STOP_LIMIT, || {
+        let exit = wait::eventually_blocking("the process ends", STOP_TIMEOUT, || {
             child.try_wait()?.context("still running")
         });
-        if ended.is_err() {
+        if exit.is_err() {
             child.kill()?;
             child.wait()?;
         }
-        ended.map(drop)
+        exit.map(drop)
     }
 }
 
@@ -108,10 +112,11 @@ fn cluster(dir: &Path, bin: &Path, size: usize) -> Result<Vec<Process>> {
         .map(|_| Ok((Port::claim()?, Port::claim()?)))
         .collect::<Result<Vec<(Port, Port)>>>()?;
     let url = |port: &Port| format!("http://localhost:{}", port.number);
-    let named = |(at, (_, peer)): (usize, &(Port, Port))| format!("test-{at}={}", url(peer));
-    let initial = ports.iter().enumerate().map(named).collect::<Vec<_>>().join(",");
-    let process = |(at, (client, peer)): (usize, (Port, Port))| {
-        let name = format!("test-{at}");
+    let cluster_entry =
+        |(index, (_, peer)): (usize, &(Port, Port))| format!("test-{index}={}", url(peer));
+    let initial = ports.iter().enumerate().map(cluster_entry).collect::<Vec<_>>().join(",");
+    let process = |(index, (client, peer)): (usize, (Port, Port))| {
+        let name = format!("test-{index}");
         let arguments = vec![
             format!("--name={name}"),
             format!("--listen-client-urls={}", url(&client)),
@@ -128,8 +133,8 @@ fn cluster(dir: &Path, bin: &Path, size: usize) -> Result<Vec<Process>> {
             "--experimental-watch-progress-notify-interval=100ms".to_owned(),
         ];
         let log = dir.join(format!("{name}.log"));
-        let program = bin.join("etcd");
-        Process { name, arguments, program, log, read: 0, child: None, client, _peer: peer }
+        let binary = bin.join("etcd");
+        Process { name, arguments, binary, log, log_offset: 0, child: None, client, _peer: peer }
     };
     Ok(ports.into_iter().enumerate().map(process).collect())
 }
@@ -152,7 +157,7 @@ fn ctl(bin: &Path, members: &[Process], arguments: &[&str]) -> Result<String> {
     Ok(text(&output.stdout))
 }
 
-fn play(size: usize) -> Result<()> {
+fn run_scenario(size: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let bin = install(dir.path())?;
     let version = Command::new(bin.join("etcd")).arg("--version").output()?;
@@ -175,8 +180,8 @@ fn play(size: usize) -> Result<()> {
         ensure!(health.status == 200 && health.text().contains("\"health\":\"true\""));
     }
     // Lines that single tests of the framework wait for.
-    for at in 0..40 {
-        ctl(&bin, &members, &["put", "churn", &at.to_string()])?;
+    for index in 0..40 {
+        ctl(&bin, &members, &["put", "churn", &index.to_string()])?;
     }
     ctl(&bin, &members, &["compaction", "20", "--physical"])?;
     for member in &mut members {
@@ -185,16 +190,16 @@ fn play(size: usize) -> Result<()> {
     }
     // Stop and restart, kill and restart, one after the other.
     for signal in [Signal::TERM, Signal::KILL] {
-        for at in 0..size {
-            members[at].signal(signal)?;
+        for index in 0..size {
+            members[index].signal(signal)?;
             if size > 1 {
                 ensure!(ctl(&bin, &members, &["put", "foo", "without"])? == "OK\n");
             }
-            members[at].start()?;
-            members[at].await_line(READY)?;
+            members[index].start()?;
+            members[index].await_line(READY)?;
         }
-        let kept = ctl(&bin, &members, &["get", "churn", "--print-value-only"])?;
-        ensure!(kept == "39\n", "{kept}");
+        let value = ctl(&bin, &members, &["get", "churn", "--print-value-only"])?;
+        ensure!(value == "39\n", "{value}");
     }
     for member in &mut members {
         member.signal(Signal::TERM)?;
@@ -203,11 +208,11 @@ fn play(size: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_stands_in_for_etcd_in_its_own_framework() -> Result<()> {
-    tokio::task::spawn_blocking(|| play(1)).await?
+async fn single_member_works_with_etcd_e2e_conventions() -> Result<()> {
+    tokio::task::spawn_blocking(|| run_scenario(1)).await?
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_stand_in_for_etcd_in_its_own_framework() -> Result<()> {
-    tokio::task::spawn_blocking(|| play(3)).await?
+async fn three_members_work_with_etcd_e2e_conventions() -> Result<()> {
+    tokio::task::spawn_blocking(|| run_scenario(3)).await?
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::{
-    cluster::{Cluster, Options, START_LIMIT},
+    cluster::{Cluster, Options, START_TIMEOUT},
     kube::Kube,
     port::Port,
     wait,
@@ -29,21 +29,22 @@ impl Fixture {
         let mut cluster =
             Cluster::prepare(Options::candidate(1)?.flag("--sim-nodes=1").flag(listen))?;
         cluster.members[0].start_under(&MEMORY_LIMIT)?;
-        cluster.healthy().await?;
+        cluster.wait_healthy().await?;
         let dir = &cluster.members[0].data_dir;
         let kube =
-            wait::eventually("a kubeconfig", START_LIMIT, || async { Kube::of(dir) }).await?;
+            wait::eventually("a kubeconfig", START_TIMEOUT, || async { Kube::from_data_dir(dir) })
+                .await?;
         Ok(Self { cluster, port, kube })
     }
 
     async fn call(&self, method: &str, path: &str, body: Value) -> Result<Value> {
         let call = || self.kube.call(self.port.number, method, path, &body);
-        wait::eventually(path, START_LIMIT, call).await
+        wait::eventually(path, START_TIMEOUT, call).await
     }
 
     /// Waits until the field at the JSON `pointer` has the expected value, and returns the object.
     async fn wait_for(&self, path: &str, pointer: &str, expected: Value) -> Result<Value> {
-        wait::eventually(path, START_LIMIT * 3, || async {
+        wait::eventually(path, START_TIMEOUT * 3, || async {
             let object = self.kube.call(self.port.number, "GET", path, &Value::Null).await?;
             let actual = object.pointer(pointer);
             ensure!(actual == Some(&expected), "{pointer} is {actual:?}, expected {expected}");
@@ -79,7 +80,7 @@ impl Fixture {
         self.run_workload("before-restart", "ReplicaSet", spec.clone()).await?;
         self.cluster.members[0].kill()?;
         self.cluster.members[0].start_under(&MEMORY_LIMIT)?;
-        self.cluster.healthy().await?;
+        self.cluster.wait_healthy().await?;
         self.run_workload("after-restart", "ReplicaSet", spec).await?;
         let log = self.cluster.members[0].log();
         let panic = log.lines().find(|line| line.contains("panicked"));
@@ -151,7 +152,7 @@ async fn maximum_durations_do_not_stop_controllers() -> Result<()> {
     watch.write_all(request.as_bytes()).await?;
     watch.flush().await?;
     let mut status = [0; 12];
-    tokio::time::timeout(START_LIMIT, watch.read_exact(&mut status)).await??;
+    tokio::time::timeout(START_TIMEOUT, watch.read_exact(&mut status)).await??;
     assert_eq!(&status, b"HTTP/1.1 200");
 
     fixture.assert_survives_restart().await

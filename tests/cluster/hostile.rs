@@ -27,11 +27,11 @@ use tripod::etcd::proto::{
 };
 
 use crate::{
-    auth::{CHEAP, ROOT_PASSWORD, USER_PASSWORD, enable, login, with},
+    auth::{MIN_BCRYPT_COST, ROOT_PASSWORD, USER_PASSWORD, enable, login, with_token},
     support::{
-        client::{Client, EVERYTHING},
-        cluster::{Cluster, Options, START_LIMIT},
-        http::{Answer, Http},
+        client::{ALL_KEYS, Client},
+        cluster::{Cluster, Options, START_TIMEOUT},
+        http::{Http, HttpResponse},
         random::{self, Random},
         wait,
     },
@@ -39,11 +39,11 @@ use crate::{
 
 /// Lets the user that [`enable`] makes read and write every key.
 async fn allow_all_keys(client: &Client, root: &str) -> Result<()> {
-    let (key, range_end) = EVERYTHING;
+    let (key, range_end) = ALL_KEYS;
     let (key, range_end) = (Bytes::from_static(key), Bytes::from_static(range_end));
     let perm = Some(authpb::Permission { perm_type: 2, key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "role".into(), perm };
-    client.auth().role_grant_permission(with(root, grant)).await?;
+    client.auth().role_grant_permission(with_token(root, grant)).await?;
     Ok(())
 }
 
@@ -52,8 +52,8 @@ async fn hashes(cluster: &Cluster, root: &str, revision: i64) -> Result<Vec<u32>
     let mut hashes = Vec::new();
     for member in &cluster.members {
         let client = member.client();
-        let hash = wait::eventually("a hash", START_LIMIT, || async {
-            let request = with(root, pb::HashKvRequest { revision });
+        let hash = wait::eventually("a hash", START_TIMEOUT, || async {
+            let request = with_token(root, pb::HashKvRequest { revision });
             anyhow::Ok(client.maintenance().hash_kv(request).await?.into_inner().hash)
         });
         hashes.push(hash.await?);
@@ -62,25 +62,25 @@ async fn hashes(cluster: &Cluster, root: &str, revision: i64) -> Result<Vec<u32>
 }
 
 /// Numbers at which arithmetic goes wrong.
-const EDGES: [i64; 12] =
+const BOUNDARY_VALUES: [i64; 12] =
     [i64::MIN, i64::MIN + 1, -1 << 32, -2, -1, 0, 1, 2, 1 << 31, 1 << 32, i64::MAX - 1, i64::MAX];
 /// Requests that are made of them.
-const ODD_REQUESTS: usize = 1_500;
+const REQUESTS: usize = 1_500;
 /// How long a call may take that waits for something to happen.
-const SOON: Duration = Duration::from_millis(200);
+const CALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Makes requests that are well formed and mean nothing sensible.
-struct Odd {
+struct RequestFuzzer {
     random: Random,
     token: String,
 }
 
-impl Odd {
+impl RequestFuzzer {
     fn number(&mut self) -> i64 {
-        *self.random.pick(&EDGES)
+        *self.random.pick(&BOUNDARY_VALUES)
     }
 
-    fn small(&mut self) -> i32 {
+    fn enum_value(&mut self) -> i32 {
         *self.random.pick(&[i32::MIN, -1, 0, 1, 2, 3, 4, 99, i32::MAX])
     }
 
@@ -109,8 +109,8 @@ impl Odd {
             range_end: self.key(),
             limit: self.number(),
             revision: if self.random.chance(60) { 0 } else { self.number() },
-            sort_order: self.small(),
-            sort_target: self.small(),
+            sort_order: self.enum_value(),
+            sort_target: self.enum_value(),
             serializable: self.random.chance(50),
             keys_only: self.random.chance(50),
             count_only: self.random.chance(30),
@@ -148,9 +148,9 @@ impl Odd {
             _ => Some(TargetUnion::Lease(self.number())),
         };
         pb::Compare {
-            result: self.small(),
+            result: self.enum_value(),
             // Often not the one that the value is of.
-            target: self.small(),
+            target: self.enum_value(),
             key: self.key(),
             range_end: self.key(),
             target_union,
@@ -160,14 +160,14 @@ impl Odd {
     fn operations(&mut self, depth: usize) -> Vec<pb::RequestOp> {
         use pb::request_op::Request as Op;
         let count = self.random.below(4);
-        let one = |odd: &mut Self| match odd.random.below(5) {
+        let operation = |fuzzer: &mut Self| match fuzzer.random.below(5) {
             0 => None,
-            1 => Some(Op::RequestRange(odd.range())),
-            2 => Some(Op::RequestDeleteRange(odd.delete())),
-            3 if depth > 0 => Some(Op::RequestTxn(odd.txn(depth - 1))),
-            _ => Some(Op::RequestPut(odd.put())),
+            1 => Some(Op::RequestRange(fuzzer.range())),
+            2 => Some(Op::RequestDeleteRange(fuzzer.delete())),
+            3 if depth > 0 => Some(Op::RequestTxn(fuzzer.txn(depth - 1))),
+            _ => Some(Op::RequestPut(fuzzer.put())),
         };
-        (0..count).map(|_| pb::RequestOp { request: one(self) }).collect()
+        (0..count).map(|_| pb::RequestOp { request: operation(self) }).collect()
     }
 
     fn txn(&mut self, depth: usize) -> pb::TxnRequest {
@@ -184,54 +184,54 @@ impl Odd {
         (!self.random.chance(10)).then_some(LeaderKey { name, key, rev, lease })
     }
 
-    fn ask<T>(&self, message: T) -> Request<T> {
-        let mut request = with(&self.token, message);
-        request.set_timeout(SOON);
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = with_token(&self.token, message);
+        request.set_timeout(CALL_TIMEOUT);
         request
     }
 
     /// One request; true where it was answered as asked for.
-    async fn play(&mut self, client: &Client, url: &str) -> Result<bool> {
+    async fn send_random(&mut self, client: &Client, url: &str) -> Result<bool> {
         let (mut kv, mut lease) = (client.kv(), client.lease());
         let ok = match self.random.below(16) {
             0 => kv.range(self.range_request()).await.is_ok(),
             1..=3 => {
                 let put = self.put();
-                kv.put(self.ask(put)).await.is_ok()
+                kv.put(self.request(put)).await.is_ok()
             }
             4 => {
                 let delete = self.delete();
-                kv.delete_range(self.ask(delete)).await.is_ok()
+                kv.delete_range(self.request(delete)).await.is_ok()
             }
             5..=8 => {
                 let txn = self.txn(3);
-                kv.txn(self.ask(txn)).await.is_ok()
+                kv.txn(self.request(txn)).await.is_ok()
             }
             9 => {
                 let grant = pb::LeaseGrantRequest { ttl: self.number(), id: self.number() };
-                lease.lease_grant(self.ask(grant)).await.is_ok()
+                lease.lease_grant(self.request(grant)).await.is_ok()
             }
             10 => {
                 let request = pb::LeaseTimeToLiveRequest { id: self.number(), keys: true };
-                lease.lease_time_to_live(self.ask(request)).await.is_ok()
+                lease.lease_time_to_live(self.request(request)).await.is_ok()
             }
             11 => {
                 let request = pb::LeaseRevokeRequest { id: self.number() };
-                lease.lease_revoke(self.ask(request)).await.is_ok()
+                lease.lease_revoke(self.request(request)).await.is_ok()
             }
             12 => {
                 let mut locks = LockClient::connect(url.to_owned()).await?;
                 let request = LockRequest { name: self.key(), lease: self.number() };
-                let locked = locks.lock(self.ask(request)).await.is_ok();
+                let locked = locks.lock(self.request(request)).await.is_ok();
                 let request = UnlockRequest { key: self.key() };
-                locked | locks.unlock(self.ask(request)).await.is_ok()
+                locked | locks.unlock(self.request(request)).await.is_ok()
             }
             13 => self.elect(url).await?,
             14 => self.watch(client).await,
             _ => {
                 let revision = self.number();
                 let request = pb::HashKvRequest { revision };
-                client.maintenance().hash_kv(self.ask(request)).await.is_ok()
+                client.maintenance().hash_kv(self.request(request)).await.is_ok()
             }
         };
         Ok(ok)
@@ -239,7 +239,7 @@ impl Odd {
 
     fn range_request(&mut self) -> Request<pb::RangeRequest> {
         let range = self.range();
-        self.ask(range)
+        self.request(range)
     }
 
     async fn elect(&mut self, url: &str) -> Result<bool> {
@@ -248,11 +248,11 @@ impl Odd {
         let campaign = CampaignRequest { name: name(), lease: self.number(), value: self.key() };
         let proclaim = ProclaimRequest { leader: self.leader_key(), value: self.key() };
         let resign = ResignRequest { leader: self.leader_key() };
-        Ok(election.campaign(self.ask(campaign)).await.is_ok()
-            | election.leader(self.ask(LeaderRequest { name: name() })).await.is_ok()
-            | election.observe(self.ask(LeaderRequest { name: name() })).await.is_ok()
-            | election.proclaim(self.ask(proclaim)).await.is_ok()
-            | election.resign(self.ask(resign)).await.is_ok())
+        Ok(election.campaign(self.request(campaign)).await.is_ok()
+            | election.leader(self.request(LeaderRequest { name: name() })).await.is_ok()
+            | election.observe(self.request(LeaderRequest { name: name() })).await.is_ok()
+            | election.proclaim(self.request(proclaim)).await.is_ok()
+            | election.resign(self.request(resign)).await.is_ok())
     }
 
     async fn watch(&mut self, client: &Client) -> bool {
@@ -262,7 +262,7 @@ impl Odd {
             range_end: self.key(),
             start_revision: self.number(),
             progress_notify: self.random.chance(50),
-            filters: vec![self.small(), self.small()],
+            filters: vec![self.enum_value(), self.enum_value()],
             prev_kv: self.random.chance(50),
             watch_id: self.number(),
             fragment: self.random.chance(50),
@@ -270,10 +270,12 @@ impl Odd {
         let cancel = pb::WatchCancelRequest { watch_id: self.number() };
         let requests = [RequestUnion::CreateRequest(create), RequestUnion::CancelRequest(cancel)];
         let requests = requests.map(|union| pb::WatchRequest { request_union: Some(union) });
-        let stream = self.ask(tokio_stream::iter(requests));
-        let Ok(answer) = client.watch_service().watch(stream).await else { return false };
-        let mut answers = answer.into_inner();
-        tokio::time::timeout(SOON, answers.message()).await.is_ok_and(|first| first.is_ok())
+        let stream = self.request(tokio_stream::iter(requests));
+        let Ok(response) = client.watch_service().watch(stream).await else { return false };
+        let mut responses = response.into_inner();
+        tokio::time::timeout(CALL_TIMEOUT, responses.message())
+            .await
+            .is_ok_and(|first| first.is_ok())
     }
 }
 
@@ -282,8 +284,8 @@ impl Odd {
 /// what makes no sense, under the names that locks and elections read back, too: no member stops, and
 /// all of them start again with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_a_user_stores_stops_a_member() -> Result<()> {
-    let mut cluster = Cluster::start(Options::candidate(3)?.flag(CHEAP)).await?;
+async fn user_data_cannot_crash_member() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(3)?.flag(MIN_BCRYPT_COST)).await?;
     let clients: Vec<_> = cluster.members.iter().map(|member| member.client()).collect();
     let urls: Vec<_> = cluster.members.iter().map(|member| member.client_url()).collect();
     enable(&clients[0]).await?;
@@ -292,25 +294,28 @@ async fn nothing_that_a_user_stores_stops_a_member() -> Result<()> {
     let seed = random::seed();
     eprintln!("seed {seed} (TRIPOD_TEST_SEED repeats it)");
     let token = login(&clients[0], "user", USER_PASSWORD).await?;
-    let mut odd = Odd { random: Random::new(seed), token };
-    let mut answered = 0;
-    for at in 0..ODD_REQUESTS {
-        answered += usize::from(odd.play(&clients[at % 3], &urls[at % 3]).await?);
+    let mut fuzzer = RequestFuzzer { random: Random::new(seed), token };
+    let mut succeeded = 0;
+    for index in 0..REQUESTS {
+        succeeded += usize::from(fuzzer.send_random(&clients[index % 3], &urls[index % 3]).await?);
     }
     // Both kinds, else this proves little.
-    let shares = ODD_REQUESTS / 10..ODD_REQUESTS * 9 / 10;
-    ensure!(shares.contains(&answered), "{answered} of {ODD_REQUESTS} requests were answered");
+    let expected_range = REQUESTS / 10..REQUESTS * 9 / 10;
+    ensure!(
+        expected_range.contains(&succeeded),
+        "{succeeded} of {REQUESTS} requests were answered"
+    );
     let put = pb::PutRequest { key: "end".into(), ..Default::default() };
-    let header = clients[0].kv().put(with(&root, put)).await?.into_inner().header;
+    let header = clients[0].kv().put(with_token(&root, put)).await?.into_inner().header;
     let revision = header.context("a header")?.revision;
-    ensure!(revision > i64::try_from(ODD_REQUESTS / 20)?, "little was stored: {revision}");
+    ensure!(revision > i64::try_from(REQUESTS / 20)?, "little was stored: {revision}");
     let before = hashes(&cluster, &root, revision).await?;
     ensure!(before.iter().all(|hash| *hash == before[0]), "members differ: {before:?}");
     for member in &mut cluster.members {
         member.check_running()?;
         member.kill()?;
     }
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     // Tokens end with the processes that gave them.
     let root = login(&clients[0], "root", ROOT_PASSWORD).await?;
     let after = hashes(&cluster, &root, revision).await?;
@@ -326,16 +331,16 @@ async fn nothing_that_a_user_stores_stops_a_member() -> Result<()> {
 struct Canary {
     /// `127.0.0.1:PORT`.
     authority: String,
-    callers: Arc<AtomicUsize>,
+    connections: Arc<AtomicUsize>,
 }
 
 impl Canary {
     /// Answers every caller with a redirect to `elsewhere`, for as long as the process lives.
-    fn start(elsewhere: &str) -> Result<Self> {
+    fn start(redirect_target: &str) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let authority = listener.local_addr()?.to_string();
-        let callers = Arc::new(AtomicUsize::new(0));
-        let (count, url) = (Arc::clone(&callers), format!("http://{elsewhere}/"));
+        let connections = Arc::new(AtomicUsize::new(0));
+        let (count, url) = (Arc::clone(&connections), format!("http://{redirect_target}/"));
         thread::spawn(move || {
             for stream in listener.incoming() {
                 count.fetch_add(1, Ordering::SeqCst);
@@ -343,11 +348,11 @@ impl Canary {
                 drop(stream.and_then(|stream| redirect(stream, &url)));
             }
         });
-        Ok(Self { authority, callers })
+        Ok(Self { authority, connections })
     }
 
-    fn callers(&self) -> usize {
-        self.callers.load(Ordering::SeqCst)
+    fn connections(&self) -> usize {
+        self.connections.load(Ordering::SeqCst)
     }
 }
 
@@ -357,7 +362,7 @@ fn redirect(mut stream: TcpStream, url: &str) -> std::io::Result<()> {
 }
 
 /// Everything in a request that could be taken for an address to call.
-fn name_everywhere(port: u16, token: &str, authority: &str) -> Result<()> {
+fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
     let url = format!("http://{authority}/fetch");
     let encoded = BASE64_STANDARD.encode(&url);
     let header = [
@@ -390,9 +395,9 @@ fn name_everywhere(port: u16, token: &str, authority: &str) -> Result<()> {
     let mut http = Http::new(port);
     for (path, body) in &bodies {
         let body = body.to_string();
-        let answer = http.request("POST", path, &header, body.as_bytes())?;
+        let response = http.request("POST", path, &header, body.as_bytes())?;
         let is_cluster = path.contains("member");
-        ensure!(!is_cluster || answer.status >= 400, "{path}: {}", answer.text());
+        ensure!(!is_cluster || response.status >= 400, "{path}: {}", response.text());
     }
     // A request for a proxy, and paths that hold an address.
     for (method, path) in [
@@ -417,56 +422,56 @@ fn name_everywhere(port: u16, token: &str, authority: &str) -> Result<()> {
 /// answer sent them. Here no call makes the server open a connection, but that of root who adds a
 /// member; and what the member's address answers leads nowhere else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_address_that_a_user_gives_is_called() -> Result<()> {
-    let cluster = Cluster::start(Options::candidate(1)?.flag(CHEAP)).await?;
+async fn never_connects_to_user_supplied_address() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?.flag(MIN_BCRYPT_COST)).await?;
     let member = &cluster.members[0];
     let client = member.client();
     enable(&client).await?;
     let root = login(&client, "root", ROOT_PASSWORD).await?;
     allow_all_keys(&client, &root).await?;
     let token = login(&client, "user", USER_PASSWORD).await?;
-    let elsewhere = Canary::start("127.0.0.1:1")?;
-    let canary = Canary::start(&elsewhere.authority)?;
+    let redirect_target = Canary::start("127.0.0.1:1")?;
+    let canary = Canary::start(&redirect_target.authority)?;
     let (port, authority) = (member.client_port(), canary.authority.clone());
-    tokio::task::spawn_blocking(move || name_everywhere(port, &token, &authority)).await??;
+    tokio::task::spawn_blocking(move || inject_address(port, &token, &authority)).await??;
     // Longer than the members' probes of each other are apart.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    ensure!(canary.callers() == 0, "a user made the server call an address");
+    ensure!(canary.connections() == 0, "a user made the server call an address");
     // Root's: the same address is called now, so this test can see it.
     let peer_ur_ls = vec![format!("http://{}", canary.authority)];
     let add = pb::MemberAddRequest { peer_ur_ls, is_learner: true };
-    client.cluster().member_add(with(&root, add)).await?;
-    wait::eventually("the new member is called, again and again", START_LIMIT, || async {
-        ensure!(canary.callers() > 3, "{} calls", canary.callers());
+    client.cluster().member_add(with_token(&root, add)).await?;
+    wait::eventually("the new member is called, again and again", START_TIMEOUT, || async {
+        ensure!(canary.connections() > 3, "{} calls", canary.connections());
         Ok(())
     })
     .await?;
-    ensure!(elsewhere.callers() == 0, "the server went where an answer sent it");
+    ensure!(redirect_target.connections() == 0, "the server went where an answer sent it");
     cluster.close()
 }
 
 /// Calls of `Put` that ended, by outcome: (well, refused).
-fn puts_ended(port: u16) -> Result<(u64, u64)> {
+fn put_counts(port: u16) -> Result<(u64, u64)> {
     let metrics = Http::new(port).get("/metrics")?.text();
-    let of_put = metrics.lines().filter(|line| {
+    let put_lines = metrics.lines().filter(|line| {
         line.starts_with("grpc_server_handled_total{")
             && line.contains("grpc_method=\"Put\"")
             && line.contains("grpc_service=\"etcdserverpb.KV\"")
     });
-    let mut ended = (0, 0);
-    for line in of_put {
+    let mut counts = (0, 0);
+    for line in put_lines {
         let count: f64 = line.rsplit(' ').next().context("a value")?.parse()?;
         // Counts of single calls: exact.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let count = count as u64;
-        let which = if line.contains("grpc_code=\"OK\"") { &mut ended.0 } else { &mut ended.1 };
-        *which += count;
+        let counter = if line.contains("grpc_code=\"OK\"") { &mut counts.0 } else { &mut counts.1 };
+        *counter += count;
     }
-    Ok(ended)
+    Ok(counts)
 }
 
 /// Ways to spell a put, the plain ones first. `{hex}` is the key with its first letter escaped.
-const SPELLINGS: [(&str, &str); 30] = [
+const PATH_VARIANTS: [(&str, &str); 30] = [
     ("POST", "/v3/kv/put"),
     ("PUT", "/kv/{key}"),
     ("POST", "/v3beta/kv/put"),
@@ -500,7 +505,12 @@ const SPELLINGS: [(&str, &str); 30] = [
 ];
 
 /// One put of a key that begins with `k`, in a spelling.
-fn spelt(port: u16, token: &str, key: &str, (method, path): (&str, &str)) -> Result<Answer> {
+fn put_via(
+    port: u16,
+    token: &str,
+    key: &str,
+    (method, path): (&str, &str),
+) -> Result<HttpResponse> {
     let path = path.replace("{key}", key).replace("{hex}", &format!("%6b{}", &key[1..]));
     let body = json!({"key": BASE64_STANDARD.encode(key), "value": "eA=="}).to_string();
     let mut header = vec![
@@ -516,43 +526,50 @@ fn spelt(port: u16, token: &str, key: &str, (method, path): (&str, &str)) -> Res
     Http::new(port).request(method, &path, &header, body.as_bytes())
 }
 
-fn spell(port: u16, token: &str) -> Result<()> {
+fn check_path_variants(port: u16, token: &str) -> Result<()> {
     let revision = || -> Result<Value> {
         let body = json!({"key": "aw=="}).to_string();
         let header = [("Authorization", token)];
-        let answer = Http::new(port).request("POST", "/v3/kv/range", &header, body.as_bytes())?;
-        Ok(answer.json()?["header"]["revision"].clone())
+        let response = Http::new(port).request("POST", "/v3/kv/range", &header, body.as_bytes())?;
+        Ok(response.json()?["header"]["revision"].clone())
     };
-    let mut well = Vec::new();
-    for (caller, token, key, may) in [
+    let mut accepted = Vec::new();
+    for (caller, token, key, is_allowed) in [
         ("nobody", "", "k", false),
         ("a forger", "made.up", "k", false),
         ("the user elsewhere", token, "kk", false),
         ("the user", token, "k", true),
     ] {
-        for spelling in SPELLINGS {
-            let (before, counts) = (revision()?, puts_ended(port)?);
-            let answer = spelt(port, token, key, spelling)?;
-            let (after, counted) = (revision()?, puts_ended(port)?);
-            let context = format!("{spelling:?} by {caller}: {} {}", answer.status, answer.text());
-            let is_put = counted.0 - counts.0 == 1;
+        for variant in PATH_VARIANTS {
+            let (before, counts) = (revision()?, put_counts(port)?);
+            let response = put_via(port, token, key, variant)?;
+            let (after, new_counts) = (revision()?, put_counts(port)?);
+            let context =
+                format!("{variant:?} by {caller}: {} {}", response.status, response.text());
+            let is_put = new_counts.0 - counts.0 == 1;
             ensure!(
                 is_put == (before != after),
                 "written and not counted, or the other way: {context}"
             );
-            ensure!(counted.0 + counted.1 - counts.0 - counts.1 <= 1, "counted twice: {context}");
-            ensure!(!is_put || may, "rights were got around: {context}");
-            ensure!(is_put == (answer.status < 300), "the answer is not what happened: {context}");
-            if matches!(answer.status, 401 | 403) {
-                ensure!(counted.1 - counts.1 == 1, "a refusal is not counted: {context}");
+            ensure!(
+                new_counts.0 + new_counts.1 - counts.0 - counts.1 <= 1,
+                "counted twice: {context}"
+            );
+            ensure!(!is_put || is_allowed, "rights were got around: {context}");
+            ensure!(
+                is_put == (response.status < 300),
+                "the answer is not what happened: {context}"
+            );
+            if matches!(response.status, 401 | 403) {
+                ensure!(new_counts.1 - counts.1 == 1, "a refusal is not counted: {context}");
             }
             if is_put {
-                well.push(spelling);
+                accepted.push(variant);
             }
         }
     }
     // The plain ones do what they say, and some of the others, as with etcd.
-    ensure!(well.starts_with(&SPELLINGS[..3]) && well.len() > 5, "{well:?}");
+    ensure!(accepted.starts_with(&PATH_VARIANTS[..3]) && accepted.len() > 5, "{accepted:?}");
     Ok(())
 }
 
@@ -560,14 +577,14 @@ fn spell(port: u16, token: &str) -> Result<()> {
 /// Here rights and counts are of the call, not of its path: a spelling is served as the plain one is, or
 /// not at all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_spelling_of_a_path_gets_around_rights_or_counts() -> Result<()> {
-    let cluster = Cluster::start(Options::candidate(1)?.flag(CHEAP)).await?;
+async fn path_variants_cannot_bypass_permissions_or_metrics() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?.flag(MIN_BCRYPT_COST)).await?;
     let member = &cluster.members[0];
     enable(&member.client()).await?;
     let token = login(&member.client(), "user", USER_PASSWORD).await?;
     let port = member.client_port();
     let start = Instant::now();
-    tokio::task::spawn_blocking(move || spell(port, &token)).await??;
-    eprintln!("{} spellings in {:?}", SPELLINGS.len(), start.elapsed());
+    tokio::task::spawn_blocking(move || check_path_variants(port, &token)).await??;
+    eprintln!("{} spellings in {:?}", PATH_VARIANTS.len(), start.elapsed());
     cluster.close()
 }

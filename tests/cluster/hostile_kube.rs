@@ -16,25 +16,25 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinSet,
 };
-use tripod::{etcd::proto::etcdserverpb::MemberAddRequest, orchestrator::authority};
+use tripod::{etcd::proto::etcdserverpb::MemberAddRequest, orchestrator::ca};
 
 use crate::{
     limits::target::{mib, resident_bytes},
     support::{
-        cluster::{Cluster, Options, START_LIMIT},
+        cluster::{Cluster, Options, START_TIMEOUT},
         kube::Kube,
         port::Port,
         wait,
     },
 };
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 /// Watches, on so many connections.
 const WATCHES: usize = 3_000;
 const CONNECTIONS: usize = 10;
 /// For all watchers to have heard of a change, on a busy machine.
-const HEARD_MAX: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn start() -> Result<(Cluster, Port, Kube)> {
     let port = Port::claim()?;
@@ -43,20 +43,22 @@ async fn start() -> Result<(Cluster, Port, Kube)> {
         .flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
     let cluster = Cluster::start(options).await?;
     let dir = cluster.members[0].data_dir.clone();
-    let kube = wait::eventually("a kubeconfig", START_LIMIT, || async { Kube::of(&dir) }).await?;
-    wait::eventually("the first namespace", START_LIMIT, || {
+    let kube =
+        wait::eventually("a kubeconfig", START_TIMEOUT, || async { Kube::from_data_dir(&dir) })
+            .await?;
+    wait::eventually("the first namespace", START_TIMEOUT, || {
         kube.call(port.number, "GET", "/api/v1/namespaces/default", &Value::Null)
     })
     .await?;
     Ok((cluster, port, kube))
 }
 
-fn map(name: &str, data: Value) -> Value {
+fn config_map(name: &str, data: Value) -> Value {
     json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": data })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_made_to_hurt_are_refused_and_change_nothing() -> Result<()> {
+async fn rejects_malicious_objects() -> Result<()> {
     let (cluster, port, kube) = start().await?;
     let mut deep = json!("x");
     for _ in 0..100 {
@@ -64,13 +66,13 @@ async fn objects_made_to_hurt_are_refused_and_change_nothing() -> Result<()> {
     }
     let labels = |count: usize| -> Value {
         (0..count)
-            .map(|one| (format!("l{one}"), Value::from("x")))
+            .map(|index| (format!("l{index}"), Value::from("x")))
             .collect::<serde_json::Map<_, _>>()
             .into()
     };
-    let mut with_annotation = map("a", json!({}));
+    let mut with_annotation = config_map("a", json!({}));
     with_annotation["metadata"]["annotations"] = json!({ "a": "x".repeat(300 << 10) });
-    let mut with_owner = map("a", json!({}));
+    let mut with_owner = config_map("a", json!({}));
     with_owner["metadata"]["ownerReferences"] = json!([{ "name": "a" }]);
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "p" },
@@ -81,37 +83,41 @@ async fn objects_made_to_hurt_are_refused_and_change_nothing() -> Result<()> {
         "spec": { "selector": {}, "template": { "metadata": { "labels": labels(3) }, "spec": { "containers": [] } } },
     });
     for (path, body, want) in [
-        (MAPS, map("../up", json!({})), "422"),
-        (MAPS, map("a", json!({ "a": "x".repeat((1 << 20) + 1) })), "422"),
-        (MAPS, map("a", json!({ "a": "x".repeat(4 << 20) })), "413"),
-        (MAPS, map("a", json!({ "a": deep })), "400"),
-        (MAPS, with_annotation, "422"),
-        (MAPS, with_owner, "422"),
-        (MAPS, json!([]), "400"),
-        (MAPS, json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "a" } }), "400"),
+        (CONFIG_MAPS, config_map("../up", json!({})), "422"),
+        (CONFIG_MAPS, config_map("a", json!({ "a": "x".repeat((1 << 20) + 1) })), "422"),
+        (CONFIG_MAPS, config_map("a", json!({ "a": "x".repeat(4 << 20) })), "413"),
+        (CONFIG_MAPS, config_map("a", json!({ "a": deep })), "400"),
+        (CONFIG_MAPS, with_annotation, "422"),
+        (CONFIG_MAPS, with_owner, "422"),
+        (CONFIG_MAPS, json!([]), "400"),
+        (
+            CONFIG_MAPS,
+            json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "a" } }),
+            "400",
+        ),
         ("/api/v1/namespaces/default/pods", pod, "4"),
         ("/apis/apps/v1/namespaces/default/replicasets", selects_all, "422"),
-        ("/api/v1/namespaces/none/configmaps", map("a", json!({})), "404"),
+        ("/api/v1/namespaces/none/configmaps", config_map("a", json!({})), "404"),
     ] {
-        let refused = kube.call(port.number, "POST", path, &body).await;
-        let error = refused.err().with_context(|| format!("{path} took {want}"))?.to_string();
-        let shown: String = error.chars().take(300).collect();
-        ensure!(error.contains(&format!(": {want}")), "not {want}: {shown}");
-        ensure!(error.contains("\"kind\":\"Status\""), "no Status: {shown}");
+        let result = kube.call(port.number, "POST", path, &body).await;
+        let error = result.err().with_context(|| format!("{path} took {want}"))?.to_string();
+        let excerpt: String = error.chars().take(300).collect();
+        ensure!(error.contains(&format!(": {want}")), "not {want}: {excerpt}");
+        ensure!(error.contains("\"kind\":\"Status\""), "no Status: {excerpt}");
     }
-    let left = kube.call(port.number, "GET", MAPS, &Value::Null).await?;
-    let names: Vec<&Value> = left["items"]
+    let remaining = kube.call(port.number, "GET", CONFIG_MAPS, &Value::Null).await?;
+    let names: Vec<&Value> = remaining["items"]
         .as_array()
         .into_iter()
         .flatten()
-        .map(|one| &one["metadata"]["name"])
+        .map(|item| &item["metadata"]["name"])
         .collect();
     ensure!(names == ["kube-root-ca.crt"], "{names:?}");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_watches_hear_of_a_change() -> Result<()> {
+async fn change_reaches_thousands_of_watches() -> Result<()> {
     let (cluster, port, kube) = start().await?;
     let mut watches = JoinSet::new();
     let mut connections = Vec::new();
@@ -121,12 +127,14 @@ async fn thousands_of_watches_hear_of_a_change() -> Result<()> {
             http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
         connections.push(tokio::spawn(connection));
         for _ in 0..WATCHES / CONNECTIONS {
-            let uri = format!("https://127.0.0.1{MAPS}?watch=1&fieldSelector=metadata.name%3Dnews");
+            let uri = format!(
+                "https://127.0.0.1{CONFIG_MAPS}?watch=1&fieldSelector=metadata.name%3Dnews"
+            );
             let mut sender = sender.clone();
-            let answer =
+            let response =
                 sender.send_request(Request::get(uri).body(Empty::<Bytes>::new())?).await?;
-            ensure!(answer.status() == 200, "{}", answer.status());
-            let mut body = answer.into_body();
+            ensure!(response.status() == 200, "{}", response.status());
+            let mut body = response.into_body();
             watches.spawn(async move {
                 let frame = body.frame().await.context("the watch ended")??;
                 let data = frame.into_data().ok().context("it has no data")?;
@@ -135,14 +143,14 @@ async fn thousands_of_watches_hear_of_a_change() -> Result<()> {
             });
         }
     }
-    let began = Instant::now();
-    kube.call(port.number, "POST", MAPS, &map("news", json!({ "a": "b" }))).await?;
-    while let Some(heard) = watches.join_next().await {
-        heard??;
+    let started = Instant::now();
+    kube.call(port.number, "POST", CONFIG_MAPS, &config_map("news", json!({ "a": "b" }))).await?;
+    while let Some(received) = watches.join_next().await {
+        received??;
     }
-    let took = began.elapsed();
-    eprintln!("{WATCHES} watches heard of a change within {took:?}");
-    ensure!(took < HEARD_MAX, "it took {took:?}");
+    let elapsed = started.elapsed();
+    eprintln!("{WATCHES} watches heard of a change within {elapsed:?}");
+    ensure!(elapsed < DELIVERY_TIMEOUT, "it took {elapsed:?}");
     cluster.close()
 }
 
@@ -154,50 +162,50 @@ const UNREAD_BYTES: usize = 200 << 10;
 const UNREAD_BYTES_MAX: u64 = 200 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_that_nobody_reads_cost_little() -> Result<()> {
+async fn unread_watches_use_bounded_memory() -> Result<()> {
     let (cluster, port, kube) = start().await?;
     let mut unread = Vec::new();
     for _ in 0..UNREAD_WATCHES {
         let mut stream = kube.connect(port.number, &[]).await?;
-        let request = format!("GET {MAPS}?watch=1 HTTP/1.1\r\nhost: a\r\n\r\n");
+        let request = format!("GET {CONFIG_MAPS}?watch=1 HTTP/1.1\r\nhost: a\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         unread.push(stream);
     }
     let pid = cluster.members[0].pid()?;
     let before = resident_bytes(pid)?;
-    kube.call(port.number, "POST", MAPS, &map("long", json!({}))).await?;
+    kube.call(port.number, "POST", CONFIG_MAPS, &config_map("long", json!({}))).await?;
     for number in 0..UNREAD_WRITES {
         let text = format!("{number}").repeat(UNREAD_BYTES);
         let change = json!({ "data": { "a": text[..UNREAD_BYTES] } });
-        kube.call(port.number, "PATCH", &format!("{MAPS}/long"), &change).await?;
+        kube.call(port.number, "PATCH", &format!("{CONFIG_MAPS}/long"), &change).await?;
     }
-    let grown = resident_bytes(pid)?.saturating_sub(before);
+    let growth = resident_bytes(pid)?.saturating_sub(before);
     let sent = UNREAD_WATCHES * UNREAD_WRITES * UNREAD_BYTES;
-    eprintln!("{} MB for watchers that read none of {} MB", mib(grown), sent >> 20);
-    ensure!(grown < UNREAD_BYTES_MAX, "{} MB", mib(grown));
+    eprintln!("{} MB for watchers that read none of {} MB", mib(growth), sent >> 20);
+    ensure!(growth < UNREAD_BYTES_MAX, "{} MB", mib(growth));
     // Whoever reads now learns that he is too late, and can list again.
-    let mut heard = String::new();
-    let mut late = unread.swap_remove(0);
+    let mut received = String::new();
+    let mut slow_watch = unread.swap_remove(0);
     let read = async {
-        let mut piece = vec![0; 1 << 20];
-        while !heard.contains("too old resource version") {
-            let length = late.read(&mut piece).await?;
+        let mut chunk = vec![0; 1 << 20];
+        while !received.contains("too old resource version") {
+            let length = slow_watch.read(&mut chunk).await?;
             ensure!(length > 0, "the watch ended without a word");
-            heard = String::from_utf8_lossy(&piece[..length]).into_owned();
+            received = String::from_utf8_lossy(&chunk[..length]).into_owned();
         }
         Ok(())
     };
-    tokio::time::timeout(HEARD_MAX, read).await??;
+    tokio::time::timeout(DELIVERY_TIMEOUT, read).await??;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn selectors_may_match_everything() -> Result<()> {
     let (cluster, port, kube) = start().await?;
-    let everything = json!({});
+    let match_all = json!({});
     let budget = json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": { "name": "all" },
-        "spec": { "minAvailable": "100%", "selector": everything },
+        "spec": { "minAvailable": "100%", "selector": match_all },
     });
     kube.call(
         port.number,
@@ -206,13 +214,13 @@ async fn selectors_may_match_everything() -> Result<()> {
         &budget,
     )
     .await?;
-    let near = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": everything, "namespaceSelector": everything });
+    let affinity_term = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": match_all, "namespaceSelector": match_all });
     let spread = json!({
-        "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": everything,
+        "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": match_all,
     });
     let spec = json!({
         "containers": [{ "name": "c", "image": "i" }], "topologySpreadConstraints": [spread],
-        "affinity": { "podAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 9, "podAffinityTerm": near }] } },
+        "affinity": { "podAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 9, "podAffinityTerm": affinity_term }] } },
     });
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "web" },
@@ -223,7 +231,7 @@ async fn selectors_may_match_everything() -> Result<()> {
     });
     let path = "/apis/apps/v1/namespaces/default/deployments";
     kube.call(port.number, "POST", path, &deployment).await?;
-    wait::eventually("all pods run, half of them on each node", START_LIMIT, || async {
+    wait::eventually("all pods run, half of them on each node", START_TIMEOUT, || async {
         let pods = kube.call(port.number, "GET", PODS, &Value::Null).await?;
         let all = pods["items"].as_array().context("a list")?;
         let running = all.iter().filter(|pod| pod["status"]["phase"] == "Running");
@@ -234,7 +242,7 @@ async fn selectors_may_match_everything() -> Result<()> {
     })
     .await?;
     let status = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/all/status";
-    wait::eventually("the budget counts them", START_LIMIT, || async {
+    wait::eventually("the budget counts them", START_TIMEOUT, || async {
         let budget = kube.call(port.number, "GET", status, &Value::Null).await?;
         ensure!(budget["status"]["currentHealthy"] == 40, "{budget}");
         ensure!(budget["status"]["disruptionsAllowed"] == 0, "{budget}");
@@ -245,16 +253,16 @@ async fn selectors_may_match_everything() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_taken_port_costs_the_api_and_not_the_store() -> Result<()> {
-    let taken = TcpListener::bind("127.0.0.1:0")?;
-    let address = taken.local_addr()?;
+async fn api_port_conflict_does_not_stop_store() -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
     let options = Options::candidate(1)?.flag(format!("--orchestrator-listen={address}"));
     let cluster = Cluster::start(options).await?;
     cluster.members[0].client().put("kept", "x").await?;
-    wait::eventually("word of the port", START_LIMIT, || async {
-        let said = cluster.members[0].log();
-        ensure!(said.contains("Kubernetes' API is not served; the store is"), "{said}");
-        ensure!(said.contains(&address.to_string()), "{said}");
+    wait::eventually("word of the port", START_TIMEOUT, || async {
+        let output = cluster.members[0].log();
+        ensure!(output.contains("Kubernetes' API is not served; the store is"), "{output}");
+        ensure!(output.contains(&address.to_string()), "{output}");
         Ok(())
     })
     .await?;
@@ -262,45 +270,47 @@ async fn a_taken_port_costs_the_api_and_not_the_store() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_serves_the_api_and_passes_writes_on() -> Result<()> {
+async fn learner_serves_api_and_forwards_writes() -> Result<()> {
     let (mut cluster, first, kube) = start().await?;
-    let newcomer = cluster.newcomer()?;
-    let url = cluster.members[newcomer].peer_url();
+    let new_member = cluster.prepare_member()?;
+    let url = cluster.members[new_member].peer_url();
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
-    wait::eventually("a learner is added", START_LIMIT, || async {
+    wait::eventually("a learner is added", START_TIMEOUT, || async {
         Ok(cluster.members[0].client().cluster().member_add(request.clone()).await?)
     })
     .await?;
     let port = Port::claim()?;
     let listen = format!("--orchestrator-listen=127.0.0.1:{}", port.number);
-    cluster.members[newcomer].add_flag(listen);
-    cluster.members[newcomer].start()?;
-    wait::eventually("the learner's API", START_LIMIT, || async {
-        kube.call(port.number, "GET", MAPS, &Value::Null).await
+    cluster.members[new_member].add_flag(listen);
+    cluster.members[new_member].start()?;
+    wait::eventually("the learner's API", START_TIMEOUT, || async {
+        kube.call(port.number, "GET", CONFIG_MAPS, &Value::Null).await
     })
     .await?;
-    ensure!(cluster.members[newcomer].client().status().await?.is_learner);
-    kube.call(port.number, "POST", MAPS, &map("passed-on", json!({ "a": "b" }))).await?;
+    ensure!(cluster.members[new_member].client().status().await?.is_learner);
+    kube.call(port.number, "POST", CONFIG_MAPS, &config_map("passed-on", json!({ "a": "b" })))
+        .await?;
     for port in [&first, &port] {
-        let read =
-            kube.call(port.number, "GET", &format!("{MAPS}/passed-on"), &Value::Null).await?;
+        let read = kube
+            .call(port.number, "GET", &format!("{CONFIG_MAPS}/passed-on"), &Value::Null)
+            .await?;
         ensure!(read["data"]["a"] == "b", "{read}");
     }
     // Clients of the store are still sent elsewhere.
-    let refused = cluster.members[newcomer].client().put("a", "b").await;
-    ensure!(refused.is_err(), "a learner took a write");
+    let result = cluster.members[new_member].client().put("a", "b").await;
+    ensure!(result.is_err(), "a learner took a write");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_touches_no_other_node() -> Result<()> {
+async fn agent_cannot_access_other_nodes() -> Result<()> {
     let (cluster, port, kube) = start().await?;
-    let call = async |who: &Kube, method: &str, path: &str, body: Value| {
-        who.call(port.number, method, path, &body).await
+    let call = async |client: &Kube, method: &str, path: &str, body: Value| {
+        client.call(port.number, method, path, &body).await
     };
     // What `tripod node` does with the administrator's file.
-    let issued = authority::request("system:node:mine", &["system:nodes".to_owned()])?;
-    let asked = json!({
+    let issued = ca::generate_csr("system:node:mine", &["system:nodes".to_owned()])?;
+    let request = json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": { "name": "mine" },
         "spec": {
             "request": STANDARD.encode(&issued.certificate), "usages": ["digital signature", "client auth"],
@@ -308,14 +318,14 @@ async fn an_agent_touches_no_other_node() -> Result<()> {
         },
     });
     const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-    call(&kube, "POST", REQUESTS, asked).await?;
-    let certificate = wait::eventually("a certificate", START_LIMIT, || async {
-        let now = call(&kube, "GET", &format!("{REQUESTS}/mine"), Value::Null).await?;
-        let signed = now["status"]["certificate"].as_str().context("not signed yet")?.to_owned();
+    call(&kube, "POST", REQUESTS, request).await?;
+    let certificate = wait::eventually("a certificate", START_TIMEOUT, || async {
+        let csr = call(&kube, "GET", &format!("{REQUESTS}/mine"), Value::Null).await?;
+        let signed = csr["status"]["certificate"].as_str().context("not signed yet")?.to_owned();
         Ok(STANDARD.decode(signed)?)
     })
     .await?;
-    let agent = kube.as_other(&certificate, issued.key.as_bytes())?;
+    let agent = kube.with_identity(&certificate, issued.key.as_bytes())?;
     let node =
         |name: &str| json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name } });
     call(&agent, "POST", "/api/v1/nodes", node("mine")).await?;
@@ -326,10 +336,10 @@ async fn an_agent_touches_no_other_node() -> Result<()> {
         "spec": { "nodeName": "simulated-0001", "containers": [{ "name": "c", "image": "i" }] },
     });
     call(&kube, "POST", "/api/v1/namespaces/default/pods", pod).await?;
-    let ill = json!({ "metadata": { "labels": { "taken": "over" } } });
+    let patch = json!({ "metadata": { "labels": { "taken": "over" } } });
     for (method, path, body) in [
         ("POST", "/api/v1/nodes", node("other")),
-        ("PATCH", "/api/v1/nodes/simulated-0001", ill.clone()),
+        ("PATCH", "/api/v1/nodes/simulated-0001", patch.clone()),
         ("DELETE", "/api/v1/nodes/simulated-0001", Value::Null),
         (
             "PATCH",
@@ -344,12 +354,12 @@ async fn an_agent_touches_no_other_node() -> Result<()> {
         (
             "PATCH",
             "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/simulated-0001",
-            ill,
+            patch,
         ),
     ] {
-        let refused = call(&agent, method, path, body).await;
+        let result = call(&agent, method, path, body).await;
         let error =
-            refused.err().with_context(|| format!("{method} {path} was allowed"))?.to_string();
+            result.err().with_context(|| format!("{method} {path} was allowed"))?.to_string();
         ensure!(error.contains(": 403"), "{error}");
     }
     cluster.close()

@@ -10,20 +10,20 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    clients::{installed, run},
+    clients::{run, tool_path},
     dev::Dev,
 };
 use crate::{
     limits::target::mib,
-    support::{program::repository, wait::eventually_blocking},
+    support::{binary::repository, wait::eventually_blocking},
 };
 
 /// Client port of the first member; see `dev.rs`.
 const BASE_PORT: u16 = 2_490;
 /// For three members to serve, and for pods to run.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// For all checks together.
-const CHECKS_LIMIT: Duration = Duration::from_secs(300);
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(300);
 /// From a newcomer's first line to pods that run: seconds, on a busy machine, too.
 const FIRST_PODS_MAX: Duration = Duration::from_secs(20);
 /// Memory of the main command, with its three members and Kubernetes' API, while nobody asks for anything. Without the
@@ -31,24 +31,24 @@ const FIRST_PODS_MAX: Duration = Duration::from_secs(20);
 const IDLE_BYTES_MAX: u64 = 100 << 20;
 
 /// The kubectl that most people will have, and one four releases older, which some still have.
-fn kubectls() -> Result<[PathBuf; 2]> {
-    Ok([installed("kubectl/bin/kubectl")?, installed("kubectl-older/bin/kubectl")?])
+fn kubectl_binaries() -> Result<[PathBuf; 2]> {
+    Ok([tool_path("kubectl/bin/kubectl")?, tool_path("kubectl-older/bin/kubectl")?])
 }
 
 /// Runs kubectl; what it printed.
 fn kubectl(dir: &Path, arguments: &[&str]) -> Result<String> {
-    let output = Command::new(&kubectls()?[0])
+    let output = Command::new(&kubectl_binaries()?[0])
         .env("KUBECONFIG", dir.join("tripod-data/kubeconfig"))
         .env("HOME", dir)
         .args(arguments)
         .output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "kubectl {arguments:?}: {errors}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "kubectl {arguments:?}: {stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Runs a script of checks with these arguments; it prints them as they end.
-pub(crate) fn run_checks(script: &str, arguments: &[&Path], limit: Duration) -> Result<()> {
+pub(crate) fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -> Result<()> {
     let mut child = Command::new("python3")
         .arg(repository().join(script))
         .args(arguments)
@@ -56,7 +56,7 @@ pub(crate) fn run_checks(script: &str, arguments: &[&Path], limit: Duration) -> 
         .spawn()
         .context("python3 is missing: run scripts/setup.sh")?;
     let status =
-        eventually_blocking("the checks", limit, || child.try_wait()?.context("they still run"));
+        eventually_blocking("the checks", timeout, || child.try_wait()?.context("they still run"));
     if status.is_err() {
         child.kill()?;
         child.wait()?;
@@ -66,10 +66,10 @@ pub(crate) fn run_checks(script: &str, arguments: &[&Path], limit: Duration) -> 
 }
 
 #[test]
-fn kubectl_finds_a_kubernetes_that_behaves() -> Result<()> {
+fn kubectl_checks_pass() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dev = Dev::start(dir.path(), &dir.path().join("said"), BASE_PORT)?;
-    eventually_blocking("the API", LIMIT, || {
+    eventually_blocking("the API", TIMEOUT, || {
         kubectl(dir.path(), &["wait", "--for=condition=Ready", "nodes", "--all"])
     })?;
     let kubeconfig = dir.path().join("tripod-data/kubeconfig");
@@ -78,26 +78,26 @@ fn kubectl_finds_a_kubernetes_that_behaves() -> Result<()> {
     let lines: Vec<&str> =
         readme.lines().filter_map(|line| line.strip_prefix("kubectl ")).collect();
     ensure!(lines.len() >= 3, "the README shows {lines:?}");
-    let began = Instant::now();
+    let started = Instant::now();
     for line in lines {
         let words = line.split('#').next().unwrap_or(line).split_whitespace();
         kubectl(dir.path(), &words.collect::<Vec<_>>())?;
     }
-    ensure!(began.elapsed() < FIRST_PODS_MAX, "it took {:?}", began.elapsed());
-    what_is_simulated_says_so(dir.path())?;
+    ensure!(started.elapsed() < FIRST_PODS_MAX, "it took {:?}", started.elapsed());
+    check_simulation_is_labeled(dir.path())?;
     kubectl(dir.path(), &["delete", "deployment", "web", "--cascade=foreground"])?;
-    for program in kubectls()? {
+    for binary in kubectl_binaries()? {
         let arguments =
-            [Path::new("--kubeconfig"), &kubeconfig, Path::new("--kubectl"), program.as_path()];
-        run_checks("tests/clients/kubectl.py", &arguments, CHECKS_LIMIT)?;
+            [Path::new("--kubeconfig"), &kubeconfig, Path::new("--kubectl"), binary.as_path()];
+        run_checks("tests/clients/kubectl.py", &arguments, CHECKS_TIMEOUT)?;
     }
-    let smoke = installed("rust-client/debug/kube-smoke")?;
+    let smoke = tool_path("rust-client/debug/kube-smoke")?;
     run(Command::new(smoke).env("KUBECONFIG", &kubeconfig))?;
     dev.stop()
 }
 
 /// What a process has of memory that is no file.
-fn own_bytes(id: u32) -> Result<u64> {
+fn anonymous_rss_bytes(id: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{id}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kib = line.and_then(|line| line.trim().split(' ').next());
@@ -105,46 +105,46 @@ fn own_bytes(id: u32) -> Result<u64> {
 }
 
 /// Three nodes, one in each center, and nowhere a pretence that containers run.
-fn what_is_simulated_says_so(dir: &Path) -> Result<()> {
+fn check_simulation_is_labeled(dir: &Path) -> Result<()> {
     let column = "custom-columns=A:.metadata.labels.topology\\.kubernetes\\.io/zone";
     let centers =
         kubectl(dir, &["get", "nodes", "--no-headers", "--sort-by=.metadata.name", "-o", column])?;
     let mut centers: Vec<&str> = centers.split_whitespace().collect();
     centers.sort_unstable();
     ensure!(centers == ["local-recovery", "production", "remote-recovery"], "{centers:?}");
-    let shown = kubectl(dir, &["get", "nodes", "-o", "wide", "--no-headers"])?;
-    ensure!(shown.lines().all(|line| line.matches("simulated").count() >= 4), "{shown}");
+    let table = kubectl(dir, &["get", "nodes", "-o", "wide", "--no-headers"])?;
+    ensure!(table.lines().all(|line| line.matches("simulated").count() >= 4), "{table}");
     let log = kubectl(dir, &["logs", "deployment/web"])?;
     ensure!(log.contains("no container runs here"), "{log}");
-    let refused = kubectl(dir, &["exec", "deployment/web", "--", "true"]);
-    let refused = refused.err().context("a command ran in a simulated pod")?.to_string();
-    ensure!(refused.contains("this pod is on a simulated node"), "{refused}");
+    let rejected = kubectl(dir, &["exec", "deployment/web", "--", "true"]);
+    let rejected = rejected.err().context("a command ran in a simulated pod")?.to_string();
+    ensure!(rejected.contains("this pod is on a simulated node"), "{rejected}");
     Ok(())
 }
 
 #[test]
-fn a_restart_keeps_every_pod() -> Result<()> {
-    const POD: &[&str] =
+fn restart_keeps_all_pods() -> Result<()> {
+    const LIST_PODS: &[&str] =
         &["get", "pods", "-o", "jsonpath={range .items[*]}{.metadata.uid} {.status.podIP} {end}"];
     let dir = tempfile::tempdir()?;
-    let said = dir.path().join("said");
+    let output = dir.path().join("said");
     let base_port = BASE_PORT + 100;
-    let dev = Dev::start(dir.path(), &said, base_port)?;
+    let dev = Dev::start(dir.path(), &output, base_port)?;
     let create = ["create", "deployment", "web", "--image=nginx", "--replicas=3"];
-    eventually_blocking("the API", LIMIT, || kubectl(dir.path(), &create))?;
+    eventually_blocking("the API", TIMEOUT, || kubectl(dir.path(), &create))?;
     kubectl(dir.path(), &["rollout", "status", "deployment/web", "--timeout=60s"])?;
-    let before = kubectl(dir.path(), POD)?;
+    let before = kubectl(dir.path(), LIST_PODS)?;
     dev.stop()?;
-    let dev = Dev::start(dir.path(), &said, base_port)?;
+    let dev = Dev::start(dir.path(), &output, base_port)?;
     // A change that the controllers have seen: they have looked at everything before.
     let change = ["scale", "deployment", "web", "--replicas=4"];
-    eventually_blocking("the API again", LIMIT, || kubectl(dir.path(), &change))?;
+    eventually_blocking("the API again", TIMEOUT, || kubectl(dir.path(), &change))?;
     kubectl(dir.path(), &["rollout", "status", "deployment/web", "--timeout=60s"])?;
-    let after = kubectl(dir.path(), POD)?;
+    let after = kubectl(dir.path(), LIST_PODS)?;
     for part in before.split_whitespace() {
         ensure!(after.contains(part), "{part} is gone: {before:?}, then {after:?}");
     }
-    let bytes = own_bytes(dev.id())?;
+    let bytes = anonymous_rss_bytes(dev.id())?;
     eprintln!("the main command has {} MB", mib(bytes));
     ensure!(bytes < IDLE_BYTES_MAX, "{} MB", mib(bytes));
     dev.stop()

@@ -17,9 +17,9 @@ use crate::{
     slow_disk::SlowDisk,
     support::{
         client::Client,
-        cluster::{Cluster, Options, START_LIMIT},
-        lab::{self, Loss, Room},
-        random::number,
+        cluster::{Cluster, Options, START_TIMEOUT},
+        lab::{self, NetNs, PacketLoss},
+        random::env_number,
         wait,
     },
 };
@@ -29,30 +29,30 @@ const ROUNDS: u64 = 2;
 /// Seconds that a fault lasts when `TRIPOD_FAULT_SECONDS` does not say otherwise.
 const SECONDS: u64 = 4;
 /// Patience of a client with one attempt, and its pause between two.
-const ATTEMPT: Duration = Duration::from_millis(300);
-const PAUSE: Duration = Duration::from_millis(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// etcd needs 1 to 2 s, whichever of two followers is first: 1.33 s on average, and the clients some more.
-const USUAL_GAP: Duration = Duration::from_millis(1_500);
+const TYPICAL_GAP: Duration = Duration::from_millis(1_500);
 /// Further rounds of a fault that seems to take longer than in etcd: the times of two scatter too much to tell.
-const MORE_ROUNDS: u64 = 5;
+const EXTRA_ROUNDS: u64 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Killed,
     Paused,
     DiskHangs,
-    SendsNothing,
-    HearsNothing,
-    CutOff,
+    EgressDropped,
+    IngressDropped,
+    Partitioned,
 }
 
 const FAULTS: [Fault; 6] = [
     Fault::Killed,
     Fault::Paused,
     Fault::DiskHangs,
-    Fault::SendsNothing,
-    Fault::HearsNothing,
-    Fault::CutOff,
+    Fault::EgressDropped,
+    Fault::IngressDropped,
+    Fault::Partitioned,
 ];
 
 impl fmt::Display for Fault {
@@ -61,9 +61,9 @@ impl fmt::Display for Fault {
             Self::Killed => "leader killed",
             Self::Paused => "leader paused",
             Self::DiskHangs => "leader's disk hangs",
-            Self::SendsNothing => "leader sends nothing",
-            Self::HearsNothing => "leader hears nothing",
-            Self::CutOff => "leader cut off",
+            Self::EgressDropped => "leader sends nothing",
+            Self::IngressDropped => "leader hears nothing",
+            Self::Partitioned => "leader cut off",
         })
     }
 }
@@ -72,27 +72,28 @@ impl fmt::Display for Fault {
 #[derive(Debug)]
 struct Writers {
     stop: Arc<AtomicBool>,
-    written: Arc<Mutex<Vec<Instant>>>,
+    write_times: Arc<Mutex<Vec<Instant>>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Writers {
     fn start(urls: impl Iterator<Item = String>) -> Self {
-        let (stop, written) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<Instant>>>::default());
+        let (stop, write_times) =
+            (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<Instant>>>::default());
         let write = |url: String| {
-            let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
+            let (stop, write_times) = (Arc::clone(&stop), Arc::clone(&write_times));
             async move {
-                let client = Client::with_limit(&url, ATTEMPT);
+                let client = Client::with_timeout(&url, ATTEMPT_TIMEOUT);
                 while !stop.load(Ordering::SeqCst) {
                     if client.put("k", "v").await.is_ok() {
-                        written.lock().push(Instant::now());
+                        write_times.lock().push(Instant::now());
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(WRITE_INTERVAL).await;
                 }
             }
         };
         let tasks = urls.map(|url| tokio::spawn(write(url))).collect();
-        Self { stop, written, tasks }
+        Self { stop, write_times, tasks }
     }
 
     /// Ends them; the longest time from `since` on in which nobody wrote.
@@ -101,23 +102,23 @@ impl Writers {
         for task in self.tasks {
             task.await?;
         }
-        let mut written = std::mem::take(&mut *self.written.lock());
-        written.retain(|at| *at > since);
-        written.push(Instant::now());
-        written.sort_unstable();
-        let before = std::iter::once(&since).chain(&written);
-        let gaps = before.zip(&written).map(|(before, after)| *after - *before);
+        let mut write_times = std::mem::take(&mut *self.write_times.lock());
+        write_times.retain(|time| *time > since);
+        write_times.push(Instant::now());
+        write_times.sort_unstable();
+        let before = std::iter::once(&since).chain(&write_times);
+        let gaps = before.zip(&write_times).map(|(before, after)| *after - *before);
         Ok(gaps.max().unwrap_or_default())
     }
 }
 
 /// Lets `fault` befall the leader for `time`; the longest time without a write through the others.
-async fn befall(cluster: &mut Cluster, fault: Fault, time: Duration) -> Result<Duration> {
+async fn inject(cluster: &mut Cluster, fault: Fault, duration: Duration) -> Result<Duration> {
     let leader = cluster.leader().await?;
-    let others = cluster.members.iter().enumerate().filter(|(at, _)| *at != leader);
+    let others = cluster.members.iter().enumerate().filter(|(index, _)| *index != leader);
     let writers = Writers::start(others.map(|(_, member)| member.client_url()));
-    wait::eventually("writes go on", START_LIMIT, || async {
-        ensure!(writers.written.lock().len() > 20);
+    wait::eventually("writes go on", START_TIMEOUT, || async {
+        ensure!(writers.write_times.lock().len() > 20);
         Ok(())
     })
     .await?;
@@ -128,33 +129,35 @@ async fn befall(cluster: &mut Cluster, fault: Fault, time: Duration) -> Result<D
         Fault::Killed => member.kill()?,
         Fault::Paused => member.pause()?,
         Fault::DiskHangs => {
-            disk = Some(tokio::task::block_in_place(|| SlowDisk::of(member, 2 * time))?);
+            disk = Some(tokio::task::block_in_place(|| SlowDisk::attach(member, 2 * duration))?);
         }
-        Fault::SendsNothing => member.room()?.lose(Loss::Sent)?,
-        Fault::HearsNothing => member.room()?.lose(Loss::Heard)?,
-        Fault::CutOff => member.room()?.lose(Loss::All)?,
+        Fault::EgressDropped => member.netns()?.drop_packets(PacketLoss::Egress)?,
+        Fault::IngressDropped => member.netns()?.drop_packets(PacketLoss::Ingress)?,
+        Fault::Partitioned => member.netns()?.drop_packets(PacketLoss::All)?,
     }
-    tokio::time::sleep(time).await;
+    tokio::time::sleep(duration).await;
     drop(disk);
     match fault {
         Fault::Killed => member.start()?,
         Fault::Paused => member.resume()?,
         Fault::DiskHangs => {}
-        Fault::SendsNothing | Fault::HearsNothing | Fault::CutOff => member.room()?.heal()?,
+        Fault::EgressDropped | Fault::IngressDropped | Fault::Partitioned => {
+            member.netns()?.heal()?
+        }
     }
     // Its return is no reason to wait either.
-    cluster.healthy().await?;
+    cluster.wait_healthy().await?;
     writers.finish(since).await
 }
 
 /// Middle and longest of some times.
 #[derive(Clone, Copy, Debug)]
-struct Gaps {
+struct GapStats {
     median: Duration,
     worst: Duration,
 }
 
-impl From<&[Duration]> for Gaps {
+impl From<&[Duration]> for GapStats {
     fn from(gaps: &[Duration]) -> Self {
         let mut gaps = gaps.to_vec();
         gaps.sort_unstable();
@@ -163,68 +166,72 @@ impl From<&[Duration]> for Gaps {
     }
 }
 
-impl fmt::Display for Gaps {
+impl fmt::Display for GapStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:5.2} ({:5.2})", self.median.as_secs_f64(), self.worst.as_secs_f64())
     }
 }
 
 /// Times without a write of both, for one fault.
-type Pair = (Vec<Duration>, Vec<Duration>);
+type Samples = (Vec<Duration>, Vec<Duration>);
 
 /// All times of one of them together.
-fn total(gaps: &[Pair], of: fn(&Pair) -> &Vec<Duration>) -> Duration {
-    gaps.iter().flat_map(of).sum()
+fn total(gaps: &[Samples], select: fn(&Samples) -> &Vec<Duration>) -> Duration {
+    gaps.iter().flat_map(select).sum()
 }
 
 /// Longer than in etcd, and longer than usual.
-fn is_late(tripod: &[Duration], etcd: &[Duration]) -> bool {
-    Gaps::from(tripod).median > Gaps::from(etcd).median.max(USUAL_GAP)
+fn is_slower(tripod: &[Duration], etcd: &[Duration]) -> bool {
+    GapStats::from(tripod).median > GapStats::from(etcd).median.max(TYPICAL_GAP)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_as_soon_as_in_etcd_whatever_befalls_the_leader() -> Result<()> {
+async fn recovers_from_leader_faults_as_fast_as_etcd() -> Result<()> {
     if !lab::enter()? {
         return Ok(());
     }
-    let rounds = number("TRIPOD_FAULT_ROUNDS").unwrap_or(ROUNDS);
-    let time = Duration::from_secs(number("TRIPOD_FAULT_SECONDS").unwrap_or(SECONDS));
-    let rooms = (0..6).map(|at| Ok(Arc::new(Room::make(at)?))).collect::<Result<Vec<_>>>()?;
-    let (ours, theirs) = rooms.split_at(3);
-    let candidate = Options { rooms: ours.to_vec(), ..Options::candidate(3)? };
-    let reference = Options { rooms: theirs.to_vec(), size: 3, ..Options::reference()? };
-    let mut ours = Cluster::start(candidate).await?;
-    let mut theirs = Cluster::start(reference).await?;
+    let rounds = env_number("TRIPOD_FAULT_ROUNDS").unwrap_or(ROUNDS);
+    let duration = Duration::from_secs(env_number("TRIPOD_FAULT_SECONDS").unwrap_or(SECONDS));
+    let namespaces =
+        (0..6).map(|index| Ok(Arc::new(NetNs::create(index)?))).collect::<Result<Vec<_>>>()?;
+    let (tripod_namespaces, etcd_namespaces) = namespaces.split_at(3);
+    let candidate = Options { namespaces: tripod_namespaces.to_vec(), ..Options::candidate(3)? };
+    let reference =
+        Options { namespaces: etcd_namespaces.to_vec(), size: 3, ..Options::reference()? };
+    let mut tripod_cluster = Cluster::start(candidate).await?;
+    let mut etcd_cluster = Cluster::start(reference).await?;
     let mut gaps = [(); FAULTS.len()].map(|()| (Vec::new(), Vec::new()));
-    for round in 0..rounds + MORE_ROUNDS {
+    for round in 0..rounds + EXTRA_ROUNDS {
         let is_behind = total(&gaps, |(tripod, _)| tripod) > total(&gaps, |(_, etcd)| etcd);
         for (fault, (tripod, etcd)) in FAULTS.into_iter().zip(&mut gaps) {
-            let is_done = tripod.len() as u64 == rounds && !is_late(tripod, etcd);
+            let is_done = tripod.len() as u64 == rounds && !is_slower(tripod, etcd);
             if round >= rounds && is_done && !is_behind {
                 continue;
             }
             // Side by side: whatever else the machine does holds both up.
-            let (here, there) =
-                tokio::join!(befall(&mut ours, fault, time), befall(&mut theirs, fault, time));
-            tripod.push(here?);
-            etcd.push(there?);
+            let (tripod_gap, etcd_gap) = tokio::join!(
+                inject(&mut tripod_cluster, fault, duration),
+                inject(&mut etcd_cluster, fault, duration)
+            );
+            tripod.push(tripod_gap?);
+            etcd.push(etcd_gap?);
         }
     }
     eprintln!(
-        "longest time without a write in s, median (worst) of {rounds} or more, fault for {time:?}"
+        "longest time without a write in s, median (worst) of {rounds} or more, fault for {duration:?}"
     );
     eprintln!("{:22}| {:13} | etcd 3.5.1", "fault", "Tripod");
-    let mut late = Vec::new();
+    let mut slower = Vec::new();
     for (fault, (tripod, etcd)) in FAULTS.into_iter().zip(&gaps) {
-        if is_late(tripod, etcd) {
-            late.push(fault);
+        if is_slower(tripod, etcd) {
+            slower.push(fault);
         }
-        eprintln!("{fault:22}| {} | {}", Gaps::from(&tripod[..]), Gaps::from(&etcd[..]));
+        eprintln!("{fault:22}| {} | {}", GapStats::from(&tripod[..]), GapStats::from(&etcd[..]));
     }
     let tripod = total(&gaps, |(tripod, _)| tripod);
     let etcd = total(&gaps, |(_, etcd)| etcd);
-    ensure!(late.is_empty(), "longer than etcd: {late:?}");
+    ensure!(slower.is_empty(), "longer than etcd: {slower:?}");
     ensure!(tripod <= etcd, "all together {tripod:?}, etcd {etcd:?}");
-    ours.close()?;
-    theirs.close()
+    tripod_cluster.close()?;
+    etcd_cluster.close()
 }

@@ -19,16 +19,16 @@ use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
     client::Client,
-    history::{Action, Change, Operation, Outcome, Pair, Recorder, Seen},
+    history::{Action, Change, Observed, Operation, Outcome, Pair, Recorder},
     random::Random,
 };
 
 /// Keys the clients fight over.
 const KEYS: usize = 12;
 /// Limit of one operation: an answer that takes longer counts as unknown.
-const OPERATION_LIMIT: Duration = Duration::from_secs(2);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Rest after an error, so that a dead member is not hammered.
-const REST: Duration = Duration::from_millis(30);
+const BACKOFF: Duration = Duration::from_millis(30);
 
 /// Clients at work on a cluster.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Load {
     }
 
     /// Waits for all running operations and holds back new ones until the guard is dropped.
-    pub(crate) async fn quiet(&self) -> RwLockWriteGuard<'_, ()> {
+    pub(crate) async fn quiesce(&self) -> RwLockWriteGuard<'_, ()> {
         self.shared.gate.write().await
     }
 
@@ -85,32 +85,32 @@ impl Load {
 
 async fn client(id: usize, mut random: Random, shared: Arc<Shared>) {
     let members: Vec<Client> =
-        shared.urls.iter().map(|url| Client::with_limit(url, OPERATION_LIMIT)).collect();
-    let mut at = random.below(members.len());
+        shared.urls.iter().map(|url| Client::with_timeout(url, OPERATION_TIMEOUT)).collect();
+    let mut current = random.below(members.len());
     let mut known = [0_i64; KEYS];
     while !shared.stop.load(Ordering::Relaxed) {
-        let _open = shared.gate.read().await;
+        let _gate = shared.gate.read().await;
         let index = random.below(KEYS);
         let number = shared.values.fetch_add(1, Ordering::Relaxed);
         let action = choose(&mut random, index, known[index], number);
         let wants_previous = random.chance(50);
         let called_ns = shared.recorder.now_ns();
-        let answer = perform(&members[at], &action, wants_previous).await;
+        let response = perform(&members[current], &action, wants_previous).await;
         let returned_ns = shared.recorder.now_ns();
-        let outcome = match answer {
-            Ok((revision, seen)) => {
-                known[index] = mod_revision_after(revision, &seen);
-                Outcome::Answered { revision, seen }
+        let outcome = match response {
+            Ok((revision, observed)) => {
+                known[index] = mod_revision_after(revision, &observed);
+                Outcome::Completed { revision, observed }
             }
             Err(_) => {
-                at = (at + 1) % members.len();
-                tokio::time::sleep(REST).await;
+                current = (current + 1) % members.len();
+                tokio::time::sleep(BACKOFF).await;
                 Outcome::Unknown
             }
         };
-        shared.recorder.note(Operation { client: id, called_ns, returned_ns, action, outcome });
+        shared.recorder.record(Operation { client: id, called_ns, returned_ns, action, outcome });
         if random.chance(2) {
-            at = random.below(members.len());
+            current = random.below(members.len());
         }
     }
 }
@@ -126,11 +126,11 @@ fn choose(random: &mut Random, index: usize, known: i64, number: u64) -> Action 
     }
 }
 
-fn mod_revision_after(revision: i64, seen: &Seen) -> i64 {
-    match seen {
-        Seen::Wrote | Seen::Replaced(_) => revision,
-        Seen::Deleted(_) => 0,
-        Seen::Value(pair) => pair.as_ref().map_or(0, |pair| pair.mod_revision),
+fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
+    match observed {
+        Observed::Wrote | Observed::Replaced(_) => revision,
+        Observed::Deleted(_) => 0,
+        Observed::Value(pair) => pair.as_ref().map_or(0, |pair| pair.mod_revision),
     }
 }
 
@@ -139,34 +139,35 @@ pub(crate) async fn perform(
     member: &Client,
     action: &Action,
     wants_previous: bool,
-) -> Result<(i64, Seen), Status> {
+) -> Result<(i64, Observed), Status> {
     let mut kv = member.kv();
     match action {
         Action::Put { key, value } => {
             let request = put_request(key, value, wants_previous);
-            let answer = kv.put(request).await?.into_inner();
-            let previous = answer.prev_kv.as_ref().map(Pair::from);
-            let seen = if wants_previous { Seen::Replaced(previous) } else { Seen::Wrote };
-            Ok((revision(answer.header)?, seen))
+            let response = kv.put(request).await?.into_inner();
+            let previous = response.prev_kv.as_ref().map(Pair::from);
+            let observed =
+                if wants_previous { Observed::Replaced(previous) } else { Observed::Wrote };
+            Ok((revision(response.header)?, observed))
         }
         Action::Delete { key } => {
-            let answer = member.delete(Bytes::from(key.clone())).await?;
-            Ok((revision(answer.header)?, Seen::Deleted(answer.deleted)))
+            let response = member.delete(Bytes::from(key.clone())).await?;
+            Ok((revision(response.header)?, Observed::Deleted(response.deleted)))
         }
         Action::Read { key } => {
-            let answer = member.get(Bytes::from(key.clone())).await?;
-            Ok((revision(answer.header)?, Seen::Value(answer.kvs.first().map(Pair::from))))
+            let response = member.get(Bytes::from(key.clone())).await?;
+            Ok((revision(response.header)?, Observed::Value(response.kvs.first().map(Pair::from))))
         }
         Action::Swap { key, expected, value } => {
-            let answer = kv.txn(swap_request(key, *expected, value)).await?.into_inner();
-            if answer.succeeded {
-                return Ok((revision(answer.header)?, Seen::Wrote));
+            let txn = kv.txn(swap_request(key, *expected, value)).await?.into_inner();
+            if txn.succeeded {
+                return Ok((revision(txn.header)?, Observed::Wrote));
             }
-            let response = answer.responses.into_iter().next().and_then(|one| one.response);
+            let response = txn.responses.into_iter().next().and_then(|op| op.response);
             let Some(pb::response_op::Response::ResponseRange(range)) = response else {
                 return Err(Status::internal("a refused swap answers a range"));
             };
-            Ok((revision(answer.header)?, Seen::Value(range.kvs.first().map(Pair::from))))
+            Ok((revision(txn.header)?, Observed::Value(range.kvs.first().map(Pair::from))))
         }
     }
 }
@@ -240,23 +241,28 @@ impl Watcher {
 
     /// Checks that exactly `expected` arrived, in this order.
     pub(crate) async fn check(&self, expected: &[Change]) -> Result<()> {
-        let limit = Duration::from_secs(20);
-        crate::support::wait::eventually("the watcher has every change", limit, || async {
-            let have = self.changes();
-            ensure!(have.len() >= expected.len(), "{} of {} changes", have.len(), expected.len());
+        let timeout = Duration::from_secs(20);
+        crate::support::wait::eventually("the watcher has every change", timeout, || async {
+            let actual = self.changes();
+            ensure!(
+                actual.len() >= expected.len(),
+                "{} of {} changes",
+                actual.len(),
+                expected.len()
+            );
             Ok(())
         })
         .await?;
-        let have = self.changes();
-        let first_wrong = have.iter().zip(expected).position(|(have, want)| have != want);
+        let actual = self.changes();
+        let first_wrong = actual.iter().zip(expected).position(|(actual, want)| actual != want);
         if let Some(index) = first_wrong {
             anyhow::bail!(
                 "change {index} of the watch is {:?}, the store has {:?}",
-                have[index],
+                actual[index],
                 expected[index]
             );
         }
-        ensure!(have.len() == expected.len(), "the watch has more changes than the store");
+        ensure!(actual.len() == expected.len(), "the watch has more changes than the store");
         Ok(())
     }
 }
@@ -278,7 +284,7 @@ async fn watch_forever(
         // The reason does not matter: what counts is that nothing is missing in the end.
         drop(watch_once(url, &mut next, &changes).await);
         reconnects.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(BACKOFF).await;
     }
 }
 
@@ -289,7 +295,7 @@ async fn watch_once(
 ) -> Result<()> {
     // A member may need a moment to start serving; then the next one is tried.
     let client = Client::new(url);
-    let opened = client.watch_everything(*next);
+    let opened = client.watch_all(*next);
     let mut stream = tokio::time::timeout(Duration::from_secs(1), opened).await??;
     while let Some(message) = stream.message().await? {
         ensure!(!message.canceled, "cancelled: {message:?}");

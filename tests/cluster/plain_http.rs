@@ -10,7 +10,7 @@ use crate::support::{
     wait,
 };
 
-fn soon() -> Instant {
+fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
@@ -20,24 +20,24 @@ fn contents(port: u16) -> Result<(String, String)> {
     Ok((all.header("x-etcd-index").unwrap_or_default().to_owned(), all.text()))
 }
 
-fn write_here_wait_there(ports: &[u16], leader: usize) -> Result<()> {
+fn check_cross_member_watch(ports: &[u16], leader: usize) -> Result<()> {
     let (writer, waiter) = (ports[(leader + 1) % 3], ports[(leader + 2) % 3]);
     let mut lines = Lines::get(waiter, "/v2/keys/q?wait=true&recursive=true&stream=true", &[])?;
-    ensure!(lines.opened(soon())? == 200);
+    ensure!(lines.read_status(deadline())? == 200);
     let mut http = Http::new(writer);
-    for at in 0..5 {
-        let posted = http.form("POST", "/v2/keys/q", &format!("value={at}"))?;
+    for index in 0..5 {
+        let posted = http.form("POST", "/v2/keys/q", &format!("value={index}"))?;
         ensure!(posted.status == 201, "{}", posted.text());
-        let event = lines.next(soon())?.context("an event")?;
+        let event = lines.next(deadline())?.context("an event")?;
         assert_eq!(event, posted.json()?, "the waiter sees what the writer was told");
         let read = Http::new(ports[leader]).form("GET", "/v2/keys/q?quorum=true", "")?;
         let count = read.json()?["node"]["nodes"].as_array().map(Vec::len);
-        assert_eq!(count, Some(at + 1), "a quorum read sees an acknowledged write");
+        assert_eq!(count, Some(index + 1), "a quorum read sees an acknowledged write");
     }
     let short = http.form("PUT", "/v2/keys/q/short", "value=1&ttl=1")?;
     ensure!(short.status == 201);
     for want in ["set", "expire", "expire"] {
-        let event = lines.next(soon())?.context("an event")?;
+        let event = lines.next(deadline())?.context("an event")?;
         assert_eq!(event["action"], want);
         if want == "expire" {
             break;
@@ -46,7 +46,7 @@ fn write_here_wait_there(ports: &[u16], leader: usize) -> Result<()> {
     Ok(())
 }
 
-fn agree(ports: &[u16]) -> Result<()> {
+fn wait_for_agreement(ports: &[u16]) -> Result<()> {
     wait::eventually_blocking("members agree", Duration::from_secs(20), || {
         let first = contents(ports[0])?;
         for port in &ports[1..] {
@@ -57,37 +57,37 @@ fn agree(ports: &[u16]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v2_keys_are_one_tree_on_three_members() -> Result<()> {
+async fn v2_keys_replicate_to_all_members() -> Result<()> {
     // Few entries kept: the member that was away needs a snapshot.
     let options =
         Options::candidate(3)?.flag("--snapshot-count=100").flag("--snapshot-catchup-entries=10");
     let mut cluster = Cluster::start(options).await?;
     let leader = cluster.leader().await?;
     let ports: Vec<u16> = cluster.members.iter().map(|member| member.client_port()).collect();
-    let of_task = ports.clone();
-    tokio::task::spawn_blocking(move || write_here_wait_there(&of_task, leader)).await??;
+    let task_ports = ports.clone();
+    tokio::task::spawn_blocking(move || check_cross_member_watch(&task_ports, leader)).await??;
 
-    let away = (leader + 1) % 3;
-    cluster.members[away].kill()?;
+    let lagging = (leader + 1) % 3;
+    cluster.members[lagging].kill()?;
     let port = ports[leader];
     tokio::task::spawn_blocking(move || -> Result<()> {
         let mut http = Http::new(port);
-        for at in 0..600 {
-            if at == 400 {
+        for index in 0..600 {
+            if index == 400 {
                 // The log is cut behind what the store has on disk, which comes a little later.
                 std::thread::sleep(Duration::from_secs(1));
             }
             let set =
-                http.form("PUT", &format!("/v2/keys/n/{}", at % 50), &format!("value={at}"))?;
+                http.form("PUT", &format!("/v2/keys/n/{}", index % 50), &format!("value={index}"))?;
             ensure!(set.status < 300, "{}", set.text());
         }
         Ok(())
     })
     .await??;
-    let before = cluster.members[away].log().len();
-    cluster.restart_missing().await?;
-    tokio::task::spawn_blocking(move || agree(&ports)).await??;
-    let log = cluster.members[away].log()[before..].to_lowercase();
+    let before = cluster.members[lagging].log().len();
+    cluster.start_stopped().await?;
+    tokio::task::spawn_blocking(move || wait_for_agreement(&ports)).await??;
+    let log = cluster.members[lagging].log()[before..].to_lowercase();
     ensure!(log.contains("applied snapshot"), "it caught up without one: this proves nothing");
     cluster.close()
 }

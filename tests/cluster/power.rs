@@ -10,28 +10,28 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::{
-    chaos::{compact, pause, verify},
+    chaos::{compact, sleep_between, verify},
     load::Load,
     support::{
         client::Client,
-        cluster::{Cluster, Member, Options, START_LIMIT},
-        lab::Room,
-        power::{PowerDisk, may_skip},
-        random::{Random, number, seed},
+        cluster::{Cluster, Member, Options, START_TIMEOUT},
+        lab::NetNs,
+        power::{PowerDisk, skip_without_root},
+        random::{Random, env_number, seed},
         wait,
     },
 };
 
 /// Cuts of one test when `TRIPOD_POWER_CUTS` does not say otherwise.
-const CUTS: u64 = 8;
+const ROUNDS: u64 = 8;
 /// Tasks that read and write.
 const CLIENTS: usize = 8;
 /// How often a member stays away, longer each time, until the log of the others has gone past it.
-const ABSENCES_MAX: i64 = 6;
+const OUTAGES_MAX: i64 = 6;
 
 /// What happens when the power fails.
 #[derive(Clone, Copy, Debug)]
-enum Moment {
+enum Scenario {
     /// Clients write.
     Load,
     /// One member of several, the others go on.
@@ -41,25 +41,25 @@ enum Moment {
     /// The members are starting.
     Start,
     /// A member that was away is being sent the whole state.
-    Install(Step),
+    Install(InstallStep),
 }
 
 /// System calls on a file of a received state.
 #[derive(Clone, Copy, Debug)]
-struct Step {
-    calls: &'static str,
+struct InstallStep {
+    syscalls: &'static str,
     file: &'static str,
 }
 
 /// The state has arrived and is not on the disk.
-const RECEIVED: Step = Step { calls: "fdatasync", file: "incoming.part" };
+const RECEIVED: InstallStep = InstallStep { syscalls: "fdatasync", file: "incoming.part" };
 /// The store begins to take it in.
-const IMPORTING: Step = Step { calls: "pread64", file: "install.snap" };
+const IMPORTING: InstallStep = InstallStep { syscalls: "pread64", file: "install.snap" };
 /// The store has it, and the log does not know yet.
-const IMPORTED: Step = Step { calls: "unlink,unlinkat", file: "install.snap" };
+const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "install.snap" };
 
 /// Members on file systems of their own.
-pub(crate) struct Powered {
+pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
     /// One for each member, in their order.
     pub(crate) disks: Vec<PowerDisk>,
@@ -67,9 +67,13 @@ pub(crate) struct Powered {
     _root: tempfile::TempDir,
 }
 
-impl Powered {
+impl DiskCluster {
     /// `size` members on file systems of this `kind`, in `rooms` if there are any.
-    pub(crate) async fn start(kind: &str, size: usize, rooms: Vec<Arc<Room>>) -> Result<Self> {
+    pub(crate) async fn start(
+        kind: &str,
+        size: usize,
+        namespaces: Vec<Arc<NetNs>>,
+    ) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("tripod-power-").tempdir()?;
         // Few entries between snapshots: the log is cut all the time, and whoever was away needs the
         // whole state.
@@ -77,78 +81,83 @@ impl Powered {
             .flag("--snapshot-count=100")
             .flag("--snapshot-catchup-entries=50");
         options.data_root = Some(root.path().to_owned());
-        options.rooms = rooms;
+        options.namespaces = namespaces;
         let mut cluster = Cluster::prepare(options)?;
         let mut disks = Vec::new();
         for member in &mut cluster.members {
-            let disk = PowerDisk::make(kind, &member.data_dir)?;
+            let disk = PowerDisk::create(kind, &member.data_dir)?;
             member.data_dir = disk.path().join("data");
             disks.push(disk);
         }
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
         Ok(Self { cluster, disks, _root: root })
     }
 
     /// Cuts the power of some members at the same moment and mounts what they had on disk.
-    fn cut(&mut self, members: Range<usize>) -> Result<()> {
+    fn power_off(&mut self, members: Range<usize>) -> Result<()> {
         for disk in &self.disks[members.clone()] {
-            disk.cut()?;
+            disk.power_off()?;
         }
-        for at in members {
-            if self.cluster.members[at].is_started() {
-                self.cluster.members[at].kill()?;
+        for index in members {
+            if self.cluster.members[index].is_started() {
+                self.cluster.members[index].kill()?;
             }
-            self.disks[at].bring_back()?;
+            self.disks[index].power_on()?;
         }
         Ok(())
     }
 
-    async fn cut_at(&mut self, moment: Moment, random: &mut Random) -> Result<()> {
+    async fn power_off_during(&mut self, scenario: Scenario, random: &mut Random) -> Result<()> {
         let all = 0..self.disks.len();
-        let one = random.below(self.disks.len());
-        match moment {
-            Moment::Load => pause(300, 1_500, random).await,
-            Moment::OneMember => {
-                pause(300, 1_500, random).await;
-                return self.cut(one..one + 1);
+        let victim = random.below(self.disks.len());
+        match scenario {
+            Scenario::Load => sleep_between(300, 1_500, random).await,
+            Scenario::OneMember => {
+                sleep_between(300, 1_500, random).await;
+                return self.power_off(victim..victim + 1);
             }
-            Moment::Defragmentation => {
-                let client = self.cluster.members[one].client();
+            Scenario::Defragmentation => {
+                let client = self.cluster.members[victim].client();
                 let defragmenting = tokio::spawn(async move {
                     client.maintenance().defragment(pb::DefragmentRequest {}).await
                 });
-                pause(0, 400, random).await;
-                self.cut(all)?;
+                sleep_between(0, 400, random).await;
+                self.power_off(all)?;
                 // Cut short or not, both are well.
                 drop(defragmenting.await?);
                 return Ok(());
             }
-            Moment::Start => {
-                self.cut(all.clone())?;
+            Scenario::Start => {
+                self.power_off(all.clone())?;
                 for member in &mut self.cluster.members {
                     member.start()?;
                 }
-                pause(0, 1_200, random).await;
+                sleep_between(0, 1_200, random).await;
             }
-            Moment::Install(step) => self.end_in_install(one, step, random).await?,
+            Scenario::Install(step) => self.kill_during_install(victim, step, random).await?,
         }
-        self.cut(all)
+        self.power_off(all)
     }
 
     /// Keeps a member away until it needs the whole state, and ends it as it is about to take this step with it.
-    async fn end_in_install(&mut self, one: usize, step: Step, random: &mut Random) -> Result<()> {
-        let Step { calls, file } = step;
-        let file = self.cluster.members[one].data_dir.join("member/snap").join(file);
-        let (path, inject) = (file.to_string_lossy(), format!("inject={calls}:signal=KILL"));
+    async fn kill_during_install(
+        &mut self,
+        victim: usize,
+        step: InstallStep,
+        random: &mut Random,
+    ) -> Result<()> {
+        let InstallStep { syscalls, file } = step;
+        let file = self.cluster.members[victim].data_dir.join("member/snap").join(file);
+        let (path, inject) = (file.to_string_lossy(), format!("inject={syscalls}:signal=KILL"));
         let tracer = ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-P", &path, "-e", &inject];
-        for absence in 1..=ABSENCES_MAX {
-            self.cut(one..one + 1)?;
+        for outage in 1..=OUTAGES_MAX {
+            self.power_off(victim..victim + 1)?;
             // Time for more entries than the others keep.
-            pause(2_000 * absence, 3_000 * absence, random).await;
-            let member = &mut self.cluster.members[one];
+            sleep_between(2_000 * outage, 3_000 * outage, random).await;
+            let member = &mut self.cluster.members[victim];
             member.start_under(&tracer)?;
-            if member.healthy_within(START_LIMIT).await.is_err() {
-                let status = member.exit_within(START_LIMIT)?;
+            if member.wait_healthy(START_TIMEOUT).await.is_err() {
+                let status = member.wait_exit(START_TIMEOUT)?;
                 ensure!(status.code().is_none() && file.exists(), "it ended elsewhere: {status}");
                 return Ok(());
             }
@@ -158,47 +167,47 @@ impl Powered {
 }
 
 async fn survives(kind: &str, size: usize) -> Result<()> {
-    if may_skip("a power cut")? {
+    if skip_without_root("a power cut")? {
         return Ok(());
     }
-    let (seed, cuts) = (seed(), number("TRIPOD_POWER_CUTS").unwrap_or(CUTS));
-    eprintln!("power: {kind}, {size} members, TRIPOD_TEST_SEED={seed} TRIPOD_POWER_CUTS={cuts}");
-    let moments: &[Moment] = match size {
-        1 => &[Moment::Load, Moment::Defragmentation, Moment::Start],
+    let (seed, rounds) = (seed(), env_number("TRIPOD_POWER_CUTS").unwrap_or(ROUNDS));
+    eprintln!("power: {kind}, {size} members, TRIPOD_TEST_SEED={seed} TRIPOD_POWER_CUTS={rounds}");
+    let scenarios: &[Scenario] = match size {
+        1 => &[Scenario::Load, Scenario::Defragmentation, Scenario::Start],
         _ => &[
-            Moment::Load,
-            Moment::Install(RECEIVED),
-            Moment::Defragmentation,
-            Moment::Install(IMPORTING),
-            Moment::OneMember,
-            Moment::Install(IMPORTED),
-            Moment::Start,
+            Scenario::Load,
+            Scenario::Install(RECEIVED),
+            Scenario::Defragmentation,
+            Scenario::Install(IMPORTING),
+            Scenario::OneMember,
+            Scenario::Install(IMPORTED),
+            Scenario::Start,
         ],
     };
     let mut random = Random::new(seed);
-    let mut powered = Powered::start(kind, size, Vec::new()).await?;
-    let urls: Vec<String> = powered.cluster.members.iter().map(Member::client_url).collect();
-    let first = powered.cluster.members[0].client().revision().await?;
+    let mut fixture = DiskCluster::start(kind, size, Vec::new()).await?;
+    let urls: Vec<String> = fixture.cluster.members.iter().map(Member::client_url).collect();
+    let first = fixture.cluster.members[0].client().revision().await?;
     let load = Load::start(urls, CLIENTS, &mut random);
     let mut changes = Vec::new();
-    let mut answered = 0;
-    for cut in 0..cuts {
-        let moment = moments[usize::try_from(cut)? % moments.len()];
-        let context = || format!("seed {seed}, cut {cut} at {moment:?}");
-        powered.cut_at(moment, &mut random).await.with_context(context)?;
-        powered.cluster.restart_missing().await.with_context(context)?;
-        let guard = load.quiet().await;
-        let checked = verify(&powered.cluster, first, &mut changes, &load, &mut random).await;
-        answered = checked.with_context(context)?.answered;
+    let mut completed = 0;
+    for round in 0..rounds {
+        let scenario = scenarios[usize::try_from(round)? % scenarios.len()];
+        let context = || format!("seed {seed}, cut {round} at {scenario:?}");
+        fixture.power_off_during(scenario, &mut random).await.with_context(context)?;
+        fixture.cluster.start_stopped().await.with_context(context)?;
+        let guard = load.quiesce().await;
+        let checked = verify(&fixture.cluster, first, &mut changes, &load, &mut random).await;
+        completed = checked.with_context(context)?.completed;
         if random.chance(40) {
-            compact(&powered.cluster, &changes, &mut random).await.with_context(context)?;
+            compact(&fixture.cluster, &changes, &mut random).await.with_context(context)?;
         }
         drop(guard);
-        eprintln!("power: cut {cut} at {moment:?}: {answered} answers kept so far");
+        eprintln!("power: cut {round} at {scenario:?}: {completed} answers kept so far");
     }
     load.finish().await?;
-    ensure!(answered > 100, "too little load to prove anything: {answered} answers");
-    powered.cluster.close()
+    ensure!(completed > 100, "too little load to prove anything: {completed} answers");
+    fixture.cluster.close()
 }
 
 macro_rules! power_cuts {
@@ -211,57 +220,59 @@ macro_rules! power_cuts {
 }
 
 power_cuts! {
-    a_member_alone_keeps_what_it_acknowledged_when_the_power_fails_xfs: "xfs", 1;
-    a_member_alone_keeps_what_it_acknowledged_when_the_power_fails_ext4: "ext4", 1;
-    three_members_keep_what_they_acknowledged_when_the_power_fails_xfs: "xfs", 3;
-    three_members_keep_what_they_acknowledged_when_the_power_fails_ext4: "ext4", 3;
+    single_member_survives_power_loss_xfs: "xfs", 1;
+    single_member_survives_power_loss_ext4: "ext4", 1;
+    three_members_survive_power_loss_xfs: "xfs", 3;
+    three_members_survive_power_loss_ext4: "ext4", 3;
 }
 
 /// The home site is lost for good, and the power of the other one fails right after the last answer: what clients were told
 /// to be safe there is there. Written through every member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_remote_site_has_confirmed_is_on_its_disks() -> Result<()> {
+async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     const WRITES: u64 = 30;
-    if may_skip("a power cut")? {
+    if skip_without_root("a power cut")? {
         return Ok(());
     }
-    let mut powered = Powered::start("xfs", 3, Vec::new()).await?;
-    for (member, place) in powered.cluster.members.iter_mut().zip(["home", "home", "away"]) {
+    let mut fixture = DiskCluster::start("xfs", 3, Vec::new()).await?;
+    for (member, location) in fixture.cluster.members.iter_mut().zip(["home", "home", "away"]) {
         member.stop()?;
-        member.add_flag(format!("--center={place}"));
-        member.add_flag(format!("--site={place}"));
+        member.add_flag(format!("--center={location}"));
+        member.add_flag(format!("--site={location}"));
         member.add_flag("--leader-preference=home");
     }
-    powered.cluster.restart_missing().await?;
-    let clients: Vec<_> = powered.cluster.members.iter().map(Member::client).collect();
-    wait::eventually("a write can be that safe", START_LIMIT, || put_for_site(&clients[0], 0, 0))
-        .await?;
+    fixture.cluster.start_stopped().await?;
+    let clients: Vec<_> = fixture.cluster.members.iter().map(Member::client).collect();
+    wait::eventually("a write can be that safe", START_TIMEOUT, || {
+        site_durable_put(&clients[0], 0, 0)
+    })
+    .await?;
     for number in 1..=WRITES {
-        for (at, client) in clients.iter().enumerate() {
-            put_for_site(client, at, number).await?;
+        for (index, client) in clients.iter().enumerate() {
+            site_durable_put(client, index, number).await?;
         }
     }
-    powered.disks[2].cut()?;
-    for member in &mut powered.cluster.members {
+    fixture.disks[2].power_off()?;
+    for member in &mut fixture.cluster.members {
         member.kill()?;
     }
-    powered.disks[2].bring_back()?;
-    let left = &mut powered.cluster.members[2];
-    left.add_flag("--force-new-cluster=true");
-    left.start()?;
-    left.healthy_within(START_LIMIT).await?;
-    for at in 0..clients.len() {
-        let found = left.client().get(format!("through/{at}")).await?.kvs;
+    fixture.disks[2].power_on()?;
+    let survivor = &mut fixture.cluster.members[2];
+    survivor.add_flag("--force-new-cluster=true");
+    survivor.start()?;
+    survivor.wait_healthy(START_TIMEOUT).await?;
+    for index in 0..clients.len() {
+        let found = survivor.client().get(format!("through/{index}")).await?.kvs;
         let found = found.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned());
-        ensure!(found == Some(WRITES.to_string()), "through member {at}: {found:?} of {WRITES}");
+        ensure!(found == Some(WRITES.to_string()), "through member {index}: {found:?} of {WRITES}");
     }
-    left.stop()?;
+    survivor.stop()?;
     Ok(())
 }
 
 /// A write that is answered only when the remote site has it.
-async fn put_for_site(client: &Client, at: usize, number: u64) -> Result<()> {
-    let (key, value) = (format!("through/{at}").into(), number.to_string().into());
+async fn site_durable_put(client: &Client, index: usize, number: u64) -> Result<()> {
+    let (key, value) = (format!("through/{index}").into(), number.to_string().into());
     let mut request =
         tonic::Request::new(pb::PutRequest { key, value, ..pb::PutRequest::default() });
     request.metadata_mut().insert("tripod-durability", "site".parse()?);

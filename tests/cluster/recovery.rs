@@ -10,64 +10,64 @@ use crate::{
     load::Watcher,
     support::{
         client::Client,
-        cluster::{Cluster, Member, Options, START_LIMIT},
+        cluster::{Cluster, Member, Options, START_TIMEOUT},
         history::Change,
         wait,
     },
 };
 
 /// Entries that etcd 3.5 always keeps behind a snapshot, without a flag to change it.
-const KEPT_ENTRIES_35: usize = 5_000;
+const ETCD_35_CATCHUP_ENTRIES: usize = 5_000;
 /// Time for a member to come back by a snapshot: below the 7 s of a request that is never answered,
 /// as one would be that the snapshot already holds.
-const CAUGHT_UP_MAX: Duration = Duration::from_secs(6);
+const CATCH_UP_MAX: Duration = Duration::from_secs(6);
 /// Writers that fill the log. Few: writes that wait together share an entry, and entries count here.
 const WRITERS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_while_the_log_was_purged_catches_up_by_snapshot() -> Result<()> {
+async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
     let mut options = Options::candidate(3)?.flag("--snapshot-count=100");
     let mut writes = 6_000;
-    if options.program.dialect >= (3, 6) {
+    if options.binary.etcd_version >= (3, 6) {
         options = options.flag("--snapshot-catchup-entries=50");
     } else {
-        writes += KEPT_ENTRIES_35;
+        writes += ETCD_35_CATCHUP_ENTRIES;
     }
     let mut cluster = Cluster::start(options).await?;
     cluster.members[0].client().put("before", "1").await?;
-    let away = (cluster.leader().await? + 1) % 3;
-    cluster.members[away].kill()?;
-    let before = cluster.members[away].log().len();
+    let lagging = (cluster.leader().await? + 1) % 3;
+    cluster.members[lagging].kill()?;
+    let before = cluster.members[lagging].log().len();
     let others: Vec<Client> =
-        cluster.members.iter().filter(|one| one.is_started()).map(Member::client).collect();
+        cluster.members.iter().filter(|member| member.is_started()).map(Member::client).collect();
     let start = Instant::now();
     fill(&others, writes).await?;
     eprintln!("catch-up: {writes} writes while away took {:?}", start.elapsed());
 
     let start = Instant::now();
-    cluster.restart_missing().await?;
-    let revision = cluster.members[away].client().revision().await?;
-    cluster.agree_at(revision).await?;
+    cluster.start_stopped().await?;
+    let revision = cluster.members[lagging].client().revision().await?;
+    cluster.wait_consistent(revision).await?;
     let caught_up = start.elapsed();
     eprintln!("catch-up: equal at revision {revision} {caught_up:?} after the start");
     // Real etcd may wait so.
-    let is_ours = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
-    ensure!(caught_up < CAUGHT_UP_MAX || !is_ours, "it waits for what does not come");
-    let log = cluster.members[away].log()[before..].to_lowercase();
+    let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
+    ensure!(caught_up < CATCH_UP_MAX || !is_tripod, "it waits for what does not come");
+    let log = cluster.members[lagging].log()[before..].to_lowercase();
     assert!(
-        ["applied snapshot", "installed snapshot"].iter().any(|words| log.contains(words)),
+        ["applied snapshot", "installed snapshot"].iter().any(|phrase| log.contains(phrase)),
         "the member caught up without a snapshot, so this proves nothing"
     );
     // What came by snapshot is on its own disk: it answers alone after another restart.
-    cluster.members[away].kill()?;
-    cluster.restart_missing().await?;
-    cluster.agree_at(revision).await?;
+    cluster.members[lagging].kill()?;
+    cluster.start_stopped().await?;
+    cluster.wait_consistent(revision).await?;
     // etcd's hash of everything is that of its file, which differs between members.
-    if is_ours {
-        let equal = state_hash(&cluster).await?;
-        cluster.members[away].client().put("after", "1").await?;
-        cluster.agree_at(revision + 1).await?;
-        ensure!(state_hash(&cluster).await? != equal, "a write changes the hash");
+    if is_tripod {
+        let old_hash = state_hash(&cluster).await?;
+        cluster.members[lagging].client().put("after", "1").await?;
+        cluster.wait_consistent(revision + 1).await?;
+        ensure!(state_hash(&cluster).await? != old_hash, "a write changes the hash");
     }
     cluster.close()
 }
@@ -76,8 +76,8 @@ async fn a_member_that_was_away_while_the_log_was_purged_catches_up_by_snapshot(
 async fn state_hash(cluster: &Cluster) -> Result<u32> {
     let mut hashes = Vec::new();
     for member in &cluster.members {
-        let answer = member.client().maintenance().hash(pb::HashRequest::default()).await?;
-        hashes.push(answer.into_inner().hash);
+        let response = member.client().maintenance().hash(pb::HashRequest::default()).await?;
+        hashes.push(response.into_inner().hash);
     }
     hashes.dedup();
     ensure!(hashes.len() == 1, "members differ: {hashes:?}");
@@ -106,7 +106,7 @@ async fn fill(members: &[Client], count: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_and_restart_of_all_members_keeps_everything() -> Result<()> {
+async fn full_restart_preserves_state() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let client = cluster.members[0].client();
     let lease = grant(&client, 600).await?;
@@ -118,44 +118,44 @@ async fn a_stop_and_restart_of_all_members_keeps_everything() -> Result<()> {
     let compaction = pb::CompactionRequest { revision: 100, physical: true };
     client.kv().compact(compaction).await?;
     let revision = client.revision().await?;
-    let (hash, pairs) = (cluster.agree_at(revision).await?, client.everything(0).await?.kvs);
+    let (hash, pairs) = (cluster.wait_consistent(revision).await?, client.range_all(0).await?.kvs);
 
     let start = Instant::now();
     for member in &cluster.members {
         member.signal(rustix::process::Signal::TERM)?;
     }
     for member in &mut cluster.members {
-        let status = member.exit_within(crate::support::cluster::STOP_LIMIT)?;
+        let status = member.wait_exit(crate::support::cluster::STOP_TIMEOUT)?;
         // etcd re-raises the signal once it has shut down; an exit code of 0 is as good.
         let by_signal = std::os::unix::process::ExitStatusExt::signal(&status) == Some(15);
         ensure!(status.success() || by_signal, "{}: {status}", member.name);
     }
     let stopped = start.elapsed();
     let start = Instant::now();
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     eprintln!("restart: all stopped in {stopped:?}, healthy again in {:?}", start.elapsed());
 
     for member in &cluster.members {
         let client = member.client();
         ensure!(client.revision().await? == revision, "{}: another revision", member.name);
-        ensure!(client.everything(0).await?.kvs == pairs, "{}: other pairs", member.name);
-        let old = client.everything(99).await.err().context("compacted stays compacted")?;
+        ensure!(client.range_all(0).await?.kvs == pairs, "{}: other pairs", member.name);
+        let old = client.range_all(99).await.err().context("compacted stays compacted")?;
         ensure!(old.message().contains("compacted"), "{old}");
         let events = client.events(101, revision).await?;
         ensure!(events.len() == usize::try_from(revision - 100)?, "{} events", events.len());
     }
-    ensure!(cluster.agree_at(revision).await? == hash, "the hash changed");
+    ensure!(cluster.wait_consistent(revision).await? == hash, "the hash changed");
     let client = cluster.members[1].client();
-    let left = time_to_live(&client, lease).await?;
-    ensure!(left.granted_ttl == 600 && left.ttl > 500, "lease: {left:?}");
-    ensure!(left.keys == [Bytes::from_static(b"leased")], "lease: {left:?}");
+    let remaining = time_to_live(&client, lease).await?;
+    ensure!(remaining.granted_ttl == 600 && remaining.ttl > 500, "lease: {remaining:?}");
+    ensure!(remaining.keys == [Bytes::from_static(b"leased")], "lease: {remaining:?}");
     let next = client.put("next", "1").await?.header.map(|header| header.revision);
     ensure!(next == Some(revision + 1), "the next revision is {next:?}, not {revision} + 1");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_survives_the_death_of_all_members_and_still_expires() -> Result<()> {
+async fn lease_survives_full_crash_and_expires() -> Result<()> {
     const TTL_S: i64 = 3;
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let client = cluster.members[0].client();
@@ -166,13 +166,13 @@ async fn a_lease_survives_the_death_of_all_members_and_still_expires() -> Result
     for member in &mut cluster.members {
         member.kill()?;
     }
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let client = cluster.members[1].client();
     let early = client.get("short").await?;
     if granted.elapsed() < Duration::from_secs(TTL_S.unsigned_abs()) {
         ensure!(early.kvs.len() == 1, "the key went before its lease could expire");
     }
-    wait::eventually("the lease expires", START_LIMIT, || async {
+    wait::eventually("the lease expires", START_TIMEOUT, || async {
         ensure!(client.get("short").await?.kvs.is_empty(), "still there");
         Ok(())
     })
@@ -183,12 +183,12 @@ async fn a_lease_survives_the_death_of_all_members_and_still_expires() -> Result
     ensure!(client.get("forever").await?.kvs.len() == 1, "a key without lease went too");
     ensure!(time_to_live(&client, lease).await?.ttl == -1, "the lease is still known");
     let revision = client.revision().await?;
-    cluster.agree_at(revision).await?;
+    cluster.wait_consistent(revision).await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_alive_lease_outlives_its_leader() -> Result<()> {
+async fn renewed_lease_survives_leader_failure() -> Result<()> {
     const TTL_S: i64 = 4;
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let leader = cluster.leader().await?;
@@ -200,8 +200,12 @@ async fn a_kept_alive_lease_outlives_its_leader() -> Result<()> {
     let mut renewals = 0;
     while start.elapsed() < Duration::from_secs(3 * TTL_S.unsigned_abs()) {
         renewals += usize::from(keep_alive(&client, lease).await.is_ok_and(|ttl| ttl > 0));
-        if let Ok(answer) = client.get("kept").await {
-            ensure!(answer.kvs.len() == 1, "gone after {:?}, {renewals} renewals", start.elapsed());
+        if let Ok(response) = client.get("kept").await {
+            ensure!(
+                response.kvs.len() == 1,
+                "gone after {:?}, {renewals} renewals",
+                start.elapsed()
+            );
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
@@ -211,7 +215,7 @@ async fn a_kept_alive_lease_outlives_its_leader() -> Result<()> {
 
 /// A new leader gives leases more time, as nobody could renew them meanwhile: not those made since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_made_just_after_an_election_has_its_time_and_no_more() -> Result<()> {
+async fn lease_granted_after_election_is_not_extended() -> Result<()> {
     const TTL_S: u64 = 5;
     let mut cluster =
         Cluster::start(Options::candidate(3)?.flag("--election-timeout=3000")).await?;
@@ -222,7 +226,7 @@ async fn a_lease_made_just_after_an_election_has_its_time_and_no_more() -> Resul
     let lease = grant(&client, TTL_S.cast_signed()).await?;
     let granted = Instant::now();
     put_with_lease(&client, "short", lease).await?;
-    wait::eventually("the lease expires", START_LIMIT, || async {
+    wait::eventually("the lease expires", START_TIMEOUT, || async {
         ensure!(client.get("short").await?.kvs.is_empty(), "still there");
         Ok(())
     })
@@ -230,13 +234,13 @@ async fn a_lease_made_just_after_an_election_has_its_time_and_no_more() -> Resul
     let age = granted.elapsed();
     eprintln!("lease: {TTL_S} s of a new term took {age:?}");
     // Expired leases are looked for every half a second. With the time that older ones get it would be 8 s.
-    let usual = Duration::from_millis(4_500)..Duration::from_millis(7_500);
-    ensure!(usual.contains(&age), "{age:?}");
+    let expected = Duration::from_millis(4_500)..Duration::from_millis(7_500);
+    ensure!(expected.contains(&age), "{age:?}");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_at_another_member_without_a_gap() -> Result<()> {
+async fn watch_resumes_on_another_member_without_gaps() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let first = cluster.members[0].client().revision().await?;
     let urls: Vec<String> = cluster.members.iter().map(Member::client_url).collect();
@@ -249,7 +253,7 @@ async fn a_watch_goes_on_at_another_member_without_a_gap() -> Result<()> {
             // Without a leader for a moment the write may fail; then it is simply not expected.
             drop(client.put(format!("w/{number}"), format!("{round}/{number}")).await);
         }
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
     }
     let client = cluster.members[0].client();
     let last = client.revision().await?;
@@ -263,11 +267,11 @@ async fn a_watch_goes_on_at_another_member_without_a_gap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_member_stops_on_sigterm_while_clients_are_busy() -> Result<()> {
+async fn single_member_stops_on_sigterm_under_load() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
-    let _watch = client.watch_everything(0).await?;
-    let busy = tokio::spawn({
+    let _watch = client.watch_all(0).await?;
+    let writer = tokio::spawn({
         let client = client.clone();
         async move {
             let mut acknowledged = 0_u64;
@@ -277,16 +281,16 @@ async fn a_single_member_stops_on_sigterm_while_clients_are_busy() -> Result<()>
             acknowledged
         }
     });
-    wait::eventually("writes go through", START_LIMIT, || async {
+    wait::eventually("writes go through", START_TIMEOUT, || async {
         ensure!(!client.get("busy").await?.kvs.is_empty(), "no write yet");
         Ok(())
     })
     .await?;
     cluster.members[0].stop()?;
-    let acknowledged = busy.await?;
-    cluster.restart_missing().await?;
-    let answer = cluster.members[0].client().get("busy").await?;
-    let value = answer.kvs.first().context("the key is there")?.value.clone();
+    let acknowledged = writer.await?;
+    cluster.start_stopped().await?;
+    let response = cluster.members[0].client().get("busy").await?;
+    let value = response.kvs.first().context("the key is there")?.value.clone();
     let value: u64 = String::from_utf8_lossy(&value).parse()?;
     // The last write may have happened without its answer.
     ensure!((acknowledged..=acknowledged + 1).contains(&value), "{value}, not {acknowledged}");
@@ -320,7 +324,7 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64> {
     let call = async {
         let mut lease = client.lease();
         let mut stream = lease.lease_keep_alive(requests).await?.into_inner();
-        stream.message().await?.context("no answer").map(|answer| answer.ttl)
+        stream.message().await?.context("no answer").map(|response| response.ttl)
     };
     tokio::time::timeout(Duration::from_secs(2), call).await?
 }

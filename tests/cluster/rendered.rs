@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::centers::planning::{deploy, manifest::Manifest};
 
-use crate::support::{cluster::START_LIMIT, port::Port, wait::eventually_blocking};
+use crate::support::{cluster::START_TIMEOUT, port::Port, wait::eventually_blocking};
 
 /// A running member. Dropping it kills the process and adds its log to the test output.
 struct Server {
@@ -94,10 +94,10 @@ fn render_and_start(text: &str) -> Result<()> {
         command.envs(env.lines().filter_map(|line| line.split_once('=')));
         command
     };
-    eventually_blocking("a put", START_LIMIT, || run(&mut ctl("ctl put key value")))?;
+    eventually_blocking("a put", START_TIMEOUT, || run(&mut ctl("ctl put key value")))?;
     for (_, member) in manifest.members() {
         let endpoint = deploy::client_url(&manifest, member);
-        eventually_blocking(&endpoint, START_LIMIT, || {
+        eventually_blocking(&endpoint, START_TIMEOUT, || {
             let output =
                 run(ctl("ctl get key --consistency=s").env("ETCDCTL_ENDPOINTS", &endpoint))?;
             ensure!(output == "key\nvalue\n", "unexpected output {output:?}");

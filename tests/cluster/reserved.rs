@@ -11,11 +11,11 @@ use tripod::etcd::proto::{
 };
 
 use crate::{
-    auth::{ROOT_PASSWORD, enable, login, with},
+    auth::{ROOT_PASSWORD, enable, login, with_token},
     clients::run,
     support::{
         client::{Client, open_ended},
-        cluster::{Cluster, Options, START_LIMIT},
+        cluster::{Cluster, Options, START_TIMEOUT},
         port::Port,
         tls::Certificates,
         wait,
@@ -24,13 +24,13 @@ use crate::{
 };
 
 /// An object that every cluster has from its first moment; tests need no secret of their own.
-const AUTHORITY: &str = "/registry/tripod.io/authority";
+const CA_KEY: &str = "/registry/tripod.io/authority";
 const PODS: &str = "/registry/pods/";
 
-fn refused<T>(outcome: Result<T, Status>, what: &str) -> Result<()> {
-    let status = outcome.err().with_context(|| format!("{what} was allowed"))?;
-    ensure!(status.code() == Code::PermissionDenied, "{what}: {status}");
-    ensure!(status.message().contains("kubectl"), "{what} does not say what to do: {status}");
+fn ensure_denied<T>(outcome: Result<T, Status>, operation: &str) -> Result<()> {
+    let status = outcome.err().with_context(|| format!("{operation} was allowed"))?;
+    ensure!(status.code() == Code::PermissionDenied, "{operation}: {status}");
+    ensure!(status.message().contains("kubectl"), "{operation} does not say what to do: {status}");
     Ok(())
 }
 
@@ -42,7 +42,7 @@ fn range(key: &str, end: &str) -> pb::RangeRequest {
     }
 }
 
-async fn one_member(flags: Vec<String>) -> Result<(Cluster, Port)> {
+async fn start_member(flags: Vec<String>) -> Result<(Cluster, Port)> {
     let port = Port::claim()?;
     let mut options =
         Options::candidate(1)?.flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
@@ -58,61 +58,64 @@ async fn watch(client: &Client, key: &str, end: &str) -> Result<pb::WatchRespons
         ..Default::default()
     };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut answers = client.watch_service().watch(open_ended(vec![request])).await?.into_inner();
-    answers.message().await?.context("the stream ended")
+    let mut responses = client.watch_service().watch(open_ended(vec![request])).await?.into_inner();
+    responses.message().await?.context("the stream ended")
 }
 
-async fn strangers_touch_nothing(client: &Client) -> Result<()> {
-    wait::eventually("the authority is there", START_LIMIT, || async {
-        let count = pb::RangeRequest { count_only: true, ..range(AUTHORITY, "") };
+async fn check_anonymous_access(client: &Client) -> Result<()> {
+    wait::eventually("the authority is there", START_TIMEOUT, || async {
+        let count = pb::RangeRequest { count_only: true, ..range(CA_KEY, "") };
         ensure!(client.kv().range(count).await?.into_inner().count == 1);
         Ok(())
     })
     .await?;
     client.put("mine", "1").await?;
     client.kv().range(range(PODS, "/registry/pods0")).await?;
-    refused(client.get(AUTHORITY).await, "reading the authority")?;
-    refused(client.kv().range(range("\0", "\0")).await, "reading everything")?;
-    refused(client.put("/registry/pods/default/a", "{}").await, "writing a pod")?;
-    refused(client.delete("/registry/namespaces/default").await, "deleting a namespace")?;
+    ensure_denied(client.get(CA_KEY).await, "reading the authority")?;
+    ensure_denied(client.kv().range(range("\0", "\0")).await, "reading everything")?;
+    ensure_denied(client.put("/registry/pods/default/a", "{}").await, "writing a pod")?;
+    ensure_denied(client.delete("/registry/namespaces/default").await, "deleting a namespace")?;
     let put = pb::PutRequest { key: "/registry/a".into(), ..Default::default() };
     let success = vec![pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
-    refused(
+    ensure_denied(
         client.kv().txn(pb::TxnRequest { success, ..Default::default() }).await,
         "a transaction that writes",
     )?;
-    refused(client.maintenance().snapshot(pb::SnapshotRequest::default()).await, "a snapshot")?;
+    ensure_denied(
+        client.maintenance().snapshot(pb::SnapshotRequest::default()).await,
+        "a snapshot",
+    )?;
     let all = watch(client, "\0", "\0").await?;
     ensure!(
         all.canceled && all.cancel_reason.contains("permission denied"),
         "watching everything: {all:?}"
     );
-    ensure!(!watch(client, PODS, "/registry/pods0").await?.canceled, "pods may be watched");
+    ensure!(!watch(client, PODS, "/registry/pods0").await?.canceled, "pod watch was denied");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_see_no_secret_and_write_no_object_and_root_may() -> Result<()> {
-    let (cluster, _port) = one_member(vec!["--bcrypt-cost=4".to_owned()]).await?;
+async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
+    let (cluster, _port) = start_member(vec!["--bcrypt-cost=4".to_owned()]).await?;
     let client = cluster.members[0].client();
-    strangers_touch_nothing(&client).await?;
+    check_anonymous_access(&client).await?;
     let mut http = cluster.members[0].http();
     let statuses = tokio::task::spawn_blocking(move || -> Result<_> {
         // "/registry/a" in base64.
         let json = http.post("/v3/kv/put", &json!({ "key": "L3JlZ2lzdHJ5L2E=" }))?.status;
-        Ok((json, http.get(&format!("/kv/{AUTHORITY}"))?.status, http.get("/kv/mine")?.status))
+        Ok((json, http.get(&format!("/kv/{CA_KEY}"))?.status, http.get("/kv/mine")?.status))
     });
     ensure!(statuses.await?? == (403, 403, 200), "the same over HTTP");
     enable(&client).await?;
     let token = login(&client, "root", ROOT_PASSWORD).await?;
-    let found = client.kv().range(with(&token, range(AUTHORITY, ""))).await?.into_inner();
+    let found = client.kv().range(with_token(&token, range(CA_KEY, ""))).await?.into_inner();
     ensure!(found.kvs.len() == 1, "root sees it");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_shows_a_certificate_may_copy_everything() -> Result<()> {
-    let certificates = Certificates::make()?;
+async fn client_certificate_allows_full_backup() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let port = Port::claim()?;
     let mut options =
         Options::candidate(1)?.flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
@@ -121,7 +124,7 @@ async fn who_shows_a_certificate_may_copy_everything() -> Result<()> {
     let cluster = Cluster::start(options).await?;
     let url = cluster.members[0].client_url();
     let printed = tokio::task::spawn_blocking(move || {
-        let ours = |arguments: &[&str]| {
+        let ctl = |arguments: &[&str]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
             command
                 .arg("ctl")
@@ -129,11 +132,11 @@ async fn who_shows_a_certificate_may_copy_everything() -> Result<()> {
                 .args(client_flags(&certificates, "eve"));
             run(command.args(arguments))
         };
-        let seen = ours(&["get", AUTHORITY, "--keys-only"])?;
+        let keys = ctl(&["get", CA_KEY, "--keys-only"])?;
         let dir = tempfile::tempdir()?;
-        ours(&["snapshot", "save", &dir.path().join("copy.db").display().to_string()])?;
-        anyhow::Ok(seen)
+        ctl(&["snapshot", "save", &dir.path().join("copy.db").display().to_string()])?;
+        anyhow::Ok(keys)
     });
-    ensure!(printed.await??.contains(AUTHORITY), "it is shown");
+    ensure!(printed.await??.contains(CA_KEY), "it is shown");
     cluster.close()
 }

@@ -15,7 +15,7 @@ use tripod::etcd::proto::{
 
 use crate::support::{
     client::{Client, open_ended},
-    cluster::{Cluster, Options, START_LIMIT},
+    cluster::{Cluster, Options, START_TIMEOUT},
     kube::Kube,
     port::Port,
     wait,
@@ -28,7 +28,7 @@ const UNAVAILABLE: usize = 5;
 /// Time after which the next leader must have changed a pod.
 const GAP_MAX: Duration = Duration::from_secs(3);
 /// For all pods to be replaced, on a busy machine.
-const ROLLOUT_MAX: Duration = Duration::from_secs(120);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const PODS: &str = "/registry/pods/default/";
 const PODS_END: &str = "/registry/pods/default0";
@@ -36,16 +36,16 @@ const PODS_END: &str = "/registry/pods/default0";
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Killed,
-    Frozen,
+    Paused,
 }
 
-struct Lab {
+struct Fixture {
     cluster: Cluster,
     ports: Vec<Port>,
     kube: Kube,
 }
 
-impl Lab {
+impl Fixture {
     async fn start() -> Result<Self> {
         let mut cluster = Cluster::prepare(Options::candidate(3)?.flag("--sim-nodes=10"))?;
         let mut ports = Vec::new();
@@ -55,22 +55,23 @@ impl Lab {
             ports.push(port);
             member.start()?;
         }
-        cluster.healthy().await?;
+        cluster.wait_healthy().await?;
         let dir = &cluster.members[0].data_dir;
         let kube =
-            wait::eventually("a kubeconfig", START_LIMIT, || async { Kube::of(dir) }).await?;
+            wait::eventually("a kubeconfig", START_TIMEOUT, || async { Kube::from_data_dir(dir) })
+                .await?;
         Ok(Self { cluster, ports, kube })
     }
 
     /// Asks a member's API server until it answers well.
     async fn call(&self, member: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
         let port = self.ports[member].number;
-        wait::eventually(path, START_LIMIT, || self.kube.call(port, method, path, body)).await
+        wait::eventually(path, START_TIMEOUT, || self.kube.call(port, method, path, body)).await
     }
 
     /// Waits until so many pods of the present template can be used.
-    async fn wait_for(&self, member: usize, wanted: usize) -> Result<()> {
-        wait::eventually("pods of the new template", ROLLOUT_MAX, || async {
+    async fn wait_for(&self, member: usize, expected: usize) -> Result<()> {
+        wait::eventually("pods of the new template", ROLLOUT_TIMEOUT, || async {
             let path = format!("{DEPLOYMENTS}/web");
             let found =
                 self.kube.call(self.ports[member].number, "GET", &path, &Value::Null).await?;
@@ -83,10 +84,10 @@ impl Lab {
                 status[field].as_u64().and_then(|number| usize::try_from(number).ok()).unwrap_or(0)
             };
             ensure!(
-                number("updatedReplicas").min(number("availableReplicas")) >= wanted,
+                number("updatedReplicas").min(number("availableReplicas")) >= expected,
                 "{status}"
             );
-            ensure!(wanted < REPLICAS || number("replicas") == REPLICAS, "{status}");
+            ensure!(expected < REPLICAS || number("replicas") == REPLICAS, "{status}");
             Ok(())
         })
         .await
@@ -119,46 +120,46 @@ async fn watch_pods(client: &Client, start_revision: i64) -> Result<Streaming<pb
 }
 
 /// How long it takes until a member sees the next change of a pod.
-async fn gap(client: &Client) -> Result<Duration> {
-    let began = Instant::now();
+async fn time_to_next_pod_change(client: &Client) -> Result<Duration> {
+    let started = Instant::now();
     let mut events = watch_pods(client, 0).await?;
     while events.message().await?.context("the watch ended")?.events.is_empty() {}
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 /// A pod as far as it is counted: it stays, and it is ready.
-fn counts(pod: &[u8]) -> Result<(bool, bool)> {
+fn pod_state(pod: &[u8]) -> Result<(bool, bool)> {
     let pod: Value = serde_json::from_slice(pod)?;
-    let stays = pod["metadata"]["deletionTimestamp"].is_null();
+    let is_active = pod["metadata"]["deletionTimestamp"].is_null();
     let conditions = pod["status"]["conditions"].as_array();
     let ready = conditions
         .into_iter()
         .flatten()
-        .any(|one| one["type"] == "Ready" && one["status"] == "True");
-    Ok((stays, stays && ready))
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    Ok((is_active, is_active && ready))
 }
 
 /// Goes through the history of the pods from `first` on, revision by revision.
 async fn replay(client: &Client, first: i64) -> Result<()> {
-    let at = pb::RangeRequest {
+    let initial = pb::RangeRequest {
         key: PODS.into(),
         range_end: PODS_END.into(),
         revision: first,
         ..Default::default()
     };
-    let start = client.kv().range(at).await?.into_inner();
+    let start = client.kv().range(initial).await?.into_inner();
     let mut pods = BTreeMap::new();
     for kv in start.kvs {
-        pods.insert(kv.key, counts(&kv.value)?);
+        pods.insert(kv.key, pod_state(&kv.value)?);
     }
     ensure!(pods.len() == REPLICAS, "it begins with {} pods", pods.len());
     let last = client.revision().await?;
     // A mark behind all that is to be seen.
-    let now =
+    let latest =
         pb::RangeRequest { key: PODS.into(), range_end: PODS_END.into(), ..Default::default() };
     let end = client
         .kv()
-        .range(now)
+        .range(latest)
         .await?
         .into_inner()
         .kvs
@@ -166,39 +167,39 @@ async fn replay(client: &Client, first: i64) -> Result<()> {
         .map(|kv| kv.mod_revision)
         .max()
         .unwrap_or(last);
-    let (mut events, mut seen) = (watch_pods(client, first + 1).await?, first);
-    while seen < end {
+    let (mut events, mut revision) = (watch_pods(client, first + 1).await?, first);
+    while revision < end {
         let message = events.message().await?.context("the watch ended")?;
         ensure!(!message.canceled, "the watch was cancelled: {message:?}");
         for event in &message.events {
             let kv = event.kv.as_ref().context("an event is of a key")?;
             if event.r#type == EventType::Put as i32 {
-                pods.insert(kv.key.clone(), counts(&kv.value)?);
+                pods.insert(kv.key.clone(), pod_state(&kv.value)?);
             } else {
                 pods.remove(&kv.key);
             }
-            seen = kv.mod_revision;
-            let stay = pods.values().filter(|(stays, _)| *stays).count();
+            revision = kv.mod_revision;
+            let active = pods.values().filter(|(is_active, _)| *is_active).count();
             let ready = pods.values().filter(|(_, ready)| *ready).count();
-            ensure!(stay <= REPLICAS + SURGE, "{stay} pods at revision {seen}");
-            ensure!(ready >= REPLICAS - UNAVAILABLE, "{ready} are ready at revision {seen}");
+            ensure!(active <= REPLICAS + SURGE, "{active} pods at revision {revision}");
+            ensure!(ready >= REPLICAS - UNAVAILABLE, "{ready} are ready at revision {revision}");
         }
     }
     Ok(())
 }
 
 async fn survives(fault: Fault) -> Result<()> {
-    let mut lab = Lab::start().await?;
-    lab.call(0, "GET", "/api/v1/namespaces/default", &Value::Null).await?;
-    lab.call(0, "POST", DEPLOYMENTS, &deployment()).await?;
-    lab.wait_for(0, REPLICAS).await?;
-    let first = lab.cluster.members[0].client().revision().await?;
+    let mut fixture = Fixture::start().await?;
+    fixture.call(0, "GET", "/api/v1/namespaces/default", &Value::Null).await?;
+    fixture.call(0, "POST", DEPLOYMENTS, &deployment()).await?;
+    fixture.wait_for(0, REPLICAS).await?;
+    let first = fixture.cluster.members[0].client().revision().await?;
     let change = json!({ "spec": { "template": { "spec": { "containers": [{ "name": "c", "image": "web:2" }] } } } });
-    lab.call(0, "PATCH", &format!("{DEPLOYMENTS}/web"), &change).await?;
-    wait::eventually("some pods are replaced", ROLLOUT_MAX, || async {
-        let list = lab
+    fixture.call(0, "PATCH", &format!("{DEPLOYMENTS}/web"), &change).await?;
+    wait::eventually("some pods are replaced", ROLLOUT_TIMEOUT, || async {
+        let list = fixture
             .kube
-            .call(lab.ports[0].number, "GET", "/api/v1/namespaces/default/pods", &Value::Null)
+            .call(fixture.ports[0].number, "GET", "/api/v1/namespaces/default/pods", &Value::Null)
             .await?;
         let is_new = |pod: &&Value| {
             pod["spec"]["containers"][0]["image"] == "web:2" && pod["status"]["phase"] == "Running"
@@ -207,30 +208,31 @@ async fn survives(fault: Fault) -> Result<()> {
         Ok(())
     })
     .await?;
-    let leader = lab.cluster.leader().await?;
+    let leader = fixture.cluster.leader().await?;
     let other = (leader + 1) % 3;
     match fault {
-        Fault::Killed => lab.cluster.members[leader].kill()?,
-        Fault::Frozen => lab.cluster.members[leader].pause()?,
+        Fault::Killed => fixture.cluster.members[leader].kill()?,
+        Fault::Paused => fixture.cluster.members[leader].pause()?,
     }
-    let client = Client::with_limit(&lab.cluster.members[other].client_url(), ROLLOUT_MAX);
-    let gap = gap(&client).await?;
-    if matches!(fault, Fault::Frozen) {
+    let client =
+        Client::with_timeout(&fixture.cluster.members[other].client_url(), ROLLOUT_TIMEOUT);
+    let gap = time_to_next_pod_change(&client).await?;
+    if matches!(fault, Fault::Paused) {
         tokio::time::sleep(Duration::from_secs(10).saturating_sub(gap)).await;
-        lab.cluster.members[leader].resume()?;
+        fixture.cluster.members[leader].resume()?;
     }
-    lab.wait_for(other, REPLICAS).await?;
+    fixture.wait_for(other, REPLICAS).await?;
     replay(&client, first).await?;
     ensure!(gap < GAP_MAX, "after {fault:?} nothing happened for {gap:?}");
-    lab.cluster.close()
+    fixture.cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_goes_on_when_the_leader_is_killed() -> Result<()> {
+async fn rollout_survives_leader_kill() -> Result<()> {
     survives(Fault::Killed).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_goes_on_while_the_leader_is_frozen_and_when_it_is_back() -> Result<()> {
-    survives(Fault::Frozen).await
+async fn rollout_survives_leader_pause_and_resume() -> Result<()> {
+    survives(Fault::Paused).await
 }

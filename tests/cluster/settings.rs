@@ -13,14 +13,14 @@ use crate::support::{
 };
 
 /// For the first automatic compaction, which comes after one second of history.
-const COMPACTION_LIMIT: Duration = Duration::from_secs(20);
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two reports to watchers that ask for them.
-const REPORT_INTERVAL: &str = "100ms";
+const PROGRESS_INTERVAL: &str = "100ms";
 /// For several such reports.
-const REPORTS_LIMIT: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_wrong_setting_ends_the_program_with_code_2_and_changes_nothing() -> Result<()> {
+fn invalid_setting_exits_with_code_2_without_side_effects() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
     let cases: [(&[&str], &str); 6] = [
@@ -31,41 +31,42 @@ fn a_wrong_setting_ends_the_program_with_code_2_and_changes_nothing() -> Result<
         (&["--initial-cluster=other=http://127.0.0.1:2380"], "initial-cluster"),
         (&["--config-file=/no/such/file"], "/no/such/file"),
     ];
-    for (flags, named) in cases {
+    for (flags, expected) in cases {
         let output = Command::new(env!("CARGO_BIN_EXE_tripod"))
             .args(["serve", "--data-dir"])
             .arg(&data)
             .args(flags)
             .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.code() == Some(2), "{flags:?}: {}: {said}", output.status);
-        ensure!(said.contains(named), "{flags:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.code() == Some(2), "{flags:?}: {}: {stderr}", output.status);
+        ensure!(stderr.contains(expected), "{flags:?}: {stderr}");
         ensure!(!data.exists(), "{flags:?} left data behind");
     }
     Ok(())
 }
 
 /// A transaction with `count` puts.
-async fn write_together(client: &Client, count: usize) -> Result<(), tonic::Status> {
-    let put = |at: usize| pb::PutRequest { key: format!("k{at}").into(), ..Default::default() };
+async fn txn_with_puts(client: &Client, count: usize) -> Result<(), tonic::Status> {
+    let put =
+        |index: usize| pb::PutRequest { key: format!("k{index}").into(), ..Default::default() };
     let operation =
-        |at| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(at))) };
+        |index| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(index))) };
     let success = (0..count).map(operation).collect();
     client.kv().txn(pb::TxnRequest { success, ..Default::default() }).await?;
     Ok(())
 }
 
 /// At most two operations a transaction.
-async fn two_operations_are_the_most(client: &Client) -> Result<()> {
-    write_together(client, 2).await?;
-    let refused = write_together(client, 3).await.expect_err("three operations");
+async fn check_txn_op_limit(client: &Client) -> Result<()> {
+    txn_with_puts(client, 2).await?;
+    let status = txn_with_puts(client, 3).await.expect_err("three operations");
     let text = "etcdserver: too many operations in txn request";
-    ensure!((refused.code(), refused.message()) == (Code::InvalidArgument, text), "{refused}");
+    ensure!((status.code(), status.message()) == (Code::InvalidArgument, text), "{status}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_does_what_its_configuration_file_says() -> Result<()> {
+async fn honors_config_file() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
     let member = &mut cluster.members[0];
@@ -89,36 +90,36 @@ async fn a_member_does_what_its_configuration_file_says() -> Result<()> {
         ),
     )?;
     member.add_flag(format!("--config-file={}", file.display()));
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     ensure!(data.join("member").is_dir(), "the data lies where the file says");
 
     let client = cluster.members[0].client();
     let members = client.cluster().member_list(pb::MemberListRequest::default()).await?;
     ensure!(members.into_inner().members[0].name == "filed");
-    two_operations_are_the_most(&client).await?;
-    wait::eventually("old revisions are forgotten", COMPACTION_LIMIT, || async {
+    check_txn_op_limit(&client).await?;
+    wait::eventually("old revisions are forgotten", COMPACTION_TIMEOUT, || async {
         client.put("k", "v").await?;
         let old = pb::RangeRequest { key: "k".into(), revision: 2, ..Default::default() };
         match client.kv().range(old).await {
             Err(status) if status.message().ends_with("has been compacted") => Ok(()),
-            answer => bail!("{answer:?}"),
+            response => bail!("{response:?}"),
         }
     })
     .await?;
     let log = cluster.members[0].log();
-    ensure!(!log.contains("ready to serve client requests"), "that is no error: {log}");
+    ensure!(!log.contains("ready to serve client requests"), "log level was ignored: {log}");
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_does_what_its_environment_says() -> Result<()> {
+async fn honors_environment_variables() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
     let member = &mut cluster.members[0];
     member.set_env("ETCD_MAX_TXN_OPS", "2");
-    member.set_env("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", REPORT_INTERVAL);
-    cluster.restart_missing().await?;
+    member.set_env("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", PROGRESS_INTERVAL);
+    cluster.start_stopped().await?;
     let client = cluster.members[0].client();
-    two_operations_are_the_most(&client).await?;
+    check_txn_op_limit(&client).await?;
 
     let watch = |watch_id, progress_notify| {
         let key = "quiet".into();
@@ -128,24 +129,24 @@ async fn a_member_does_what_its_environment_says() -> Result<()> {
         pb::WatchRequest { request_union: Some(union) }
     };
     let requests = open_ended(vec![watch(1, false), watch(2, true)]);
-    let mut answers = client.watch_service().watch(requests).await?.into_inner();
+    let mut responses = client.watch_service().watch(requests).await?.into_inner();
     let revision = client.revision().await?;
-    let reports = async {
-        let (mut created, mut reported) = (0, 0);
-        while reported < 3 {
-            let answer = answers.message().await?.context("the watch ended")?;
-            if answer.created {
+    let notifications = async {
+        let (mut created, mut notified) = (0, 0);
+        while notified < 3 {
+            let response = responses.message().await?.context("the watch ended")?;
+            if response.created {
                 created += 1;
                 continue;
             }
-            let at = answer.header.as_ref().map_or(0, |header| header.revision);
-            ensure!(answer.watch_id == 2, "only one has asked for reports: {answer:?}");
-            ensure!(answer.events.is_empty() && at == revision, "{answer:?}");
-            reported += 1;
+            let notified_revision = response.header.as_ref().map_or(0, |header| header.revision);
+            ensure!(response.watch_id == 2, "only one has asked for reports: {response:?}");
+            ensure!(response.events.is_empty() && notified_revision == revision, "{response:?}");
+            notified += 1;
         }
         ensure!(created == 2);
         Ok(())
     };
-    tokio::time::timeout(REPORTS_LIMIT, reports).await.context("no reports in time")??;
+    tokio::time::timeout(PROGRESS_TIMEOUT, notifications).await.context("no reports in time")??;
     cluster.close()
 }

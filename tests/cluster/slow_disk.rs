@@ -20,7 +20,7 @@ const DELAY: Duration = Duration::from_millis(300);
 /// Puts of which the quickest counts: the machine may hold up some, and only the disk all of them.
 const PUTS: usize = 4;
 /// Time for strace to follow every thread of a member.
-const FOLLOW_LIMIT: Duration = Duration::from_secs(10);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running member whose every sync begins late, until this is dropped.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct SlowDisk {
 }
 
 impl SlowDisk {
-    pub(crate) fn of(member: &Member, delay: Duration) -> Result<Self> {
+    pub(crate) fn attach(member: &Member, delay: Duration) -> Result<Self> {
         let pid = member.pid()?;
         let tracer = Command::new("strace")
             .args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e"])
@@ -38,7 +38,7 @@ impl SlowDisk {
             .spawn()
             .context("cannot run strace: run scripts/setup.sh")?;
         let slow = Self { tracer };
-        wait::eventually_blocking("strace follows every thread", FOLLOW_LIMIT, || {
+        wait::eventually_blocking("strace follows every thread", ATTACH_TIMEOUT, || {
             for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
                 let status = fs::read_to_string(thread?.path().join("status"))?;
                 ensure!(
@@ -63,48 +63,48 @@ impl Drop for SlowDisk {
 }
 
 /// The time of the quickest of a few puts.
-async fn quickest_put(client: &Client) -> Result<Duration> {
-    let mut quickest = Duration::MAX;
+async fn fastest_put(client: &Client) -> Result<Duration> {
+    let mut fastest = Duration::MAX;
     for number in 0..PUTS {
         let start = Instant::now();
         client.put(format!("slow/{number}"), "1").await?;
-        quickest = quickest.min(start.elapsed());
+        fastest = fastest.min(start.elapsed());
     }
-    Ok(quickest)
+    Ok(fastest)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_alone_answers_when_its_disk_has_the_write() -> Result<()> {
+async fn single_member_acknowledges_after_sync() -> Result<()> {
     // etcd 3.5.1, beside which Tripod is measured, does not wait: mended in 3.5.5 and 3.4.21.
     let servers = [
         ("the server under test", Options::candidate(1)?, true),
         ("etcd 3.4.23", Options::older_reference()?, true),
         ("etcd 3.5.1", Options::reference()?, false),
     ];
-    for (name, options, waits) in servers {
+    for (name, options, waits_for_sync) in servers {
         let cluster = Cluster::start(options).await?;
         let client = cluster.members[0].client();
         client.put("before", "1").await?;
-        let slow = SlowDisk::of(&cluster.members[0], DELAY)?;
-        let took = quickest_put(&client).await?;
+        let slow = SlowDisk::attach(&cluster.members[0], DELAY)?;
+        let elapsed = fastest_put(&client).await?;
         drop(slow);
-        eprintln!("slow disk: {name} answers a put after {took:?}, a sync takes over {DELAY:?}");
-        ensure!((took >= DELAY) == waits, "{name}: after {took:?}");
+        eprintln!("slow disk: {name} answers a put after {elapsed:?}, a sync takes over {DELAY:?}");
+        ensure!((elapsed >= DELAY) == waits_for_sync, "{name}: after {elapsed:?}");
         cluster.close()?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_answer_when_two_disks_have_the_write() -> Result<()> {
+async fn three_members_acknowledge_after_majority_sync() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?).await?;
     let leader = cluster.leader().await?;
     let client = cluster.members[leader].client();
     client.put("before", "1").await?;
-    let first = SlowDisk::of(&cluster.members[(leader + 1) % 3], DELAY)?;
-    let with_one = quickest_put(&client).await?;
-    let second = SlowDisk::of(&cluster.members[(leader + 2) % 3], DELAY)?;
-    let with_two = quickest_put(&client).await?;
+    let first = SlowDisk::attach(&cluster.members[(leader + 1) % 3], DELAY)?;
+    let with_one = fastest_put(&client).await?;
+    let second = SlowDisk::attach(&cluster.members[(leader + 2) % 3], DELAY)?;
+    let with_two = fastest_put(&client).await?;
     drop((first, second));
     eprintln!("slow disk: of three members one slow: {with_one:?}, two slow: {with_two:?}");
     ensure!(with_one < DELAY, "one slow disk holds up everybody: {with_one:?}");

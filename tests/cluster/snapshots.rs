@@ -17,9 +17,9 @@ use tempfile::TempDir;
 use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
+    binary::tool,
     client::Client,
-    cluster::{Cluster, Member, Options, START_LIMIT},
-    program::tool,
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
     random::{Random, seed},
     wait,
 };
@@ -33,32 +33,32 @@ fn tripod() -> PathBuf {
 }
 
 /// What a program printed on both outputs, whether it went well.
-fn output(program: &Path, args: &[&str]) -> Result<(bool, String)> {
-    let output = Command::new(program)
+fn try_run(binary: &Path, args: &[&str]) -> Result<(bool, String)> {
+    let output = Command::new(binary)
         .env("ETCDCTL_API", "3")
         .args(args)
         .output()
-        .with_context(|| format!("cannot run {}", program.display()))?;
+        .with_context(|| format!("cannot run {}", binary.display()))?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
 /// What a program printed on standard output; it must go well.
-fn run(program: &Path, args: &[&str]) -> Result<String> {
-    let output = Command::new(program).env("ETCDCTL_API", "3").args(args).output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{} {args:?}: {errors}", program.display());
+fn run(binary: &Path, args: &[&str]) -> Result<String> {
+    let output = Command::new(binary).env("ETCDCTL_API", "3").args(args).output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{} {args:?}: {stderr}", binary.display());
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The error of a command that must fail.
-fn refused(program: &Path, args: &[&str]) -> Result<String> {
-    let (went_well, text) = output(program, args)?;
-    ensure!(!went_well, "{args:?} went well: {text}");
+fn run_err(binary: &Path, args: &[&str]) -> Result<String> {
+    let (succeeded, text) = try_run(binary, args)?;
+    ensure!(!succeeded, "{args:?} went well: {text}");
     Ok(text)
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("paths of tests are UTF-8")
 }
 
@@ -66,27 +66,27 @@ fn text(path: &Path) -> &str {
 async fn fill(client: &Client, random: &mut Random, writes: usize) -> Result<()> {
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 5_000 };
     client.lease().lease_grant(grant).await?;
-    for at in 0..writes {
+    for index in 0..writes {
         let key = format!("key{}", random.below(writes / 4 + 1));
         if random.chance(15) {
             client.delete(key).await?;
         } else if random.chance(10) {
             let put = |key: String| pb::PutRequest {
                 key: key.into(),
-                value: vec![b'v'; at % 3000].into(),
+                value: vec![b'v'; index % 3000].into(),
                 lease: LEASE,
                 ..Default::default()
             };
             let op = |request| pb::RequestOp {
                 request: Some(pb::request_op::Request::RequestPut(request)),
             };
-            let other = format!("other{at}");
+            let other = format!("other{index}");
             let success = vec![op(put(key)), op(put(other))];
             client.kv().txn(pb::TxnRequest { success, ..Default::default() }).await?;
         } else {
-            client.put(key, format!("value {at}")).await?;
+            client.put(key, format!("value {index}")).await?;
         }
-        if at == writes / 3 {
+        if index == writes / 3 {
             let revision = client.revision().await?;
             let compact = pb::CompactionRequest { revision, physical: true };
             client.kv().compact(compact).await?;
@@ -102,22 +102,22 @@ type Pair = (Bytes, Bytes, i64, i64, i64);
 #[derive(Debug, PartialEq)]
 struct Contents {
     revision: i64,
-    at: Vec<(i64, u32, Vec<Pair>)>,
+    samples: Vec<(i64, u32, Vec<Pair>)>,
     leases: Vec<(i64, i64, Vec<Bytes>)>,
 }
 
 async fn contents(client: &Client) -> Result<Contents> {
     let revision = client.revision().await?;
     let compacted = client.hash_kv(0).await?.compact_revision;
-    let mut at = Vec::new();
+    let mut samples = Vec::new();
     let step = usize::try_from((revision - compacted) / 12).unwrap_or_default().max(1);
     for revision in (compacted + 1..=revision).rev().step_by(step) {
         let hash = client.hash_kv(revision).await?.hash;
-        let kvs = client.everything(revision).await?.kvs;
+        let kvs = client.range_all(revision).await?.kvs;
         let pair = |kv: tripod::etcd::proto::mvccpb::KeyValue| {
             (kv.key, kv.value, kv.create_revision, kv.version, kv.lease)
         };
-        at.push((revision, hash, kvs.into_iter().map(pair).collect()));
+        samples.push((revision, hash, kvs.into_iter().map(pair).collect()));
     }
     let mut leases = Vec::new();
     let ids = client.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
@@ -129,27 +129,27 @@ async fn contents(client: &Client) -> Result<Contents> {
         leases.push((id, lease.granted_ttl, keys));
     }
     leases.sort();
-    Ok(Contents { revision, at, leases })
+    Ok(Contents { revision, samples, leases })
 }
 
 /// Equal contents and, from the first revision on, equal events.
-async fn check_equal(have: &Client, want: &Contents, events: usize) -> Result<()> {
-    let found = contents(have).await?;
+async fn check_equal(client: &Client, want: &Contents, events: usize) -> Result<()> {
+    let found = contents(client).await?;
     ensure!(found.revision == want.revision, "{} is not {}", found.revision, want.revision);
-    for (found, want) in found.at.iter().zip(&want.at) {
+    for (found, want) in found.samples.iter().zip(&want.samples) {
         ensure!(found == want, "at revision {}: {found:?}\n is not {want:?}", want.0);
     }
     ensure!(found == *want, "{:?} is not {:?}", found.leases, want.leases);
-    let first = want.at.last().context("a revision")?.0;
-    let found = have.events(first, want.revision).await?.len();
+    let first = want.samples.last().context("a revision")?.0;
+    let found = client.events(first, want.revision).await?.len();
     ensure!(found == events, "{found} events since {first}, not {events}");
     Ok(())
 }
 
 /// Flags that name a member of a cluster that is not started yet.
-fn identity(cluster: &Cluster, member: &Member) -> Vec<String> {
+fn member_flags(cluster: &Cluster, member: &Member) -> Vec<String> {
     let all: Vec<String> =
-        cluster.members.iter().map(|one| format!("{}={}", one.name, one.peer_url())).collect();
+        cluster.members.iter().map(|peer| format!("{}={}", peer.name, peer.peer_url())).collect();
     vec![
         format!("--name={}", member.name),
         format!("--data-dir={}", member.data_dir.display()),
@@ -160,26 +160,26 @@ fn identity(cluster: &Cluster, member: &Member) -> Vec<String> {
 }
 
 /// Restores a file into every member of a cluster that is not started yet.
-fn restore(program: &Path, file: &Path, cluster: &Cluster, more: &[&str]) -> Result<()> {
+fn restore(binary: &Path, file: &Path, cluster: &Cluster, extra: &[&str]) -> Result<()> {
     for member in &cluster.members {
-        let flags = identity(cluster, member);
-        let mut args = vec!["snapshot", "restore", text(file)];
+        let flags = member_flags(cluster, member);
+        let mut args = vec!["snapshot", "restore", path_str(file)];
         args.extend(flags.iter().map(String::as_str));
-        args.extend(more);
-        run(program, &args)?;
+        args.extend(extra);
+        run(binary, &args)?;
     }
     Ok(())
 }
 
 async fn start(mut cluster: Cluster) -> Result<Cluster> {
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     Ok(cluster)
 }
 
 /// A filled store's file, saved by `program`, its contents and number of events.
-async fn saved(
+async fn save_snapshot(
     options: Options,
-    program: &Path,
+    binary: &Path,
     dir: &Path,
     writes: usize,
 ) -> Result<(PathBuf, Contents, usize)> {
@@ -189,28 +189,29 @@ async fn saved(
     let client = cluster.members[0].client();
     fill(&client, &mut Random::new(seed), writes).await?;
     let want = contents(&client).await?;
-    let events = client.events(want.at.last().context("a revision")?.0, want.revision).await?;
+    let events = client.events(want.samples.last().context("a revision")?.0, want.revision).await?;
     let file = dir.join("saved.db");
     let endpoint = format!("--endpoints={}", cluster.members[0].client_url());
-    run(program, &["snapshot", "save", text(&file), endpoint.as_str()])?;
+    run(binary, &["snapshot", "save", path_str(&file), endpoint.as_str()])?;
     cluster.close()?;
     Ok((file, want, events.len()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn real_etcd_goes_on_from_a_snapshot_of_ours() -> Result<()> {
+async fn etcd_restores_tripod_snapshot() -> Result<()> {
     let dir = TempDir::new()?;
     let etcdctl = tool("etcdctl")?;
-    let (file, want, events) = saved(Options::candidate(1)?, &etcdctl, dir.path(), 400).await?;
+    let (file, want, events) =
+        save_snapshot(Options::candidate(1)?, &etcdctl, dir.path(), 400).await?;
     let etcdutl = tool("etcdutl")?;
-    for form in ["simple", "json", "table", "fields"] {
-        let args = ["snapshot", "status", text(&file), "-w", form];
-        let (want, have) = (run(&etcdutl, &args)?, run(&tripod(), &args)?);
+    for format in ["simple", "json", "table", "fields"] {
+        let args = ["snapshot", "status", path_str(&file), "-w", format];
+        let (want, actual) = (run(&etcdutl, &args)?, run(&tripod(), &args)?);
         // Files of etcd 3.6, and ours, name the storage version; etcdutl 3.5 does not look for it.
-        ensure!(have.contains("3.6.0") || form == "fields", "{form}: {have}");
-        let have = have.replace(", 3.6.0", "").replace(r#","version":"3.6.0""#, "");
-        ensure!(want == have || form == "table", "{form}: {have} is not {want}");
-        ensure!(form != "simple" || want.contains(", "), "{want}");
+        ensure!(actual.contains("3.6.0") || format == "fields", "{format}: {actual}");
+        let actual = actual.replace(", 3.6.0", "").replace(r#","version":"3.6.0""#, "");
+        ensure!(want == actual || format == "table", "{format}: {actual} is not {want}");
+        ensure!(format != "simple" || want.contains(", "), "{want}");
     }
     let restored = Cluster::prepare(Options::reference()?)?;
     restore(&etcdutl, &file, &restored, &[])?;
@@ -220,22 +221,22 @@ async fn real_etcd_goes_on_from_a_snapshot_of_ours() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_go_on_from_a_snapshot_of_real_etcd() -> Result<()> {
-    three_members_go_on_from(Options::reference()?).await
+async fn restores_etcd_snapshot() -> Result<()> {
+    check_restore_from(Options::reference()?).await
 }
 
 /// Their records lack what later releases added.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_go_on_from_a_snapshot_of_an_older_etcd() -> Result<()> {
+async fn restores_older_etcd_snapshot() -> Result<()> {
     let older = Options::older_reference()?;
-    ensure!(older.program.dialect < (3, 6), "{:?} is not older", older.program);
-    three_members_go_on_from(older).await
+    ensure!(older.binary.etcd_version < (3, 6), "{:?} is not older", older.binary);
+    check_restore_from(older).await
 }
 
-async fn three_members_go_on_from(etcd: Options) -> Result<()> {
+async fn check_restore_from(etcd: Options) -> Result<()> {
     let dir = TempDir::new()?;
     let ctl = tripod();
-    let (file, want, events) = saved(etcd, &ctl, dir.path(), 400).await?;
+    let (file, want, events) = save_snapshot(etcd, &ctl, dir.path(), 400).await?;
     let cluster = Cluster::prepare(Options::candidate(3)?)?;
     restore(&ctl, &file, &cluster, &[])?;
     let mut cluster = start(cluster).await?;
@@ -244,79 +245,80 @@ async fn three_members_go_on_from(etcd: Options) -> Result<()> {
     }
     cluster.members[1].client().put("more", "x").await?;
     let revision = cluster.members[2].client().revision().await?;
-    cluster.agree_at(revision).await?;
+    cluster.wait_consistent(revision).await?;
     for member in &mut cluster.members {
         member.kill()?;
     }
-    cluster.restart_missing().await?;
-    cluster.agree_at(revision).await?;
+    cluster.start_stopped().await?;
+    cluster.wait_consistent(revision).await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_joins_a_restored_cluster_gets_what_was_restored() -> Result<()> {
+async fn new_member_receives_restored_data() -> Result<()> {
     let dir = TempDir::new()?;
-    let (file, want, events) = saved(Options::candidate(1)?, &tripod(), dir.path(), 100).await?;
+    let (file, want, events) =
+        save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 100).await?;
     let cluster = Cluster::prepare(Options::candidate(1)?)?;
     restore(&tripod(), &file, &cluster, &[])?;
     let mut cluster = start(cluster).await?;
-    let newcomer = cluster.newcomer()?;
+    let new_member = cluster.prepare_member()?;
     let request = pb::MemberAddRequest {
-        peer_ur_ls: vec![cluster.members[newcomer].peer_url()],
+        peer_ur_ls: vec![cluster.members[new_member].peer_url()],
         is_learner: false,
     };
     cluster.members[0].client().cluster().member_add(request).await?;
-    cluster.members[newcomer].start()?;
-    cluster.members[newcomer].healthy_within(START_LIMIT).await?;
-    check_equal(&cluster.members[newcomer].client(), &want, events).await?;
+    cluster.members[new_member].start()?;
+    cluster.members[new_member].wait_healthy(START_TIMEOUT).await?;
+    check_equal(&cluster.members[new_member].client(), &want, events).await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_not_restored_is_refused_by_those_that_were() -> Result<()> {
+async fn restored_cluster_rejects_unrestored_member() -> Result<()> {
     let dir = TempDir::new()?;
-    let (file, want, _) = saved(Options::candidate(1)?, &tripod(), dir.path(), 40).await?;
+    let (file, want, _) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 40).await?;
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
-    for at in [0, 1] {
-        let flags = identity(&cluster, &cluster.members[at]);
-        let mut args = vec!["snapshot", "restore", text(&file)];
+    for index in [0, 1] {
+        let flags = member_flags(&cluster, &cluster.members[index]);
+        let mut args = vec!["snapshot", "restore", path_str(&file)];
         args.extend(flags.iter().map(String::as_str));
         run(&tripod(), &args)?;
     }
     for member in &mut cluster.members {
         member.start()?;
     }
-    for at in [0, 1] {
-        cluster.members[at].healthy_within(START_LIMIT).await?;
+    for index in [0, 1] {
+        cluster.members[index].wait_healthy(START_TIMEOUT).await?;
     }
     let revision = cluster.members[0].client().put("more", "x").await?.header;
     ensure!(revision.is_some_and(|header| header.revision == want.revision + 1));
     let status = cluster.members[0].client().status().await?;
     ensure!(status.leader != 0);
-    let stranger = cluster.members[2].client();
-    wait::eventually("the stranger says that it has no part in this", START_LIMIT, || async {
+    let outsider = cluster.members[2].client();
+    wait::eventually("the stranger says that it has no part in this", START_TIMEOUT, || async {
         let log = cluster.members[2].log() + &cluster.members[0].log();
         ensure!(log.contains("WrongCluster"), "not yet");
         Ok(())
     })
     .await?;
-    ensure!(stranger.put("mine", "x").await.is_err(), "a member alone takes writes");
-    cluster.hush();
+    ensure!(outsider.put("mine", "x").await.is_err(), "a member alone takes writes");
+    cluster.suppress_logs();
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bumped_revision_makes_old_watches_start_over() -> Result<()> {
+async fn revision_bump_cancels_old_watches() -> Result<()> {
     let dir = TempDir::new()?;
-    let (file, want, _) = saved(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
+    let (file, want, _) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
     let cluster = Cluster::prepare(Options::candidate(1)?)?;
     restore(&tripod(), &file, &cluster, &["--bump-revision=1000", "--mark-compacted=true"])?;
     let cluster = start(cluster).await?;
     let client = cluster.members[0].client();
     ensure!(client.revision().await? == want.revision + 1000);
-    let pairs = client.everything(0).await?.kvs.len();
-    ensure!(pairs == want.at[0].2.len(), "{pairs} pairs");
-    let mut watch = client.watch_everything(want.revision).await?;
+    let pairs = client.range_all(0).await?.kvs.len();
+    ensure!(pairs == want.samples[0].2.len(), "{pairs} pairs");
+    let mut watch = client.watch_all(want.revision).await?;
     loop {
         let message = watch.message().await?.context("the watch ended without a word")?;
         if message.canceled {
@@ -328,9 +330,9 @@ async fn a_bumped_revision_makes_old_watches_start_over() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_and_orders_that_cannot_be_restored_say_what_to_do() -> Result<()> {
+async fn invalid_restore_fails_with_advice() -> Result<()> {
     let dir = TempDir::new()?;
-    let (file, ..) = saved(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
+    let (file, ..) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
     let good = fs::read(&file)?;
     let path = |name: &str| dir.path().join(name);
     fs::write(path("cut"), &good[..good.len() / 2])?;
@@ -353,43 +355,48 @@ async fn files_and_orders_that_cannot_be_restored_say_what_to_do() -> Result<()>
         ("saved.db", &["--bump-revision=5"], "--mark-compacted"),
         ("saved.db", &["--name=other"], "initial cluster"),
     ];
-    for (name, more, want) in cases {
+    for (name, extra, want) in cases {
         let (file, target) = (path(name), path("target"));
         let data = format!("--data-dir={}", target.display());
-        let mut args = vec!["snapshot", "restore", text(&file), data.as_str()];
-        args.extend(more);
-        let text = refused(&tripod(), &args)?;
-        ensure!(text.contains(want), "{name} {more:?} says {text:?}, no {want:?}");
+        let mut args = vec!["snapshot", "restore", path_str(&file), data.as_str()];
+        args.extend(extra);
+        let text = run_err(&tripod(), &args)?;
+        ensure!(text.contains(want), "{name} {extra:?} says {text:?}, no {want:?}");
         ensure!(!target.join("member").exists(), "{name} left a member behind");
     }
     let full = format!("--data-dir={}", path("full").display());
-    let said = refused(&tripod(), &["snapshot", "restore", text(&file), &full])?;
-    ensure!(said.contains("not empty"), "{said}");
+    let output = run_err(&tripod(), &["snapshot", "restore", path_str(&file), &full])?;
+    ensure!(output.contains("not empty"), "{output}");
     let bare = format!("--data-dir={}", path("target").display());
     let log = format!("--wal-dir={}", path("log").display());
     let restore = |name: &str| {
         let file = path(name);
         let flags = ["--skip-hash-check", &bare, &log];
-        output(&tripod(), &[&["snapshot", "restore", text(&file)][..], &flags].concat())
+        try_run(&tripod(), &[&["snapshot", "restore", path_str(&file)][..], &flags].concat())
     };
     // One that fails in the middle is no obstacle to the next.
     let mut torn = good.clone();
     torn[good.len() / 4..good.len() * 3 / 4].fill(0);
     fs::write(path("torn"), torn)?;
-    let (done, said) = restore("torn")?;
-    ensure!(!done, "{said}");
-    let (done, said) = restore("bare")?;
-    ensure!(done, "{said}");
-    ensure!(refused(&tripod(), &["snapshot", "status", text(&path("cut"))])?.contains("cut short"));
-    let nobody = ["--endpoints=127.0.0.1:1", "--dial-timeout=200ms"];
+    let (succeeded, output) = restore("torn")?;
+    ensure!(!succeeded, "{output}");
+    let (succeeded, output) = restore("bare")?;
+    ensure!(succeeded, "{output}");
+    ensure!(
+        run_err(&tripod(), &["snapshot", "status", path_str(&path("cut"))])?.contains("cut short")
+    );
+    let unreachable_flags = ["--endpoints=127.0.0.1:1", "--dial-timeout=200ms"];
     let target = path("never");
-    refused(&tripod(), &[&["snapshot", "save", text(&target)][..], &nobody].concat())?;
+    run_err(
+        &tripod(),
+        &[&["snapshot", "save", path_str(&target)][..], &unreachable_flags].concat(),
+    )?;
     ensure!(!target.exists() && !path("never.part").exists());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_under_load_is_the_state_of_one_revision() -> Result<()> {
+async fn snapshot_under_load_is_consistent() -> Result<()> {
     let dir = TempDir::new()?;
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
@@ -399,24 +406,24 @@ async fn a_snapshot_under_load_is_the_state_of_one_revision() -> Result<()> {
         .map(|writer| {
             let (client, stop) = (cluster.members[0].client(), stop.clone());
             tokio::spawn(async move {
-                let mut at = 0;
+                let mut index = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    client.put(format!("load{writer}/{}", at % 50), vec![7_u8; 2000]).await?;
-                    at += 1;
+                    client.put(format!("load{writer}/{}", index % 50), vec![7_u8; 2000]).await?;
+                    index += 1;
                 }
-                Ok::<_, anyhow::Error>(at)
+                Ok::<_, anyhow::Error>(index)
             })
         })
         .collect();
     let endpoint = format!("--endpoints={}", cluster.members[0].client_url());
     let etcdctl = tool("etcdctl")?;
     let mut files = Vec::new();
-    for at in 0..3 {
-        let file = dir.path().join(format!("{at}.db"));
+    for index in 0..3 {
+        let file = dir.path().join(format!("{index}.db"));
         let (etcdctl, endpoint) = (etcdctl.clone(), endpoint.clone());
         let target = file.clone();
         tokio::task::spawn_blocking(move || {
-            run(&etcdctl, &[endpoint.as_str(), "snapshot", "save", text(&target)])
+            run(&etcdctl, &[endpoint.as_str(), "snapshot", "save", path_str(&target)])
         })
         .await??;
         files.push(file);
@@ -426,25 +433,28 @@ async fn a_snapshot_under_load_is_the_state_of_one_revision() -> Result<()> {
         ensure!(writer.await?? > 0, "a writer wrote nothing");
     }
     for file in files {
-        let status = run(&tool("etcdutl")?, &["snapshot", "status", text(&file), "-w", "json"])?;
+        let status =
+            run(&tool("etcdutl")?, &["snapshot", "status", path_str(&file), "-w", "json"])?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
         let revision = status["revision"].as_i64().context("a revision")?;
         let restored = Cluster::prepare(Options::candidate(1)?)?;
         restore(&tripod(), &file, &restored, &[])?;
         let restored = start(restored).await?;
-        let have = restored.members[0].client();
-        ensure!(have.revision().await? == revision);
-        ensure!(have.hash_kv(revision).await?.hash == client.hash_kv(revision).await?.hash);
-        ensure!(have.everything(0).await?.kvs == client.everything(revision).await?.kvs);
+        let restored_client = restored.members[0].client();
+        ensure!(restored_client.revision().await? == revision);
+        ensure!(
+            restored_client.hash_kv(revision).await?.hash == client.hash_kv(revision).await?.hash
+        );
+        ensure!(restored_client.range_all(0).await?.kvs == client.range_all(revision).await?.kvs);
         restored.close()?;
     }
     cluster.close()
 }
 
 /// A process that ends with the test.
-struct Running(std::process::Child);
+struct ChildGuard(std::process::Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // Errors mean that it is gone already.
         drop(self.0.kill());
@@ -453,12 +463,12 @@ impl Drop for Running {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_follows_its_source_through_a_restart() -> Result<()> {
+async fn mirror_survives_source_restart() -> Result<()> {
     let mut source = Cluster::start(Options::candidate(1)?).await?;
     let target = Cluster::start(Options::reference()?).await?;
     let client = source.members[0].client();
-    for at in 0..300 {
-        client.put(format!("a/{at}"), format!("{at}")).await?;
+    for index in 0..300 {
+        client.put(format!("a/{index}"), format!("{index}")).await?;
     }
     client.put("b", "not mirrored").await?;
     let mirror = Command::new(tripod())
@@ -467,28 +477,28 @@ async fn a_mirror_follows_its_source_through_a_restart() -> Result<()> {
         .args(["make-mirror", "--prefix=a/", "--dest-prefix=copy/"])
         .arg(target.members[0].client_url())
         .spawn()?;
-    let _mirror = Running(mirror);
+    let _mirror = ChildGuard(mirror);
     let copy = target.members[0].client();
-    let arrived = async |key: &str, count: i64| {
-        let what = format!("{key} arrives");
-        wait::eventually(&what, START_LIMIT, || async {
+    let wait_for_count = async |key: &str, count: i64| {
+        let description = format!("{key} arrives");
+        wait::eventually(&description, START_TIMEOUT, || async {
             let found = copy.get(key.to_owned()).await?.count;
             ensure!(found == count, "{found} of {key}");
             Ok(())
         })
         .await
     };
-    arrived("copy/299", 1).await?;
+    wait_for_count("copy/299", 1).await?;
     client.delete("a/7").await?;
-    arrived("copy/7", 0).await?;
+    wait_for_count("copy/7", 0).await?;
     source.members[0].kill()?;
-    source.restart_missing().await?;
+    source.start_stopped().await?;
     let client = source.members[0].client();
     client.delete("a/8").await?;
     client.put("a/last", "x").await?;
-    arrived("copy/last", 1).await?;
-    arrived("copy/8", 0).await?;
-    let pairs = copy.everything(0).await?.kvs;
+    wait_for_count("copy/last", 1).await?;
+    wait_for_count("copy/8", 0).await?;
+    let pairs = copy.range_all(0).await?.kvs;
     ensure!(pairs.len() == 299, "{} pairs", pairs.len());
     ensure!(pairs.iter().all(|pair| pair.key.starts_with(b"copy/")));
     target.close()?;
@@ -505,30 +515,30 @@ fn peak_memory(pid: u32) -> Result<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "writes 600 MB; run it with --ignored after changes to snapshots"]
-async fn a_snapshot_of_200_mb_takes_little_memory() -> Result<()> {
+async fn large_snapshot_uses_bounded_memory() -> Result<()> {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
-    for at in 0..4_000 {
+    for index in 0..4_000 {
         // Old versions: they are on disk only.
-        client.put(format!("k{}", at % 40), vec![b'x'; 50_000]).await?;
+        client.put(format!("k{}", index % 40), vec![b'x'; 50_000]).await?;
     }
     client.maintenance().defragment(pb::DefragmentRequest {}).await?;
     // A fresh process: its peak is not the writes'.
     cluster.members[0].stop()?;
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let pid = cluster.members[0].pid()?;
     let before = peak_memory(pid)?;
     let file = dir.path().join("large.db");
     let endpoint = format!("--endpoints={}", cluster.members[0].client_url());
-    run(&tripod(), &["snapshot", "save", text(&file), endpoint.as_str()])?;
+    run(&tripod(), &["snapshot", "save", path_str(&file), endpoint.as_str()])?;
     let after = peak_memory(pid)?;
     let client = cluster.members[0].client();
     let size = fs::metadata(&file)?.len();
     eprintln!("large: {size} bytes of file, peak memory {before} became {after}");
     ensure!(size > 200_000_000, "{size} bytes");
     ensure!(after - before < 48 << 20, "peak memory went from {before} to {after}");
-    let status = run(&tool("etcdutl")?, &["snapshot", "status", text(&file)])?;
+    let status = run(&tool("etcdutl")?, &["snapshot", "status", path_str(&file)])?;
     ensure!(status.contains("4001, "), "{status}");
     let restored = Cluster::prepare(Options::candidate(1)?)?;
     restore(&tripod(), &file, &restored, &[])?;
@@ -541,7 +551,7 @@ async fn a_snapshot_of_200_mb_takes_little_memory() -> Result<()> {
 }
 
 /// Root with a password, and authentication on.
-fn lock_up(endpoint: &str) -> Result<()> {
+fn enable_auth(endpoint: &str) -> Result<()> {
     let etcdctl = tool("etcdctl")?;
     for args in [
         &["user", "add", "root:secret"][..],
@@ -554,19 +564,19 @@ fn lock_up(endpoint: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_survive_both_ways_and_only_root_takes_snapshots() -> Result<()> {
+async fn snapshots_preserve_users_and_require_root() -> Result<()> {
     let dir = TempDir::new()?;
-    let (etcdctl, etcdutl, ours) = (tool("etcdctl")?, tool("etcdutl")?, tripod());
-    let ways = [
-        (Options::reference()?, &ours, Options::candidate(1)?),
+    let (etcdctl, etcdutl, tripod_binary) = (tool("etcdctl")?, tool("etcdutl")?, tripod());
+    let directions = [
+        (Options::reference()?, &tripod_binary, Options::candidate(1)?),
         (Options::candidate(1)?, &etcdutl, Options::reference()?),
     ];
-    for (at, (from, restorer, to)) in ways.into_iter().enumerate() {
+    for (index, (from, restorer, to)) in directions.into_iter().enumerate() {
         let source = Cluster::start(from).await?;
         source.members[0].client().put("key", "value").await?;
         let endpoint = format!("--endpoints={}", source.members[0].client_url());
-        lock_up(&endpoint)?;
-        if at == 1 {
+        enable_auth(&endpoint)?;
+        if index == 1 {
             // A backup must hold every name; etcd takes longer ones and cannot go on from its disk.
             let add = |length| {
                 let name = "n".repeat(length);
@@ -579,9 +589,9 @@ async fn users_survive_both_ways_and_only_root_takes_snapshots() -> Result<()> {
             ensure!(long.to_string().contains("request is too large"), "{long}");
             add(32 << 10)?;
         }
-        let file = dir.path().join(format!("{at}.db"));
-        let save = ["snapshot", "save", text(&file), endpoint.as_str()];
-        refused(&ours, &save)?;
+        let file = dir.path().join(format!("{index}.db"));
+        let save = ["snapshot", "save", path_str(&file), endpoint.as_str()];
+        run_err(&tripod_binary, &save)?;
         ensure!(!file.exists(), "somebody unknown got a snapshot");
         run(&etcdctl, &[&save[..], &["--user=root:secret"]].concat())?;
         source.close()?;
@@ -590,10 +600,10 @@ async fn users_survive_both_ways_and_only_root_takes_snapshots() -> Result<()> {
         let mut restored = start(restored).await?;
         let endpoint = format!("--endpoints={}", restored.members[0].client_url());
         let get = ["get", "key", "--print-value-only", endpoint.as_str()];
-        refused(&etcdctl, &get)?;
+        run_err(&etcdctl, &get)?;
         let value = run(&etcdctl, &[&get[..], &["--user=root:secret"]].concat())?;
         ensure!(value == "value\n", "{value}");
-        restored.hush();
+        restored.suppress_logs();
     }
     Ok(())
 }

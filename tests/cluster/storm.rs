@@ -15,14 +15,14 @@ use anyhow::{Context as _, Result, ensure};
 use crate::{
     chaos::{compact, verify},
     load::{Load, Watcher},
-    power::Powered,
+    power::DiskCluster,
     slow_disk::SlowDisk,
     support::{
         checker::Summary,
         cluster::Member,
-        lab::{self, Loss, Room},
-        power::{PowerDisk, may_skip},
-        random::{Random, number, seed},
+        lab::{self, NetNs, PacketLoss},
+        power::{PowerDisk, skip_without_root},
+        random::{Random, env_number, seed},
     },
 };
 
@@ -32,7 +32,7 @@ const SECONDS: u64 = 300;
 const ROUND: Duration = Duration::from_secs(20);
 /// Bounds of the time that a fault lasts, and of the calm before it, in ms.
 const FAULT_MS: (i64, i64) = (200, 6_000);
-const CALM_MS: (i64, i64) = (0, 4_000);
+const IDLE_MS: (i64, i64) = (0, 4_000);
 /// Tasks that read and write.
 const CLIENTS: usize = 8;
 
@@ -42,14 +42,14 @@ enum Fault {
     Killed,
     Paused,
     DiskHangs,
-    PowerCut,
+    PowerLoss,
 }
 
-const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Paused, Fault::DiskHangs, Fault::PowerCut];
-const LOSSES: [Loss; 3] = [Loss::Sent, Loss::Heard, Loss::All];
+const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Paused, Fault::DiskHangs, Fault::PowerLoss];
+const LOSSES: [PacketLoss; 3] = [PacketLoss::Egress, PacketLoss::Ingress, PacketLoss::All];
 
 /// How often each kind of fault struck.
-type Struck = BTreeMap<String, usize>;
+type FaultCounts = BTreeMap<String, usize>;
 
 /// Sleeps for a random time between two bounds in ms, though not beyond `end`; false once that has come.
 fn sleep(bounds: (i64, i64), end: Instant, random: &mut Random) -> bool {
@@ -64,11 +64,11 @@ fn process_faults(
     disk: &PowerDisk,
     end: Instant,
     mut random: Random,
-) -> Result<Struck> {
-    let mut struck = Struck::new();
-    while sleep(CALM_MS, end, &mut random) {
+) -> Result<FaultCounts> {
+    let mut counts = FaultCounts::new();
+    while sleep(IDLE_MS, end, &mut random) {
         let fault = *random.pick(&FAULTS);
-        *struck.entry(format!("{fault:?}")).or_default() += 1;
+        *counts.entry(format!("{fault:?}")).or_default() += 1;
         match fault {
             Fault::Killed => {
                 member.kill()?;
@@ -82,18 +82,18 @@ fn process_faults(
             Fault::DiskHangs => {
                 // Every sync takes longer than the fault does. A member that is just starting may make threads
                 // faster than strace follows them: then this fault is left out.
-                let slow = SlowDisk::of(member, 2 * ROUND);
+                let slow = SlowDisk::attach(member, 2 * ROUND);
                 if slow.is_ok() {
                     sleep(FAULT_MS, end, &mut random);
                 }
                 drop(slow);
             }
-            Fault::PowerCut => {
-                disk.cut()?;
+            Fault::PowerLoss => {
+                disk.power_off()?;
                 // The machine itself goes on for a moment, and must not tell anybody about its last writes.
                 sleep((0, 500), end, &mut random);
                 member.kill()?;
-                disk.bring_back()?;
+                disk.power_on()?;
                 sleep(FAULT_MS, end, &mut random);
             }
         }
@@ -102,39 +102,43 @@ fn process_faults(
         }
         member.check_running()?;
     }
-    Ok(struck)
+    Ok(counts)
 }
 
 /// One loss after another between a member and the others until `end`.
-fn network_faults(room: &Room, end: Instant, mut random: Random) -> Result<Struck> {
-    let mut struck = Struck::new();
-    while sleep(CALM_MS, end, &mut random) {
+fn network_faults(netns: &NetNs, end: Instant, mut random: Random) -> Result<FaultCounts> {
+    let mut counts = FaultCounts::new();
+    while sleep(IDLE_MS, end, &mut random) {
         let loss = *random.pick(&LOSSES);
-        *struck.entry(format!("Loses{loss:?}")).or_default() += 1;
-        room.lose(loss)?;
+        *counts.entry(format!("Loses{loss:?}")).or_default() += 1;
+        netns.drop_packets(loss)?;
         sleep(FAULT_MS, end, &mut random);
-        room.heal()?;
+        netns.heal()?;
     }
-    Ok(struck)
+    Ok(counts)
 }
 
 /// Troubles all members at once for a round; the network is well when this returns.
-fn trouble(powered: &mut Powered, random: &mut Random, struck: &mut Struck) -> Result<()> {
+fn run_round(
+    fixture: &mut DiskCluster,
+    random: &mut Random,
+    counts: &mut FaultCounts,
+) -> Result<()> {
     let end = Instant::now() + ROUND;
     thread::scope(|scope| {
-        let mut troubles = Vec::new();
-        for (member, disk) in powered.cluster.members.iter_mut().zip(&powered.disks) {
+        let mut injectors = Vec::new();
+        for (member, disk) in fixture.cluster.members.iter_mut().zip(&fixture.disks) {
             let (process, network) = (random.fork(), random.fork());
-            let room = member.room()?.clone();
-            troubles.push(scope.spawn(move || network_faults(&room, end, network)));
-            troubles.push(scope.spawn(move || {
+            let netns = member.netns()?.clone();
+            injectors.push(scope.spawn(move || network_faults(&netns, end, network)));
+            injectors.push(scope.spawn(move || {
                 let name = member.name.clone();
                 process_faults(member, disk, end, process).context(name)
             }));
         }
-        for one in troubles {
-            for (fault, times) in one.join().expect("no panic")? {
-                *struck.entry(fault).or_default() += times;
+        for injector in injectors {
+            for (fault, times) in injector.join().expect("no panic")? {
+                *counts.entry(fault).or_default() += times;
             }
         }
         Ok(())
@@ -142,36 +146,38 @@ fn trouble(powered: &mut Powered, random: &mut Random, struck: &mut Struck) -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_were_told_the_truth_whatever_faults_overlapped() -> Result<()> {
-    if may_skip("a power cut")? || !lab::enter()? {
+async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
+    if skip_without_root("a power cut")? || !lab::enter()? {
         return Ok(());
     }
-    let (seed, seconds) = (seed(), number("TRIPOD_STORM_SECONDS").unwrap_or(SECONDS));
+    let (seed, seconds) = (seed(), env_number("TRIPOD_STORM_SECONDS").unwrap_or(SECONDS));
     eprintln!("storm: TRIPOD_TEST_SEED={seed} TRIPOD_STORM_SECONDS={seconds}");
     let mut random = Random::new(seed);
-    let rooms = (0..3).map(|at| Ok(Room::make(at)?.into())).collect::<Result<Vec<_>>>()?;
-    let mut powered = Powered::start("xfs", 3, rooms).await?;
-    let urls: Vec<String> = powered.cluster.members.iter().map(Member::client_url).collect();
-    let first = powered.cluster.members[0].client().revision().await?;
+    let namespaces =
+        (0..3).map(|index| Ok(NetNs::create(index)?.into())).collect::<Result<Vec<_>>>()?;
+    let mut fixture = DiskCluster::start("xfs", 3, namespaces).await?;
+    let urls: Vec<String> = fixture.cluster.members.iter().map(Member::client_url).collect();
+    let first = fixture.cluster.members[0].client().revision().await?;
     let load = Load::start(urls.clone(), CLIENTS, &mut random);
     let watcher = Watcher::start(urls, first + 1);
-    let (mut changes, mut struck, mut summary) = (Vec::new(), Struck::new(), Summary::default());
+    let (mut changes, mut counts, mut summary) =
+        (Vec::new(), FaultCounts::new(), Summary::default());
     let mut slowest = Duration::ZERO;
     let end = Instant::now() + Duration::from_secs(seconds);
     for round in 1.. {
         let context = || format!("seed {seed}, round {round}");
-        let troubled =
-            tokio::task::block_in_place(|| trouble(&mut powered, &mut random, &mut struck));
-        troubled.with_context(context)?;
-        let well = Instant::now();
-        powered.cluster.restart_missing().await.with_context(context)?;
-        slowest = slowest.max(well.elapsed());
-        let guard = load.quiet().await;
-        let checked = verify(&powered.cluster, first, &mut changes, &load, &mut random).await;
+        let result =
+            tokio::task::block_in_place(|| run_round(&mut fixture, &mut random, &mut counts));
+        result.with_context(context)?;
+        let healed_at = Instant::now();
+        fixture.cluster.start_stopped().await.with_context(context)?;
+        slowest = slowest.max(healed_at.elapsed());
+        let guard = load.quiesce().await;
+        let checked = verify(&fixture.cluster, first, &mut changes, &load, &mut random).await;
         summary = checked.with_context(context)?;
         watcher.check(&changes).await.with_context(context)?;
         if random.chance(40) {
-            compact(&powered.cluster, &changes, &mut random).await.with_context(context)?;
+            compact(&fixture.cluster, &changes, &mut random).await.with_context(context)?;
         }
         drop(guard);
         eprintln!("storm: round {round}: {summary:?}");
@@ -180,8 +186,8 @@ async fn clients_were_told_the_truth_whatever_faults_overlapped() -> Result<()> 
         }
     }
     load.finish().await?;
-    eprintln!("storm: {struck:?}; all healthy at most {slowest:?} after the last fault of a round");
-    ensure!(struck.len() == FAULTS.len() + LOSSES.len(), "too short to prove anything: {struck:?}");
-    ensure!(summary.answered > 1_000, "too little load to prove anything: {summary:?}");
-    powered.cluster.close()
+    eprintln!("storm: {counts:?}; all healthy at most {slowest:?} after the last fault of a round");
+    ensure!(counts.len() == FAULTS.len() + LOSSES.len(), "too short to prove anything: {counts:?}");
+    ensure!(summary.completed > 1_000, "too little load to prove anything: {summary:?}");
+    fixture.cluster.close()
 }

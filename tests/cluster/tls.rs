@@ -8,8 +8,8 @@ use tripod::net::tls::{Connector, Settings, Trust};
 use crate::{
     clients::run,
     support::{
+        binary::tool,
         cluster::{Cluster, Options},
-        program::tool,
         tls::Certificates,
         wait,
     },
@@ -40,12 +40,12 @@ fn check_clients(cluster: &Cluster, ctl_flags: &[String], curl_flags: &[String])
             let printed = curl(&member.client_url(), version, curl_flags)?;
             ensure!(printed.ends_with(&format!(" 200 {number}")), "curl {version}: {printed}");
         }
-        let ours = run(Command::new(env!("CARGO_BIN_EXE_tripod"))
+        let value = run(Command::new(env!("CARGO_BIN_EXE_tripod"))
             .arg("ctl")
             .arg(format!("--endpoints={}", member.client_url()))
             .args(ctl_flags)
             .args(["get", "foo", "--print-value-only"]))?;
-        ensure!(ours == "bar\n", "tripod ctl get prints {ours:?}");
+        ensure!(value == "bar\n", "tripod ctl get prints {value:?}");
     }
     Ok(())
 }
@@ -53,13 +53,13 @@ fn check_clients(cluster: &Cluster, ctl_flags: &[String], curl_flags: &[String])
 pub(crate) fn client_flags(certificates: &Certificates, user: &str) -> Vec<String> {
     [("cacert", "ca".to_owned()), ("cert", user.to_owned()), ("key", format!("{user}-key"))]
         .iter()
-        .flat_map(|(flag, file)| [format!("--{flag}"), certificates.text(file)])
+        .flat_map(|(flag, file)| [format!("--{flag}"), certificates.path_string(file)])
         .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_with_mutual_tls_serve_etcdctl_and_curl() -> Result<()> {
-    let certificates = Certificates::make()?;
+    let certificates = Certificates::generate()?;
     let mut options = Options::candidate(3)?;
     options.tls = Some(certificates.connector(Some("root"))?);
     options.flags = certificates.flags();
@@ -68,11 +68,11 @@ async fn three_members_with_mutual_tls_serve_etcdctl_and_curl() -> Result<()> {
         let flags = client_flags(&certificates, "root");
         check_clients(&cluster, &flags, &flags)?;
         let url = cluster.members[0].client_url();
-        let bare = ["--cacert".to_owned(), certificates.text("ca")];
-        let refused = curl(&url, "--http1.1", &bare);
-        ensure!(refused.is_err(), "let in without a certificate: {refused:?}");
-        let said = cluster.members[0].log();
-        ensure!(said.contains("rejected connection on client endpoint"), "{said}");
+        let ca_only = ["--cacert".to_owned(), certificates.path_string("ca")];
+        let rejected = curl(&url, "--http1.1", &ca_only);
+        ensure!(rejected.is_err(), "let in without a certificate: {rejected:?}");
+        let log = cluster.members[0].log();
+        ensure!(log.contains("rejected connection on client endpoint"), "{log}");
         Ok(cluster)
     })
     .await??;
@@ -80,10 +80,10 @@ async fn three_members_with_mutual_tls_serve_etcdctl_and_curl() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_with_generated_certificates_keep_them_over_a_restart() -> Result<()> {
+async fn auto_tls_certificates_survive_restart() -> Result<()> {
     let mut options = Options::candidate(3)?.flag("--auto-tls").flag("--peer-auto-tls");
     let settings = Settings::default();
-    options.tls = Some(Arc::new(Connector::new(settings, Trust::Anyone)?));
+    options.tls = Some(Arc::new(Connector::new(settings, Trust::Insecure)?));
     let mut cluster = Cluster::start(options).await?;
     let files = |data: &Path| {
         ["client/cert.pem", "client/key.pem", "peer/cert.pem", "peer/key.pem"]
@@ -98,7 +98,7 @@ async fn three_members_with_generated_certificates_keep_them_over_a_restart() ->
         Ok(cluster)
     })
     .await??;
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     ensure!(files(&cluster.members[0].data_dir) == before, "a restart keeps them");
     cluster.close()
 }
@@ -106,27 +106,27 @@ async fn three_members_with_generated_certificates_keep_them_over_a_restart() ->
 /// Consul CVE-2021-37219: any certificate of the authority could speak Raft. Here a member dials
 /// with a user's certificate: the authority signed it, but it is for no member's host.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_of_the_authority_that_is_no_members_cannot_speak_raft() -> Result<()> {
-    let certificates = Certificates::make()?;
+async fn peer_port_rejects_non_member_certificate() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let mut options = Options::candidate(3)?;
     options.tls = Some(certificates.connector(Some("root"))?);
     options.flags = certificates.flags();
     let mut cluster = Cluster::prepare(options)?;
     let impostor = &mut cluster.members[2];
-    impostor.add_flag(format!("--peer-client-cert-file={}", certificates.text("eve")));
-    impostor.add_flag(format!("--peer-client-key-file={}", certificates.text("eve-key")));
+    impostor.add_flag(format!("--peer-client-cert-file={}", certificates.path_string("eve")));
+    impostor.add_flag(format!("--peer-client-key-file={}", certificates.path_string("eve-key")));
     for member in &mut cluster.members {
         member.start()?;
     }
-    let limit = crate::support::cluster::START_LIMIT;
+    let timeout = crate::support::cluster::START_TIMEOUT;
     for member in &mut cluster.members[..2] {
-        member.healthy_within(limit).await?;
+        member.wait_healthy(timeout).await?;
     }
-    wait::eventually("the impostor is refused", limit, || async {
-        let refused = cluster.members[..2]
+    wait::eventually("the impostor is refused", timeout, || async {
+        let rejected = cluster.members[..2]
             .iter()
             .any(|member| member.log().contains("is not for a host of the peer URLs"));
-        ensure!(refused, "nobody was refused");
+        ensure!(rejected, "nobody was refused");
         Ok(())
     })
     .await?;
@@ -136,13 +136,13 @@ async fn a_certificate_of_the_authority_that_is_no_members_cannot_speak_raft() -
 /// A member that joins asks who is there by the same certificates as it speaks Raft with, and is
 /// let in only with a certificate of a member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_over_mutual_tls_and_not_without_a_members_certificate() -> Result<()> {
-    let certificates = Certificates::make()?;
+async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let mut options = Options::candidate(3)?;
     options.tls = Some(certificates.connector(Some("root"))?);
     options.flags = certificates.flags();
     let mut cluster = Cluster::start(options).await?;
-    let index = cluster.newcomer()?;
+    let index = cluster.prepare_member()?;
     let (name, url) = (cluster.members[index].name.clone(), cluster.members[index].peer_url());
     let added = run(Command::new(env!("CARGO_BIN_EXE_tripod"))
         .arg("ctl")
@@ -153,18 +153,18 @@ async fn a_member_joins_over_mutual_tls_and_not_without_a_members_certificate() 
 
     // With a certificate of the authority that is for no member's host.
     let eve = [
-        format!("--peer-client-cert-file={}", certificates.text("eve")),
-        format!("--peer-client-key-file={}", certificates.text("eve-key")),
+        format!("--peer-client-cert-file={}", certificates.path_string("eve")),
+        format!("--peer-client-key-file={}", certificates.path_string("eve-key")),
     ];
     for flag in &eve {
         cluster.members[index].add_flag(flag.clone());
     }
-    let limit = crate::support::cluster::START_LIMIT;
+    let timeout = crate::support::cluster::START_TIMEOUT;
     cluster.members[index].start()?;
-    let status = cluster.members[index].exit_within(limit)?;
-    let said = cluster.members[index].log();
+    let status = cluster.members[index].wait_exit(timeout)?;
+    let log = cluster.members[index].log();
     ensure!(status.code() == Some(1), "it ended with {status}");
-    ensure!(said.contains("certificate is not for a host of the cluster"), "{said}");
+    ensure!(log.contains("certificate is not for a host of the cluster"), "{log}");
     ensure!(
         cluster.members.iter().any(|member| {
             member.log().contains("its certificate is not for a host of the peer URLs")
@@ -176,20 +176,20 @@ async fn a_member_joins_over_mutual_tls_and_not_without_a_members_certificate() 
     for flag in &eve {
         cluster.members[index].remove_flag(flag);
     }
-    let others = Certificates::make()?;
+    let other_ca = Certificates::generate()?;
     let foreign = [
-        format!("--peer-client-cert-file={}", others.text("member")),
-        format!("--peer-client-key-file={}", others.text("member-key")),
+        format!("--peer-client-cert-file={}", other_ca.path_string("member")),
+        format!("--peer-client-key-file={}", other_ca.path_string("member-key")),
     ];
     for flag in &foreign {
         cluster.members[index].add_flag(flag.clone());
     }
     cluster.members[index].start()?;
-    let status = cluster.members[index].exit_within(limit)?;
-    let said = cluster.members[index].log();
+    let status = cluster.members[index].wait_exit(timeout)?;
+    let log = cluster.members[index].log();
     ensure!(status.code() == Some(1), "it ended with {status}");
-    ensure!(said.contains("could not retrieve cluster information"), "{said}");
-    ensure!(said.contains("remote error: tls: error decrypting message"), "{said}");
+    ensure!(log.contains("could not retrieve cluster information"), "{log}");
+    ensure!(log.contains("remote error: tls: error decrypting message"), "{log}");
     ensure!(
         cluster
             .members
@@ -202,6 +202,6 @@ async fn a_member_joins_over_mutual_tls_and_not_without_a_members_certificate() 
         cluster.members[index].remove_flag(flag);
     }
     cluster.members[index].start()?;
-    cluster.healthy().await?;
+    cluster.wait_healthy().await?;
     cluster.close()
 }

@@ -7,10 +7,10 @@ use serde_json::Value;
 use tripod::etcd::proto::etcdserverpb as pb;
 
 use crate::support::{
-    cluster::{Cluster, Member, Options, START_LIMIT},
+    binary::repository,
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
     kube::Kube,
     port::Port,
-    program::repository,
     wait,
 };
 
@@ -53,7 +53,7 @@ async fn a_data_directory_written_by_1f5c269_opens() -> Result<()> {
     let status = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&dir).status()?;
     ensure!(status.success(), "tar: {status}");
     for _ in 0..2 {
-        cluster.restart_missing().await?;
+        cluster.start_stopped().await?;
         assert_fixture_contents(&cluster.members[0]).await?;
         cluster.members[0].stop()?;
     }
@@ -61,10 +61,10 @@ async fn a_data_directory_written_by_1f5c269_opens() -> Result<()> {
     // The orchestrator starts last because its writes change the hash.
     let port = Port::claim()?;
     cluster.members[0].add_flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let path = "/api/v1/namespaces/default/configmaps/fixture";
-    let config_map = wait::eventually(path, START_LIMIT, || async {
-        Kube::of(&dir)?.call(port.number, "GET", path, &Value::Null).await
+    let config_map = wait::eventually(path, START_TIMEOUT, || async {
+        Kube::from_data_dir(&dir)?.call(port.number, "GET", path, &Value::Null).await
     })
     .await?;
     assert_eq!(config_map["data"]["key"], "value");
@@ -80,7 +80,7 @@ async fn the_pre_release_storage_format_is_rejected() -> Result<()> {
     let dir = member.data_dir.join("member");
     fs::rename(dir.join("store"), dir.join("db"))?;
     member.start()?;
-    ensure!(!member.exit_within(START_LIMIT)?.success());
+    ensure!(!member.wait_exit(START_TIMEOUT)?.success());
     ensure!(member.log().contains("unsupported pre-release storage format"));
     ensure!(dir.join("db").exists() && !dir.join("store").exists(), "the directory was modified");
     cluster.close()

@@ -13,15 +13,15 @@ use tripod::bench::{
     Op, Plan, Progress, Protocol, Stop, compare, compare::Comparison, load, watch::WatchPlan,
 };
 
-use crate::support::program::Program;
+use crate::support::binary::ServerBinary;
 
 /// Compares the real etcd with itself, briefly, over every kind of row.
 fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
-    let etcd = Program::reference().expect("scripts/setup.sh has run").path;
+    let etcd = ServerBinary::reference().expect("scripts/setup.sh has run").path;
     let comparison = Comparison {
         candidate: vec![etcd.display().to_string(), "{flags}".into()],
         etcd,
-        before: None,
+        baseline: None,
         rounds: 1,
         filter: only.parse().expect("a selection"),
         seconds: Duration::from_millis(300),
@@ -33,14 +33,14 @@ fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
         memory_puts: 2_000,
         watch: WatchPlan { watchers: 200, keys: 20, seconds: 1, ..WatchPlan::default() },
         dir: dir.to_owned(),
-        start_deadline: Duration::from_secs(60),
+        start_timeout: Duration::from_secs(60),
         tls: false,
     };
     compare::run(&comparison, &mut Progress::hidden()).expect("both sides can be measured")
 }
 
 #[test]
-fn etcd_compared_with_itself_is_clean_and_leaves_nothing_behind() {
+fn etcd_self_comparison_succeeds_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let report = compare_etcd_with_itself("members=1,clients=8", dir.path());
     assert_eq!(report.faults(), Vec::<String>::new());
@@ -52,12 +52,12 @@ fn etcd_compared_with_itself_is_clean_and_leaves_nothing_behind() {
             assert!(side.median.is_some_and(|value| value >= 0.0), "{:?}", line.row);
         }
     }
-    assert!(report.text().contains("Go Version"), "{}", report.text());
+    assert!(report.to_text().contains("Go Version"), "{}", report.to_text());
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "data directories are removed");
 }
 
 #[test]
-fn three_members_hold_what_was_written_through_any_of_them() {
+fn three_member_comparison_verifies_writes() {
     let dir = tempfile::tempdir().unwrap();
     let only = "members=3,clients=30,op=put,op=mixed,op=txn,protocol=grpc";
     let report = compare_etcd_with_itself(only, dir.path());
@@ -66,9 +66,9 @@ fn three_members_hold_what_was_written_through_any_of_them() {
 
 /// The command of the README, for a moment: figures of a debug build mean nothing.
 #[test]
-fn the_command_compares_the_real_etcd_with_ours() -> anyhow::Result<()> {
+fn compare_command_reports_ratios() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let etcd = Program::reference()?.path;
+    let etcd = ServerBinary::reference()?.path;
     let output = Command::new(env!("CARGO_BIN_EXE_tripod"))
         .args(["bench", "compare", "--rounds", "2", "--duration", "0.3", "--warmup", "0.1"])
         .args(["--only", "members=3,clients=16,op=put,op=get", "--json", "--etcd"])
@@ -76,8 +76,8 @@ fn the_command_compares_the_real_etcd_with_ours() -> anyhow::Result<()> {
         .arg("--dir")
         .arg(dir.path())
         .output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{}: {errors}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{}: {stderr}", output.status);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let rows = report["rows"].as_array().expect("rows");
     assert_eq!(rows.len(), 4, "two operations over two protocols");
@@ -90,40 +90,40 @@ fn the_command_compares_the_real_etcd_with_ours() -> anyhow::Result<()> {
 
 /// The orchestrator's benchmark, small: it ends well in time, and badly where a bound does not hold.
 #[test]
-fn pods_start_in_time_or_the_benchmark_fails() -> anyhow::Result<()> {
+fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let run = |more: &[&str]| {
+    let run = |extra: &[&str]| {
         let small =
             ["bench", "orchestrator", "--nodes=20", "--pods=200", "--templates=10", "--dir"];
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
-        command.args(small).arg(dir.path()).args(more).output()
+        command.args(small).arg(dir.path()).args(extra).output()
     };
     let good = run(&["--deadline=30", "--p99-max=5000"])?;
-    let (said, errors) = (String::from_utf8(good.stdout)?, String::from_utf8(good.stderr)?);
-    anyhow::ensure!(good.status.success(), "{errors}");
-    anyhow::ensure!(said.contains("all running after") && said.contains("p99 ms"), "{said}");
-    for (bound, why) in
+    let (stdout, stderr) = (String::from_utf8(good.stdout)?, String::from_utf8(good.stderr)?);
+    anyhow::ensure!(good.status.success(), "{stderr}");
+    anyhow::ensure!(stdout.contains("all running after") && stdout.contains("p99 ms"), "{stdout}");
+    for (bound, reason) in
         [("--p99-max=0.001", "99 % were answered within"), ("--deadline=0.1", "pods run")]
     {
         let bad = run(&[bound])?;
-        let errors = String::from_utf8(bad.stderr)?;
-        anyhow::ensure!(!bad.status.success() && errors.contains(why), "{bound}: {errors}");
+        let stderr = String::from_utf8(bad.stderr)?;
+        anyhow::ensure!(!bad.status.success() && stderr.contains(reason), "{bound}: {stderr}");
     }
     Ok(())
 }
 
 /// What a change costs: two builds in turn.
 #[test]
-fn another_build_takes_the_place_of_etcd() -> anyhow::Result<()> {
+fn compares_against_another_build() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let ours = env!("CARGO_BIN_EXE_tripod");
-    let output = Command::new(ours)
+    let binary = env!("CARGO_BIN_EXE_tripod");
+    let output = Command::new(binary)
         .args(["bench", "compare", "--rounds", "1", "--duration", "0.3", "--warmup", "0.1"])
-        .args(["--only", "members=1,clients=16,op=put,protocol=grpc", "--before", ours, "--dir"])
+        .args(["--only", "members=1,clients=16,op=put,protocol=grpc", "--before", binary, "--dir"])
         .arg(dir.path())
         .output()?;
-    let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-    anyhow::ensure!(output.status.success() && said.contains("before/s"), "{said}{errors}");
+    let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+    anyhow::ensure!(output.status.success() && stdout.contains("before/s"), "{stdout}{stderr}");
     Ok(())
 }
 
@@ -152,12 +152,12 @@ fn json_plan(endpoint: String, stop: Stop) -> Plan {
 }
 
 #[test]
-fn refusals_are_counted_and_end_a_run_by_total() {
+fn failed_requests_count_toward_total() {
     let address = server(|mut stream| {
         let mut request = [0; 4096];
         while stream.read(&mut request).is_ok_and(|count| count > 0) {
-            let answer = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 4\r\n\r\nbusy";
-            if stream.write_all(answer).is_err() {
+            let response = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 4\r\n\r\nbusy";
+            if stream.write_all(response).is_err() {
                 return;
             }
         }
@@ -167,11 +167,11 @@ fn refusals_are_counted_and_end_a_run_by_total() {
     // The total, and what was in flight when it was reached.
     assert!((40..=44).contains(&summary.failed), "{summary:?}");
     assert_eq!(summary.failures[0].example, "HTTP status 503: busy");
-    assert!(!summary.clean());
+    assert!(!summary.is_clean());
 }
 
 #[test]
-fn lost_connections_are_counted_and_made_anew() {
+fn counts_lost_connections_and_reconnects() {
     let address = server(|mut stream| {
         let _ = stream.read(&mut [0; 4096]);
     });
@@ -182,8 +182,9 @@ fn lost_connections_are_counted_and_made_anew() {
 }
 
 #[test]
-fn an_endpoint_that_is_not_there_is_an_error() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let plan = json_plan(free, Stop::Total(1));
+fn fails_on_unreachable_endpoint() {
+    let unused_address =
+        TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let plan = json_plan(unused_address, Stop::Total(1));
     assert!(matches!(load::run(&plan, &mut ()), Err(load::LoadError::Connect { .. })));
 }

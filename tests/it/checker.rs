@@ -6,16 +6,16 @@ use proptest::prelude::*;
 
 use crate::support::{
     checker::{Violation, check},
-    history::{Action, Change, History, Operation, Outcome, Pair, Seen},
+    history::{Action, Change, History, Observed, Operation, Outcome, Pair},
     random::Random,
 };
 
 /// Revision of an empty store.
-const FIRST: i64 = 1;
+const INITIAL_REVISION: i64 = 1;
 
 /// Plays random clients against a correct store. Each operation happens at one instant between
 /// its call and its return; some lose their answers, some of those never happen.
-fn clean_history(seed: u64, operations: usize) -> History {
+fn valid_history(seed: u64, operations: usize) -> History {
     let mut random = Random::new(seed);
     let mut store = Store::default();
     let mut clocks = [0_u64; 6];
@@ -23,24 +23,24 @@ fn clean_history(seed: u64, operations: usize) -> History {
     for number in 0..operations {
         let client = random.below(clocks.len());
         let called_ns = clocks[client] + 1 + random.bits() % 50;
-        let happens_ns = called_ns + 1 + random.bits() % 100;
-        let returned_ns = happens_ns + 1 + random.bits() % 100;
+        let effect_ns = called_ns + 1 + random.bits() % 100;
+        let returned_ns = effect_ns + 1 + random.bits() % 100;
         clocks[client] = returned_ns;
-        calls.push((happens_ns, number, client, called_ns, returned_ns));
+        calls.push((effect_ns, number, client, called_ns, returned_ns));
     }
     calls.sort_unstable();
     let mut history = History::default();
     for (_, number, client, called_ns, returned_ns) in calls {
         let action = store.action(&mut random, number);
-        let happens = !random.chance(3);
-        let answered = happens && !random.chance(5);
-        let (revision, seen) = if happens {
+        let takes_effect = !random.chance(3);
+        let completed = takes_effect && !random.chance(5);
+        let (revision, observed) = if takes_effect {
             store.apply(&action, &mut random, &mut history.changes)
         } else {
-            (0, Seen::Wrote)
+            (0, Observed::Wrote)
         };
         let outcome =
-            if answered { Outcome::Answered { revision, seen } } else { Outcome::Unknown };
+            if completed { Outcome::Completed { revision, observed } } else { Outcome::Unknown };
         history.operations.push(Operation { client, called_ns, returned_ns, action, outcome });
     }
     history
@@ -62,8 +62,8 @@ impl Store {
             1 => Action::Delete { key },
             2 => Action::Read { key },
             _ => {
-                let now = self.pairs.get(&key).map_or(0, |pair| pair.mod_revision);
-                let expected = if random.chance(70) { now } else { 0 };
+                let current = self.pairs.get(&key).map_or(0, |pair| pair.mod_revision);
+                let expected = if random.chance(70) { current } else { 0 };
                 Action::Swap { key, expected, value }
             }
         }
@@ -74,16 +74,16 @@ impl Store {
         action: &Action,
         random: &mut Random,
         changes: &mut Vec<Change>,
-    ) -> (i64, Seen) {
+    ) -> (i64, Observed) {
         let before = self.pairs.get(action.key()).cloned();
-        let next = FIRST + self.changes + 1;
+        let next = INITIAL_REVISION + self.changes + 1;
         let written = match action {
-            Action::Read { .. } => return (next - 1, Seen::Value(before)),
-            Action::Delete { .. } if before.is_none() => return (next - 1, Seen::Deleted(0)),
+            Action::Read { .. } => return (next - 1, Observed::Value(before)),
+            Action::Delete { .. } if before.is_none() => return (next - 1, Observed::Deleted(0)),
             Action::Swap { expected, .. }
                 if *expected != before.as_ref().map_or(0, |pair| pair.mod_revision) =>
             {
-                return (next - 1, Seen::Value(before));
+                return (next - 1, Observed::Value(before));
             }
             Action::Delete { .. } => None,
             Action::Put { value, .. } | Action::Swap { value, .. } => Some(Pair {
@@ -100,35 +100,35 @@ impl Store {
         };
         let key = action.key().to_owned();
         changes.push(Change { revision: next, key, pair: written });
-        let seen = match action {
-            Action::Delete { .. } => Seen::Deleted(1),
-            Action::Put { .. } if random.chance(50) => Seen::Replaced(before),
-            _ => Seen::Wrote,
+        let observed = match action {
+            Action::Delete { .. } => Observed::Deleted(1),
+            Action::Put { .. } if random.chance(50) => Observed::Replaced(before),
+            _ => Observed::Wrote,
         };
-        (next, seen)
+        (next, observed)
     }
 }
 
 proptest! {
     #[test]
-    fn a_correct_store_has_no_violation(seed: u64, operations in 0_usize..400) {
-        let history = clean_history(seed, operations);
-        prop_assert_eq!(check(&history, FIRST).err(), None);
+    fn accepts_valid_histories(seed: u64, operations in 0_usize..400) {
+        let history = valid_history(seed, operations);
+        prop_assert_eq!(check(&history, INITIAL_REVISION).err(), None);
     }
 
     #[test]
-    fn a_read_answered_from_the_previous_revision_is_found(seed: u64) {
-        let mut history = clean_history(seed, 300);
+    fn detects_stale_reads(seed: u64) {
+        let mut history = valid_history(seed, 300);
         // A read of a key that was changed at the revision the read was answered at, and that
         // was called after that change had been acknowledged, now tells the state before it.
         let Some((read, old)) = stale_candidate(&history) else { return Ok(()) };
-        let Outcome::Answered { revision, seen } = &mut history.operations[read].outcome else {
+        let Outcome::Completed { revision, observed } = &mut history.operations[read].outcome else {
             unreachable!("only answered reads are candidates")
         };
         *revision -= 1;
-        *seen = Seen::Value(old);
-        let found = check(&history, FIRST).expect_err("a stale read");
-        prop_assert!(found.iter().any(|one| matches!(one, Violation::Backwards { .. })), "{found:?}");
+        *observed = Observed::Value(old);
+        let violations = check(&history, INITIAL_REVISION).expect_err("a stale read");
+        prop_assert!(violations.iter().any(|violation| matches!(violation, Violation::RealTimeOrder { .. })), "{violations:?}");
     }
 }
 
@@ -136,8 +136,9 @@ proptest! {
 fn stale_candidate(history: &History) -> Option<(usize, Option<Pair>)> {
     let returned_at = |revision: i64| {
         history.operations.iter().find_map(|operation| match &operation.outcome {
-            Outcome::Answered { revision: at, seen }
-                if *at == revision && !matches!(seen, Seen::Value(_) | Seen::Deleted(0)) =>
+            Outcome::Completed { revision: completed_revision, observed }
+                if *completed_revision == revision
+                    && !matches!(observed, Observed::Value(_) | Observed::Deleted(0)) =>
             {
                 Some(operation.returned_ns)
             }
@@ -145,7 +146,7 @@ fn stale_candidate(history: &History) -> Option<(usize, Option<Pair>)> {
         })
     };
     history.operations.iter().enumerate().find_map(|(index, operation)| {
-        let Outcome::Answered { revision, .. } = operation.outcome else { return None };
+        let Outcome::Completed { revision, .. } = operation.outcome else { return None };
         let Action::Read { key } = &operation.action else { return None };
         let change = history.changes.iter().find(|change| change.revision == revision)?;
         if change.key != *key || returned_at(revision)? >= operation.called_ns {
@@ -160,7 +161,7 @@ fn stale_candidate(history: &History) -> Option<(usize, Option<Pair>)> {
 /// A put of `value` on key `k`, answered at `revision`, during `called..returned`.
 fn put(value: &str, revision: i64, called_ns: u64, returned_ns: u64) -> Operation {
     let action = Action::Put { key: "k".to_owned(), value: value.to_owned() };
-    let outcome = Outcome::Answered { revision, seen: Seen::Wrote };
+    let outcome = Outcome::Completed { revision, observed: Observed::Wrote };
     Operation { client: 0, called_ns, returned_ns, action, outcome }
 }
 
@@ -173,13 +174,16 @@ fn change(revision: i64, pair: Option<Pair>) -> Change {
 }
 
 /// Two puts, one after the other, and a read that sees the second.
-fn small() -> History {
+fn small_history() -> History {
     let read = Operation {
         client: 1,
         called_ns: 50,
         returned_ns: 60,
         action: Action::Read { key: "k".to_owned() },
-        outcome: Outcome::Answered { revision: 3, seen: Seen::Value(Some(pair("b", 2, 3, 2))) },
+        outcome: Outcome::Completed {
+            revision: 3,
+            observed: Observed::Value(Some(pair("b", 2, 3, 2))),
+        },
     };
     History {
         operations: vec![put("a", 2, 10, 20), put("b", 3, 30, 40), read],
@@ -188,10 +192,10 @@ fn small() -> History {
 }
 
 #[test]
-fn each_planted_violation_is_found() {
-    type Plant = fn(&mut History);
+fn detects_injected_violations() {
+    type Inject = fn(&mut History);
     type Want = fn(&Violation) -> bool;
-    let cases: [(&str, Plant, Want); 14] = [
+    let cases: [(&str, Inject, Want); 14] = [
         (
             "an acknowledged write is not in the store",
             |h| drop(h.changes.pop()),
@@ -235,22 +239,22 @@ fn each_planted_violation_is_found() {
         (
             "two writes were acknowledged at one revision",
             |h| h.operations.push(put("c", 3, 30, 40)),
-            |v| matches!(v, Violation::Shared { revision: 3, .. }),
+            |v| matches!(v, Violation::DuplicateRevision { revision: 3, .. }),
         ),
         (
             "a read misses the newest value of its own revision",
-            |h| h.operations[2].outcome = answered(3, Seen::Value(Some(pair("a", 2, 2, 1)))),
-            |v| matches!(v, Violation::WrongAnswer { .. }),
+            |h| h.operations[2].outcome = completed(3, Observed::Value(Some(pair("a", 2, 2, 1)))),
+            |v| matches!(v, Violation::WrongResponse { .. }),
         ),
         (
             "a read is answered from an old revision",
-            |h| h.operations[2].outcome = answered(2, Seen::Value(Some(pair("a", 2, 2, 1)))),
-            |v| matches!(v, Violation::Backwards { .. }),
+            |h| h.operations[2].outcome = completed(2, Observed::Value(Some(pair("a", 2, 2, 1)))),
+            |v| matches!(v, Violation::RealTimeOrder { .. }),
         ),
         (
             "a put is visible before it was asked for",
             |h| h.operations[1].called_ns = 70,
-            |v| matches!(v, Violation::Backwards { .. }),
+            |v| matches!(v, Violation::RealTimeOrder { .. }),
         ),
         (
             "a swap goes through although its condition does not hold",
@@ -258,54 +262,58 @@ fn each_planted_violation_is_found() {
                 let key = "k".to_owned();
                 h.operations[1].action = Action::Swap { key, expected: 0, value: "b".to_owned() };
             },
-            |v| matches!(v, Violation::WrongAnswer { .. }),
+            |v| matches!(v, Violation::WrongResponse { .. }),
         ),
         (
             "a put answers a wrong previous value",
-            |h| h.operations[1].outcome = answered(3, Seen::Replaced(None)),
-            |v| matches!(v, Violation::WrongAnswer { .. }),
+            |h| h.operations[1].outcome = completed(3, Observed::Replaced(None)),
+            |v| matches!(v, Violation::WrongResponse { .. }),
         ),
     ];
-    assert_eq!(check(&small(), FIRST).err(), None, "the history without a plant is clean");
-    for (name, plant, want) in cases {
-        let mut history = small();
-        plant(&mut history);
-        let found = check(&history, FIRST).expect_err(name);
-        assert!(found.iter().any(want), "{name}: found only {found:?}");
+    assert_eq!(
+        check(&small_history(), INITIAL_REVISION).err(),
+        None,
+        "the history without a plant is clean"
+    );
+    for (name, inject, want) in cases {
+        let mut history = small_history();
+        inject(&mut history);
+        let violations = check(&history, INITIAL_REVISION).expect_err(name);
+        assert!(violations.iter().any(want), "{name}: found only {violations:?}");
     }
 }
 
-fn answered(revision: i64, seen: Seen) -> Outcome {
-    Outcome::Answered { revision, seen }
+fn completed(revision: i64, observed: Observed) -> Outcome {
+    Outcome::Completed { revision, observed }
 }
 
 #[test]
-fn an_unknown_write_may_have_happened_or_not() {
-    let mut history = small();
+fn unknown_write_may_or_may_not_take_effect() {
+    let mut history = small_history();
     history.operations[1].outcome = Outcome::Unknown;
-    let happened = check(&history, FIRST).expect("the change settles it");
-    assert_eq!((happened.settled, happened.floating), (1, 0));
+    let happened = check(&history, INITIAL_REVISION).expect("the change settles it");
+    assert_eq!((happened.resolved, happened.unresolved), (1, 0));
 
     history.operations.truncate(2);
     history.changes.truncate(1);
-    let never = check(&history, FIRST).expect("no trace is fine");
-    assert_eq!((never.settled, never.floating), (0, 1));
+    let never = check(&history, INITIAL_REVISION).expect("no trace is fine");
+    assert_eq!((never.resolved, never.unresolved), (0, 1));
 }
 
 #[test]
-fn an_unknown_write_must_not_happen_before_it_was_asked_for() {
-    let mut history = small();
+fn unknown_write_cannot_precede_its_call() {
+    let mut history = small_history();
     history.operations[1].outcome = Outcome::Unknown;
     history.operations[1].called_ns = 70;
-    let found = check(&history, FIRST).expect_err("the read saw it too early");
-    assert!(matches!(found[0], Violation::Backwards { .. }), "{found:?}");
+    let violations = check(&history, INITIAL_REVISION).expect_err("the read saw it too early");
+    assert!(matches!(violations[0], Violation::RealTimeOrder { .. }), "{violations:?}");
 }
 
 #[test]
-fn a_hundred_thousand_operations_take_well_under_ten_seconds() {
-    let history = clean_history(7, 100_000);
+fn checks_100k_operations_within_ten_seconds() {
+    let history = valid_history(7, 100_000);
     let start = Instant::now();
-    let summary = check(&history, FIRST).expect("clean");
-    assert!(summary.answered > 80_000, "{summary:?}");
+    let summary = check(&history, INITIAL_REVISION).expect("clean");
+    assert!(summary.completed > 80_000, "{summary:?}");
     assert!(start.elapsed().as_secs() < 10, "took {:?}", start.elapsed());
 }

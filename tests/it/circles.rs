@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 
 use super::tidy::{expect_none, sources};
-use crate::support::program::repository;
+use crate::support::binary::repository;
 
 /// Crates whose modules form no circle.
 const CRATES: [&str; 5] = [
@@ -17,17 +17,17 @@ const CRATES: [&str; 5] = [
 ];
 
 /// First names behind each `crate::`, also where several stand in braces.
-fn named(text: &str) -> BTreeSet<String> {
-    let mut named = BTreeSet::new();
+fn referenced_modules(text: &str) -> BTreeSet<String> {
+    let mut modules = BTreeSet::new();
     for rest in text.split("crate::").skip(1) {
         let Some(list) = rest.strip_prefix('{') else {
-            named.insert(first_name(rest));
+            modules.insert(first_segment(rest));
             continue;
         };
         let mut depth = 0_usize;
         for part in list.split_inclusive(['{', '}', ',']) {
             if depth == 0 {
-                named.insert(first_name(part.trim_start()));
+                modules.insert(first_segment(part.trim_start()));
             }
             match part.chars().last() {
                 Some('{') => depth += 1,
@@ -37,24 +37,24 @@ fn named(text: &str) -> BTreeSet<String> {
             }
         }
     }
-    named
+    modules
 }
 
-fn first_name(text: &str) -> String {
-    text.chars().take_while(|one| one.is_alphanumeric() || *one == '_').collect()
+fn first_segment(text: &str) -> String {
+    text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
 /// The way from `module` back to itself, if there is one.
-fn circle(module: &str, uses: &BTreeMap<String, BTreeSet<String>>) -> Option<Vec<String>> {
-    let (mut seen, mut open) = (BTreeSet::new(), vec![vec![module.to_owned()]]);
-    while let Some(way) = open.pop() {
-        for next in way.last().and_then(|last| uses.get(last)).into_iter().flatten() {
-            let longer = [way.clone(), vec![next.clone()]].concat();
+fn find_cycle(module: &str, uses: &BTreeMap<String, BTreeSet<String>>) -> Option<Vec<String>> {
+    let (mut seen, mut stack) = (BTreeSet::new(), vec![vec![module.to_owned()]]);
+    while let Some(path) = stack.pop() {
+        for next in path.last().and_then(|last| uses.get(last)).into_iter().flatten() {
+            let longer = [path.clone(), vec![next.clone()]].concat();
             if next == module {
                 return Some(longer);
             }
             if seen.insert(next.clone()) {
-                open.push(longer);
+                stack.push(longer);
             }
         }
     }
@@ -62,28 +62,28 @@ fn circle(module: &str, uses: &BTreeMap<String, BTreeSet<String>>) -> Option<Vec
 }
 
 #[test]
-fn no_module_depends_on_itself() -> Result<()> {
+fn modules_have_no_dependency_cycles() -> Result<()> {
     let mut findings = Vec::new();
     for krate in CRATES {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
         for source in sources(&[krate])? {
-            let module = first_name(&source.path[krate.len()..]);
+            let module = first_segment(&source.path[krate.len()..]);
             if repository().join(krate).join(&module).join("Cargo.toml").exists() {
                 // Between crates Cargo refuses a circle.
                 continue;
             }
             let code: String = source.code_without_tests().collect::<Vec<_>>().join("\n");
             if module != "lib" {
-                uses.entry(module).or_default().extend(named(&code));
+                uses.entry(module).or_default().extend(referenced_modules(&code));
             }
         }
         let modules: BTreeSet<String> = uses.keys().cloned().collect();
         for (module, used) in &mut uses {
-            used.retain(|one| one != module && modules.contains(one));
+            used.retain(|name| name != module && modules.contains(name));
         }
         assert!(uses.values().map(BTreeSet::len).sum::<usize>() > 15, "{krate}: {uses:?}");
-        let circles = modules.iter().filter_map(|module| circle(module, &uses));
-        findings.extend(circles.map(|way| format!("{krate}: {}", way.join(" -> "))));
+        let cycles = modules.iter().filter_map(|module| find_cycle(module, &uses));
+        findings.extend(cycles.map(|path| format!("{krate}: {}", path.join(" -> "))));
     }
     expect_none("modules in a circle", &findings);
     Ok(())
@@ -91,9 +91,10 @@ fn no_module_depends_on_itself() -> Result<()> {
 
 /// The check itself: it finds what it is for.
 #[test]
-fn a_circle_is_found_however_it_is_written() {
+fn detects_cycles_in_any_import_style() {
     let text = "use crate::{\n    a::{B, c::{D, E}},\n    f, Gone,\n};\nfn x() { crate::h::i() }";
-    let all: Vec<_> = named(text).into_iter().filter(|name| !name.is_empty()).collect();
+    let all: Vec<_> =
+        referenced_modules(text).into_iter().filter(|name| !name.is_empty()).collect();
     assert_eq!(all, ["Gone", "a", "f", "h"]);
     let uses = |pairs: &[(&str, &str)]| {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
@@ -103,8 +104,8 @@ fn a_circle_is_found_however_it_is_written() {
         uses
     };
     let chain = uses(&[("a", "b"), ("b", "c"), ("a", "c")]);
-    assert_eq!(circle("a", &chain), None);
-    let round = uses(&[("a", "b"), ("b", "c"), ("c", "a"), ("d", "a")]);
-    assert_eq!(circle("a", &round).unwrap().len(), 4);
-    assert_eq!(circle("d", &round), None);
+    assert_eq!(find_cycle("a", &chain), None);
+    let cyclic = uses(&[("a", "b"), ("b", "c"), ("c", "a"), ("d", "a")]);
+    assert_eq!(find_cycle("a", &cyclic).unwrap().len(), 4);
+    assert_eq!(find_cycle("d", &cyclic), None);
 }

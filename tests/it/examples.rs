@@ -8,25 +8,25 @@ use super::plain_http::Server;
 
 /// Runs one example to its end and returns what it printed.
 fn run(name: &str, args: &[&str]) -> Result<String> {
-    let built = PathBuf::from(env!("CARGO_BIN_EXE_tripod"));
-    let path = built.parent().context("no target directory")?.join("examples").join(name);
+    let binary = PathBuf::from(env!("CARGO_BIN_EXE_tripod"));
+    let path = binary.parent().context("no target directory")?.join("examples").join(name);
     let output = Command::new(&path)
         .args(args)
         .output()
         .with_context(|| format!("cannot run {}: cargo build --examples first", path.display()))?;
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     anyhow::ensure!(
         output.status.success(),
-        "{name} failed: {}\n{printed}{}",
+        "{name} failed: {}\n{stdout}{}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
-    Ok(printed)
+    Ok(stdout)
 }
 
 #[test]
-fn a_program_embeds_the_store() -> Result<()> {
-    let printed = run("embed", &[])?;
+fn embed_example_runs() -> Result<()> {
+    let stdout = run("embed", &[])?;
     for line in [
         "put at revision 2",
         "get: hello",
@@ -34,24 +34,25 @@ fn a_program_embeds_the_store() -> Result<()> {
         "session: None",
         "watched: Put hello again",
     ] {
-        assert!(printed.contains(line), "{line:?} is missing in:\n{printed}");
+        assert!(stdout.contains(line), "{line:?} is missing in:\n{stdout}");
     }
     Ok(())
 }
 
 #[test]
-fn a_program_has_a_controller_of_its_own() -> Result<()> {
-    let printed = run("controller", &[])?;
-    let (came, went) = ("\"shop\" got the address \"10.96.", "\"shop\" went with its Deployment");
-    assert!(printed.contains(came) && printed.contains(went), "{printed}");
+fn controller_example_runs() -> Result<()> {
+    let stdout = run("controller", &[])?;
+    let (created, deleted) =
+        ("\"shop\" got the address \"10.96.", "\"shop\" went with its Deployment");
+    assert!(stdout.contains(created) && stdout.contains(deleted), "{stdout}");
     Ok(())
 }
 
 #[test]
-fn three_members_in_one_program_agree() -> Result<()> {
-    let printed = run("three_members", &[])?;
+fn three_members_example_runs() -> Result<()> {
+    let stdout = run("three_members", &[])?;
     for member in ["a", "b", "c"] {
-        assert!(printed.contains(&format!("{member} reads world")), "{printed}");
+        assert!(stdout.contains(&format!("{member} reads world")), "{stdout}");
     }
     Ok(())
 }
@@ -59,7 +60,7 @@ fn three_members_in_one_program_agree() -> Result<()> {
 /// Exit code of curl where `--max-time` has passed.
 const CURL_TIMED_OUT: i32 = 28;
 /// What the README's calls by curl answer, in their order.
-const CURL_ANSWERS: [&str; 8] = [
+const CURL_RESPONSES: [&str; 8] = [
     "\"revision\":",
     "\"value\":\"YmFy\"",
     "\"TTL\":\"60\"",
@@ -71,21 +72,21 @@ const CURL_ANSWERS: [&str; 8] = [
 ];
 
 #[test]
-fn every_call_by_curl_in_the_readme_answers() -> Result<()> {
-    let readme = std::fs::read_to_string(crate::support::program::repository().join("README.md"))?;
+fn readme_curl_commands_work() -> Result<()> {
+    let readme = std::fs::read_to_string(crate::support::binary::repository().join("README.md"))?;
     // As the README's main command has it: some keys are not for everybody then.
     let server = Server::start(&["--orchestrator-listen=127.0.0.1:0"])?;
     let calls: Vec<&str> = readme.lines().filter(|line| line.starts_with("curl ")).collect();
-    ensure!(calls.len() == CURL_ANSWERS.len(), "{calls:#?}");
-    for (call, expected) in calls.into_iter().zip(CURL_ANSWERS) {
+    ensure!(calls.len() == CURL_RESPONSES.len(), "{calls:#?}");
+    for (call, expected) in calls.into_iter().zip(CURL_RESPONSES) {
         // Watches (-N) do not end by themselves: curl's own limit has to end them.
-        let (limit, code) = if call.contains(" -N ") { (1, CURL_TIMED_OUT) } else { (20, 0) };
-        let own = call.replacen("curl", &format!("curl -sSf --max-time {limit}"), 1);
-        let own = own.replace(":2379/", &format!(":{}/", server.port()));
-        let output = Command::new("sh").args(["-c", &own]).output()?;
-        let answer = String::from_utf8_lossy(&output.stdout);
+        let (timeout_s, code) = if call.contains(" -N ") { (1, CURL_TIMED_OUT) } else { (20, 0) };
+        let command = call.replacen("curl", &format!("curl -sSf --max-time {timeout_s}"), 1);
+        let command = command.replace(":2379/", &format!(":{}/", server.port()));
+        let output = Command::new("sh").args(["-c", &command]).output()?;
+        let response = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.code() == Some(code), "{call}: {output:?}");
-        ensure!(answer.contains(expected), "{call}: {answer}");
+        ensure!(response.contains(expected), "{call}: {response}");
     }
     server.close()
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context as _, Result};
 
-use crate::support::program::repository;
+use crate::support::binary::repository;
 
 /// The document.
 const DOCUMENT: &str = "docs/security-lessons.md";
@@ -55,7 +55,7 @@ const ADVISORIES: [(&str, &str); 37] = [
 #[derive(Debug, PartialEq, Eq)]
 struct Row {
     advisories: Vec<String>,
-    shown_by: String,
+    tests: String,
 }
 
 /// The rows of all tables in a document.
@@ -68,21 +68,21 @@ fn rows(document: &str) -> Vec<Row> {
     let rows = lines.map(cells).filter(|cells| cells[0] != "advisory");
     rows.map(|cells| Row {
         advisories: cells[0].split(", ").map(str::to_owned).collect(),
-        shown_by: if cells.len() == 4 { cells[3].clone() } else { String::new() },
+        tests: if cells.len() == 4 { cells[3].clone() } else { String::new() },
     })
     .collect()
 }
 
 /// What a file says about a test of its: the comments above it and those at the file's head. The
 /// error says what is wrong with it.
-fn said_about(source: &str, name: &str) -> Result<String, String> {
+fn test_comments(source: &str, name: &str) -> Result<String, String> {
     let lines: Vec<&str> = source.lines().collect();
-    let is_it = |line: &&str| {
+    let is_definition = |line: &&str| {
         let line = line.trim_start().trim_start_matches("async ");
         line.strip_prefix("fn ").is_some_and(|rest| rest.starts_with(&format!("{name}(")))
     };
-    let at = lines.iter().position(is_it).ok_or("has no such function")?;
-    let above = lines[..at].iter().rev().map(|line| line.trim_start());
+    let index = lines.iter().position(is_definition).ok_or("has no such function")?;
+    let above = lines[..index].iter().rev().map(|line| line.trim_start());
     let above: Vec<_> =
         above.take_while(|line| line.starts_with("//") || line.starts_with("#[")).collect();
     let is_test = |line: &&&str| line.starts_with("#[test]") || line.starts_with("#[tokio::test");
@@ -99,45 +99,47 @@ fn said_about(source: &str, name: &str) -> Result<String, String> {
 }
 
 /// What is wrong with one row, reading sources with `read`.
-fn faults(row: &Row, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
-    let mut faults = Vec::new();
+fn check_row(row: &Row, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+    let mut problems = Vec::new();
     let mut texts = Vec::new();
-    for test in row.shown_by.split(", ") {
-        let named = test.strip_prefix('`').and_then(|test| test.strip_suffix('`'));
-        let Some((path, name)) = named.and_then(|test| test.split_once("::")) else {
-            faults.push(format!("{test:?} is no `file.rs::test`"));
+    for test in row.tests.split(", ") {
+        let reference = test.strip_prefix('`').and_then(|test| test.strip_suffix('`'));
+        let Some((path, name)) = reference.and_then(|test| test.split_once("::")) else {
+            problems.push(format!("{test:?} is no `file.rs::test`"));
             continue;
         };
-        match read(path).ok_or("does not exist".to_owned()).and_then(|text| said_about(&text, name))
+        match read(path)
+            .ok_or("does not exist".to_owned())
+            .and_then(|text| test_comments(&text, name))
         {
             Ok(text) => texts.push(text),
-            Err(fault) => faults.push(format!("{path}::{name} {fault}")),
+            Err(problem) => problems.push(format!("{path}::{name} {problem}")),
         }
     }
     for id in &row.advisories {
         match ADVISORIES.iter().find(|(known, _)| known == id) {
-            None => faults.push(format!("{id} is not in the list of advisories")),
-            Some((_, said)) if !texts.iter().any(|text| text.contains(said)) => {
-                faults.push(format!("none of the tests of {id} says {said:?}"));
+            None => problems.push(format!("{id} is not in the list of advisories")),
+            Some((_, mention)) if !texts.iter().any(|text| text.contains(mention)) => {
+                problems.push(format!("none of the tests of {id} says {mention:?}"));
             }
             Some(_) => {}
         }
     }
-    faults
+    problems
 }
 
 #[test]
-fn every_lesson_has_a_test_that_names_it() -> Result<()> {
+fn every_advisory_has_a_test() -> Result<()> {
     let document = fs::read_to_string(repository().join(DOCUMENT)).context(DOCUMENT)?;
     let rows = rows(&document);
     let read = |path: &str| fs::read_to_string(repository().join(path)).ok();
-    let mut found: Vec<_> = rows.iter().flat_map(|row| faults(row, &read)).collect();
-    let mut places = BTreeMap::new();
+    let mut found: Vec<_> = rows.iter().flat_map(|row| check_row(row, &read)).collect();
+    let mut row_counts = BTreeMap::new();
     for id in rows.iter().flat_map(|row| &row.advisories) {
-        *places.entry(id.as_str()).or_insert(0) += 1;
+        *row_counts.entry(id.as_str()).or_insert(0) += 1;
     }
     for (id, _) in ADVISORIES {
-        match places.get(id) {
+        match row_counts.get(id) {
             Some(1) => {}
             None => found.push(format!("{id} has no row")),
             Some(rows) => found.push(format!("{id} has {rows} rows")),
@@ -149,7 +151,7 @@ fn every_lesson_has_a_test_that_names_it() -> Result<()> {
 
 /// The check itself: it finds what it is for.
 #[test]
-fn a_row_without_a_real_test_is_found() {
+fn detects_rows_without_valid_test() {
     let source = "//! About GHSA-3wh4.\n\n/// CVE-2020-15106.\n#[test]\nfn real() {}\n\nfn helper() {}\n\n\
                   #[test]\n#[ignore]\nfn sleeping() {}\n\n    #[tokio::test]\n    async fn other() {}\n";
     let read = |path: &str| (path == "a.rs").then(|| source.to_owned());
@@ -158,23 +160,23 @@ fn a_row_without_a_real_test_is_found() {
         (&["GHSA-3wh4"], "`a.rs::other`", ""),
         (&["CVE-2020-15106", "GHSA-3wh4"], "`a.rs::other`, `a.rs::real`", ""),
         (&["CVE-2022-29153"], "not applicable yet", "is no `file.rs::test`"),
-        (&["CVE-2020-15106"], "`a.rs::helper`", "is no test"),
+        (&["CVE-2020-15106"], "`a.rs::helper`", "is not a test"),
         (&["CVE-2020-15106"], "`a.rs::sleeping`", "is not always run"),
         (&["CVE-2020-15106"], "`a.rs::re`", "has no such function"),
         (&["CVE-2020-15106"], "`b.rs::real`", "does not exist"),
-        (&["CVE-2020-15106"], "`a.rs::other`", "says \"CVE-2020-15106\""),
+        (&["CVE-2020-15106"], "`a.rs::other`", "mentions \"CVE-2020-15106\""),
     ];
-    for (ids, shown_by, want) in cases {
-        let line = format!("| {} | there | here | {shown_by} |", ids.join(", "));
+    for (ids, tests, want) in cases {
+        let line = format!("| {} | there | here | {tests} |", ids.join(", "));
         let row = rows(&line).remove(0);
-        let found = faults(&row, &read);
-        let fits = if want.is_empty() {
+        let found = check_row(&row, &read);
+        let matches = if want.is_empty() {
             found.is_empty()
         } else {
-            found.iter().any(|fault| fault.contains(want))
+            found.iter().any(|problem| problem.contains(want))
         };
-        assert!(fits, "{line}: {found:?} instead of {want:?}");
+        assert!(matches, "{line}: {found:?} instead of {want:?}");
     }
     let unknown = rows("| CVE-1999-1 | there | here | `a.rs::real` |");
-    assert!(faults(&unknown[0], &read)[0].contains("not in the list"));
+    assert!(check_row(&unknown[0], &read)[0].contains("not in the list"));
 }

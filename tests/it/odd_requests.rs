@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 /// What an answer says, without what names the server or its place in the log.
-fn comparable(mut body: Value) -> Value {
+fn normalize(mut body: Value) -> Value {
     if let Some(header) = body.get_mut("header").and_then(Value::as_object_mut) {
         for name in ["cluster_id", "member_id", "raft_term"] {
             header.remove(name);
@@ -51,23 +51,23 @@ fn calls() -> Vec<(&'static str, Value)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn odd_calls_are_answered_as_etcd_answers_them() -> Result<()> {
+async fn edge_case_requests_match_etcd() -> Result<()> {
     let reference = Cluster::start(Options::reference()?).await?;
     let candidate = Cluster::start(Options::candidate(1)?).await?;
     let mut servers = [reference.members[0].http(), candidate.members[0].http()];
     for (path, body) in calls() {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for http in &mut servers {
-            let answer = http.post(path, &body)?;
-            answers.push((answer.status, comparable(answer.json()?)));
+            let response = http.post(path, &body)?;
+            responses.push((response.status, normalize(response.json()?)));
             // etcd answers a change of members shortly before its raft has noted that it is applied,
             // drops another one until then, and lets its caller wait in vain. A read comes after.
-            let settled = http.post("/v3/kv/range", &json!({"key": "AA=="}))?;
-            ensure!(settled.status == 200, "{path}: then no read: {}", settled.text());
+            let barrier = http.post("/v3/kv/range", &json!({"key": "AA=="}))?;
+            ensure!(barrier.status == 200, "{path}: then no read: {}", barrier.text());
         }
         let text = body.to_string();
-        let shown = text.get(..100).unwrap_or(&text);
-        ensure!(answers[0] == answers[1], "{path} {shown}: {answers:?}");
+        let excerpt = text.get(..100).unwrap_or(&text);
+        ensure!(responses[0] == responses[1], "{path} {excerpt}: {responses:?}");
     }
     reference.close()?;
     candidate.close()
@@ -75,7 +75,7 @@ async fn odd_calls_are_answered_as_etcd_answers_them() -> Result<()> {
 
 /// Each request for progress has its own answer, also when they come together.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_request_for_progress_is_answered() -> Result<()> {
+async fn responds_to_every_progress_request() -> Result<()> {
     let reference = Cluster::start(Options::reference()?).await?;
     let candidate = Cluster::start(Options::candidate(1)?).await?;
     let requests = br#"{"create_request":{"key":"YQ=="}}
@@ -86,8 +86,8 @@ async fn every_request_for_progress_is_answered() -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(20);
         let created = lines.next(deadline)?.context("created")?;
         ensure!(created["result"]["created"] == true, "{created}");
-        for at in 0..3 {
-            let progress = lines.next(deadline)?.with_context(|| format!("answer {at}"))?;
+        for index in 0..3 {
+            let progress = lines.next(deadline)?.with_context(|| format!("answer {index}"))?;
             ensure!(progress["result"]["watch_id"] == "-1", "{progress}");
         }
     }
@@ -98,7 +98,7 @@ async fn every_request_for_progress_is_answered() -> Result<()> {
 /// A handler may answer without reading the body. The client still gets the whole answer, and after a
 /// short body the connection goes on.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_before_the_body_reaches_a_client_that_still_sends() -> Result<()> {
+async fn early_response_reaches_uploading_client() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     tokio::task::spawn_blocking(move || -> Result<()> {
@@ -112,21 +112,24 @@ async fn an_answer_before_the_body_reaches_a_client_that_still_sends() -> Result
         ] {
             let mut upload = Upload::start(port, method, path, 40_000)?;
             upload.send(40_000)?;
-            let answer = upload.answer()?;
-            ensure!(status == 0 || answer.0 == status, "{method} {path}: {answer:?}");
+            let response = upload.read_response()?;
+            ensure!(status == 0 || response.0 == status, "{method} {path}: {response:?}");
             // The same connection.
-            upload.ask("GET", "/version")?;
-            ensure!(upload.answer()?.1.contains("etcdserver"), "{method} {path}: it has ended");
+            upload.send_request("GET", "/version")?;
+            ensure!(
+                upload.read_response()?.1.contains("etcdserver"),
+                "{method} {path}: it has ended"
+            );
         }
         // More than is waited for: the answer comes, and the connection ends.
         let mut upload = Upload::start(port, "POST", "/nope", 3_000_000)?;
         // It may end while we send.
         drop(upload.send(3_000_000));
-        let answer = upload.answer()?;
-        ensure!(answer == (404, "404 page not found\n".to_owned()), "{answer:?}");
+        let response = upload.read_response()?;
+        ensure!(response == (404, "404 page not found\n".to_owned()), "{response:?}");
         // One who is asked to wait for a sign is answered at once.
         let mut upload = Upload::start(port, "POST", "/nope\r\nExpect: 100-continue", 40_000)?;
-        ensure!(upload.answer()?.0 == 404);
+        ensure!(upload.read_response()?.0 == 404);
         Ok(())
     })
     .await??;
@@ -144,8 +147,8 @@ impl Upload {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
         let mut upload = Self { stream };
-        let (path, more) = path.split_once("\r\n").unwrap_or((path, "X-None: 1"));
-        let head = format!("{method} {path} HTTP/1.1\r\nHost: a\r\n{more}\r\n");
+        let (path, extra) = path.split_once("\r\n").unwrap_or((path, "X-None: 1"));
+        let head = format!("{method} {path} HTTP/1.1\r\nHost: a\r\n{extra}\r\n");
         upload.write(format!("{head}Content-Length: {length}\r\n\r\n").as_bytes())?;
         std::thread::sleep(Duration::from_millis(20));
         Ok(upload)
@@ -156,20 +159,20 @@ impl Upload {
     }
 
     fn send(&mut self, length: usize) -> Result<()> {
-        let piece = [b'x'; 10_000];
-        for _ in 0..length / piece.len() {
-            self.write(&piece)?;
+        let chunk = [b'x'; 10_000];
+        for _ in 0..length / chunk.len() {
+            self.write(&chunk)?;
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    fn ask(&mut self, method: &str, path: &str) -> Result<()> {
+    fn send_request(&mut self, method: &str, path: &str) -> Result<()> {
         self.write(format!("{method} {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes())
     }
 
     /// Status and body.
-    fn answer(&mut self) -> Result<(u16, String)> {
+    fn read_response(&mut self) -> Result<(u16, String)> {
         let mut bytes = Vec::new();
         loop {
             let text = String::from_utf8_lossy(&bytes);
@@ -182,17 +185,17 @@ impl Upload {
                     return Ok((status, body.to_owned()));
                 }
             }
-            let mut piece = [0; 64 * 1024];
-            let read = std::io::Read::read(&mut self.stream, &mut piece)?;
+            let mut chunk = [0; 64 * 1024];
+            let read = std::io::Read::read(&mut self.stream, &mut chunk)?;
             ensure!(read > 0, "it ended after {} bytes", bytes.len());
-            bytes.extend_from_slice(&piece[..read]);
+            bytes.extend_from_slice(&chunk[..read]);
         }
     }
 }
 
 /// Clients such as etcd3gw and lua-resty-etcd parse chunk by chunk: each holds one document, however fast they come.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_chunk_of_a_watch_is_one_document() -> Result<()> {
+async fn each_watch_chunk_is_one_document() -> Result<()> {
     const WRITERS: usize = 8;
     const WRITES: usize = 100;
     let cluster = Cluster::start(Options::candidate(1)?).await?;

@@ -1,7 +1,7 @@
 //! What can be done with nothing but an HTTP client: `/v2` and `/kv`, against one member.
 
-mod cut_short;
 mod kv;
+mod truncated;
 mod users;
 mod v2;
 
@@ -22,10 +22,10 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(flags: &[&str]) -> Result<Self> {
-        Self::of(1, flags)
+        Self::with_size(1, flags)
     }
 
-    fn of(size: usize, flags: &[&str]) -> Result<Self> {
+    fn with_size(size: usize, flags: &[&str]) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let options = Options::candidate(size)?;
         let options = flags.iter().fold(options, |options, flag| options.flag(*flag));
@@ -44,7 +44,7 @@ impl Server {
     /// Stops the member and starts it again.
     fn restart(&mut self) -> Result<()> {
         self.cluster.members[0].stop()?;
-        self.runtime.block_on(self.cluster.restart_missing())
+        self.runtime.block_on(self.cluster.start_stopped())
     }
 
     pub(crate) fn close(self) -> Result<()> {
@@ -52,6 +52,6 @@ impl Server {
     }
 }
 
-fn soon() -> Instant {
+fn default_deadline() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }

@@ -20,25 +20,25 @@ use tokio::{
     time::timeout,
 };
 use tripod::net::{
-    frontend::{Frontend, FrontendHandle, Handlers, Listen, ListenerTls, Serves},
+    frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols},
     tls::{Acceptor, Connector, Settings, Trust},
     transport::{
         h2::Limits,
-        service::{CallContext, Endless, HttpBody, HttpHandler, NoServices},
+        service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
     },
 };
 
 use crate::support::tls::{Certificates, ORGANIZATION};
 
 /// How long anything here may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Says who asks: once at `/whoami`, and at `/watch` as the first of many lines. At `/exec` the client
 /// talks to an echo.
 struct Greeter;
 
 fn greeting(context: &CallContext) -> Bytes {
-    let groups = context.certificate.as_ref().map(|owner| owner.organizations.join(","));
+    let groups = context.certificate.as_ref().map(|subject| subject.organizations.join(","));
     let user = context.common_name().unwrap_or("nobody");
     format!("{user} of {}\n", groups.unwrap_or_default()).into()
 }
@@ -49,20 +49,20 @@ impl HttpHandler for Greeter {
         request: Request<HttpBody>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
-        let whole = |bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
+        let full_body = |bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
         let greeting = greeting(&context);
-        let mut response = Response::new(whole(Bytes::new()));
+        let mut response = Response::new(full_body(Bytes::new()));
         match request.uri().path() {
-            "/whoami" => *response.body_mut() = whole(greeting),
+            "/whoami" => *response.body_mut() = full_body(greeting),
             "/watch" => {
                 let lines = stream::iter([Ok(Frame::data(greeting))]).chain(stream::pending());
                 *response.body_mut() = StreamBody::new(lines).boxed_unsync();
-                response.extensions_mut().insert(Endless);
+                response.extensions_mut().insert(LongRunning);
             }
             "/exec" if let Some(upgrade) = &context.upgrade => {
-                upgrade.then(|io| async {
-                    let (mut from, mut to) = tokio::io::split(io);
-                    let _ = tokio::io::copy(&mut from, &mut to).await;
+                upgrade.on_upgrade(|io| async {
+                    let (mut reader, mut writer) = tokio::io::split(io);
+                    let _ = tokio::io::copy(&mut reader, &mut writer).await;
                 });
                 *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
                 let headers = response.headers_mut();
@@ -89,9 +89,13 @@ fn serve(certificates: &Certificates) -> Result<FrontendHandle> {
         ListenerTls { acceptor: Arc::new(acceptor), common_name_is_user: true, is_optional: false };
     let address = SocketAddr::from(([127, 0, 0, 1], 0));
     let frontend = Frontend {
-        listen: vec![Listen { address: address.into(), tls: Some(tls), serves: Serves::Both }],
+        listen: vec![ListenerConfig {
+            address: address.into(),
+            tls: Some(tls),
+            protocols: Protocols::Both,
+        }],
         workers: NonZeroUsize::new(1),
-        limits: Limits { drain_timeout: 3 * PATIENCE, ..Limits::default() },
+        limits: Limits { drain_timeout: 3 * TIMEOUT, ..Limits::default() },
         ..Frontend::default()
     };
     let handlers = || Handlers {
@@ -131,35 +135,36 @@ async fn get(
 const H2: &[&[u8]] = &[b"h2"];
 const HTTP1: &[&[u8]] = &[b"http/1.1"];
 
-fn to(path: &str) -> Result<Request<Empty<Bytes>>> {
+fn get_request(path: &str) -> Result<Request<Empty<Bytes>>> {
     Ok(Request::get(format!("https://127.0.0.1{path}")).header("host", "a").body(Empty::new())?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_api_has_its_own_port_callers_and_answers_that_end_with_it() -> Result<()> {
-    let certificates = Certificates::make()?;
+async fn identifies_callers_and_ends_streams_on_shutdown() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let want = format!("root of {ORGANIZATION}\n");
     for protocol in [H2, HTTP1] {
         let server = serve(&certificates)?;
-        let whoami = get(&certificates, &server, protocol, to("/whoami")?).await?;
+        let whoami = get(&certificates, &server, protocol, get_request("/whoami")?).await?;
         ensure!(whoami.into_body().collect().await?.to_bytes() == want);
-        let mut watch = get(&certificates, &server, protocol, to("/watch")?).await?.into_body();
+        let mut watch =
+            get(&certificates, &server, protocol, get_request("/watch")?).await?.into_body();
         let line = watch.frame().await.context("a line")??.into_data();
         ensure!(line.is_ok_and(|line| line == want));
         server.begin_shutdown();
-        let rest = timeout(PATIENCE, watch.collect()).await.context("the watch goes on")?;
+        let rest = timeout(TIMEOUT, watch.collect()).await.context("the watch goes on")?;
         ensure!(rest.context("no clean end")?.to_bytes().is_empty());
         let joined = tokio::task::spawn_blocking(move || server.join());
-        timeout(PATIENCE, joined).await.context("a connection goes on")???;
+        timeout(TIMEOUT, joined).await.context("a connection goes on")???;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_handler_takes_a_connection_over() -> Result<()> {
-    let certificates = Certificates::make()?;
+async fn handler_upgrades_connection() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let server = serve(&certificates)?;
-    let mut request = to("/exec")?;
+    let mut request = get_request("/exec")?;
     let headers = request.headers_mut();
     headers.insert(header::UPGRADE, header::HeaderValue::from_static("echo"));
     headers.insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
@@ -170,13 +175,13 @@ async fn a_handler_takes_a_connection_over() -> Result<()> {
         io.write_all(word).await?;
         io.flush().await?;
         let mut echo = [0; 3];
-        timeout(PATIENCE, io.read_exact(&mut echo)).await??;
+        timeout(TIMEOUT, io.read_exact(&mut echo)).await??;
         ensure!(echo == word);
     }
     drop(io);
-    let refused = get(&certificates, &server, HTTP1, to("/exec")?).await?;
-    ensure!(refused.status() == StatusCode::NOT_FOUND, "nothing offered");
+    let rejected = get(&certificates, &server, HTTP1, get_request("/exec")?).await?;
+    ensure!(rejected.status() == StatusCode::NOT_FOUND, "nothing offered");
     let joined = tokio::task::spawn_blocking(move || server.join());
-    timeout(PATIENCE, joined).await.context("a connection goes on")???;
+    timeout(TIMEOUT, joined).await.context("a connection goes on")???;
     Ok(())
 }

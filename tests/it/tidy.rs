@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-use crate::support::program::repository;
+use crate::support::binary::repository;
 
 /// Lines of code after which a file must be split, its tests aside.
 const FILE_LINES_MAX: usize = 600;
@@ -49,13 +49,13 @@ impl Source {
 }
 
 /// All Rust sources below `folders`.
-pub(super) fn sources(folders: &[&str]) -> Result<Vec<Source>> {
+pub(super) fn sources(dirs: &[&str]) -> Result<Vec<Source>> {
     let mut sources = Vec::new();
-    let mut open: Vec<PathBuf> = folders.iter().map(|name| repository().join(name)).collect();
-    while let Some(path) = open.pop() {
+    let mut stack: Vec<PathBuf> = dirs.iter().map(|name| repository().join(name)).collect();
+    while let Some(path) = stack.pop() {
         if path.is_dir() {
             for entry in fs::read_dir(&path)? {
-                open.push(entry?.path());
+                stack.push(entry?.path());
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path)?;
@@ -64,7 +64,7 @@ pub(super) fn sources(folders: &[&str]) -> Result<Vec<Source>> {
         }
     }
     sources.sort_by(|a, b| a.path.cmp(&b.path));
-    anyhow::ensure!(!sources.is_empty(), "no sources in {folders:?}");
+    anyhow::ensure!(!sources.is_empty(), "no sources in {dirs:?}");
     Ok(sources)
 }
 
@@ -75,39 +75,40 @@ pub(super) fn expect_none(rule: &str, findings: &[String]) {
 
 /// The other way round Cargo refuses: the command line is a crate below the server.
 #[test]
-fn only_the_program_knows_the_command_line() -> Result<()> {
+fn only_entry_point_depends_on_cli() -> Result<()> {
     let mut sources = sources(&["src"])?;
     sources.retain(|source| source.code().any(|(_, line)| line.contains("tripod_cli::")));
-    let knowing: Vec<_> = sources.iter().map(|source| &source.path).collect();
-    assert_eq!(knowing, ["src/program.rs"]);
+    let dependents: Vec<_> = sources.iter().map(|source| &source.path).collect();
+    assert_eq!(dependents, ["src/program.rs"]);
     Ok(())
 }
 
 /// Whoever serves another API must not need etcd's.
 #[test]
-fn transport_and_front_end_know_no_api() -> Result<()> {
+fn transport_and_frontend_do_not_depend_on_api() -> Result<()> {
     let mut findings = Vec::new();
     for source in sources(&["src"])? {
         let part = source.path.trim_start_matches("src/");
-        let is_below = part.starts_with("transport") || part.starts_with("frontend");
-        if !is_below || source.is_tests() {
+        let is_lower_layer = part.starts_with("transport") || part.starts_with("frontend");
+        if !is_lower_layer || source.is_tests() {
             continue;
         }
-        let named = source
+        let references = source
             .code()
             .filter(|(_, line)| line.contains("api::") || line.contains("tripod_proto"));
-        findings.extend(named.map(|(number, _)| format!("{}:{number} names api", source.path)));
+        findings
+            .extend(references.map(|(number, _)| format!("{}:{number} names api", source.path)));
     }
     expect_none("api stands on transport and frontend, never the other way", &findings);
     Ok(())
 }
 
 #[test]
-fn storage_knows_neither_tokio_nor_openraft_and_only_raft_names_openraft() -> Result<()> {
+fn tokio_and_openraft_stay_in_their_layers() -> Result<()> {
     let mut findings = Vec::new();
     let cases: [(&str, &[&str]); 2] = [("storage", &["tokio", "openraft"]), ("src", &["openraft"])];
-    for (folder, forbidden) in cases {
-        for source in sources(&[folder])? {
+    for (dir, forbidden) in cases {
+        for source in sources(&[dir])? {
             for (number, line) in source.code() {
                 for name in forbidden.iter().filter(|name| line.contains(&format!("{name}::"))) {
                     findings.push(format!("{}:{number} names {name}", source.path));
@@ -128,16 +129,16 @@ fn storage_knows_neither_tokio_nor_openraft_and_only_raft_names_openraft() -> Re
 }
 
 #[test]
-fn every_workspace_dependency_says_what_it_is_for() -> Result<()> {
+fn workspace_dependencies_are_documented() -> Result<()> {
     let manifest = read("Cargo.toml")?;
     let section = manifest.split("[workspace.dependencies]").nth(1).context("no such section")?;
     let lines: Vec<&str> = section.lines().take_while(|line| !line.starts_with('[')).collect();
     let mut findings = Vec::new();
     for pair in lines.windows(2) {
         let [before, line] = pair else { continue };
-        let is_ours = line.contains("path = ");
+        let is_local = line.contains("path = ");
         let is_dependency = line.contains(" = ") && !line.starts_with('#');
-        if is_dependency && !is_ours && !before.starts_with("# ") {
+        if is_dependency && !is_local && !before.starts_with("# ") {
             findings.push((*line).to_owned());
         }
     }
@@ -146,7 +147,7 @@ fn every_workspace_dependency_says_what_it_is_for() -> Result<()> {
 }
 
 #[test]
-fn files_stay_short_enough_to_read() -> Result<()> {
+fn files_stay_within_line_limit() -> Result<()> {
     let mut findings = Vec::new();
     let sources = sources(&["src", "raft", "storage", "tests", "examples", "benches"])?;
     for source in &sources {
@@ -169,7 +170,7 @@ fn files_stay_short_enough_to_read() -> Result<()> {
 }
 
 #[test]
-fn every_file_begins_with_what_it_is() -> Result<()> {
+fn every_file_has_module_docs() -> Result<()> {
     let mut findings = Vec::new();
     for source in sources(&["src", "raft", "storage", "tests", "examples", "benches"])? {
         let first = source.text.lines().next().unwrap_or("");
@@ -182,18 +183,20 @@ fn every_file_begins_with_what_it_is() -> Result<()> {
 }
 
 #[test]
-fn the_commands_in_the_documents_exist() -> Result<()> {
+fn scripts_referenced_in_docs_exist() -> Result<()> {
     let mut findings = Vec::new();
     let mut documents = vec![repository().join("README.md"), repository().join("CONTRIBUTING.md")];
     if let Ok(entries) = fs::read_dir(repository().join("docs")) {
         documents.extend(entries.filter_map(|entry| entry.ok().map(|entry| entry.path())));
     }
-    documents.retain(|path| path.extension().is_some_and(|one| one == "md") && path.is_file());
+    documents.retain(|path| {
+        path.extension().is_some_and(|extension| extension == "md") && path.is_file()
+    });
     for path in documents {
         let text = fs::read_to_string(&path)?;
         for word in text.split(|c: char| c.is_whitespace() || "`()\"'|,;".contains(c)) {
             let word = word.trim_start_matches("./").trim_end_matches(['.', ':']);
-            let is_script = ["scripts/", "tests/"].iter().any(|folder| word.starts_with(folder));
+            let is_script = ["scripts/", "tests/"].iter().any(|dir| word.starts_with(dir));
             if is_script && word.ends_with(".sh") && !repository().join(word).is_file() {
                 findings.push(format!("{}: {word} does not exist", path.display()));
             }
@@ -204,10 +207,10 @@ fn the_commands_in_the_documents_exist() -> Result<()> {
 }
 
 #[test]
-fn scripts_can_be_run_and_are_strict() -> Result<()> {
+fn scripts_are_executable_and_strict() -> Result<()> {
     let mut findings = Vec::new();
-    for folder in ["scripts", "tests"] {
-        for entry in fs::read_dir(repository().join(folder))? {
+    for dir in ["scripts", "tests"] {
+        for entry in fs::read_dir(repository().join(dir))? {
             let path = entry?.path();
             if path.extension().is_none_or(|extension| extension != "sh") {
                 continue;

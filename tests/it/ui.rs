@@ -13,10 +13,10 @@ use crate::support::{
 };
 
 /// For the members to say where they stand.
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_shows_the_whole_cluster() -> Result<()> {
+async fn every_member_serves_cluster_overview() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     for (member, site) in cluster.members.iter_mut().zip(["oslo", "oslo", "bergen"]) {
         member.add_flag(format!("--site={site}"));
@@ -24,10 +24,10 @@ async fn every_member_shows_the_whole_cluster() -> Result<()> {
         member.add_flag("--sim-nodes=2");
     }
     cluster.members[2].add_flag("--enable-ui=false");
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     let leader = cluster.leader().await?;
     for member in &cluster.members {
-        let overview = wait::eventually("all sites are known", LIMIT, || async {
+        let overview = wait::eventually("all sites are known", TIMEOUT, || async {
             let mut http = Http::new(member.client_port());
             let overview = http.post("/v3/maintenance/overview", &json!({}))?.json()?;
             let sites = overview["siteLosses"].as_array().map_or(0, Vec::len);
@@ -36,17 +36,20 @@ async fn every_member_shows_the_whole_cluster() -> Result<()> {
         })
         .await?;
         let members = overview["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let leads = members.iter().find(|one| one["ID"] == overview["leader"]);
+        let leader_entry = members.iter().find(|entry| entry["ID"] == overview["leader"]);
         ensure!(members.len() == 3, "{overview}");
-        ensure!(leads.is_some_and(|one| one["name"] == cluster.members[leader].name), "{overview}");
+        ensure!(
+            leader_entry.is_some_and(|entry| entry["name"] == cluster.members[leader].name),
+            "{overview}"
+        );
     }
     // Whoever serves Kubernetes' API knows what runs where.
-    wait::eventually("nodes by center", LIMIT, || async {
+    wait::eventually("nodes by center", TIMEOUT, || async {
         let mut http = Http::new(cluster.members[0].client_port());
         let overview = http.post("/v3/maintenance/overview", &json!({}))?.json()?;
         let nodes = |center: &str| {
             let mut all = overview["workloads"].as_array().into_iter().flatten();
-            all.find(|one| one["center"] == center).map(|one| one["nodes"].clone())
+            all.find(|entry| entry["center"] == center).map(|entry| entry["nodes"].clone())
         };
         ensure!(nodes("production") == Some(json!(1)), "{overview}");
         ensure!(nodes("local-recovery") == Some(json!(1)), "{overview}");
@@ -56,7 +59,7 @@ async fn every_member_shows_the_whole_cluster() -> Result<()> {
     let page = Http::new(cluster.members[0].client_port()).get("/ui")?;
     ensure!(page.status == 200 && page.text().contains("/v3/maintenance/overview"), "{page:?}");
     ensure!(page.header("content-security-policy").is_some(), "{page:?}");
-    let off = Http::new(cluster.members[2].client_port()).get("/ui")?;
-    ensure!(off.status == 404, "{off:?}");
+    let disabled = Http::new(cluster.members[2].client_port()).get("/ui")?;
+    ensure!(disabled.status == 404, "{disabled:?}");
     cluster.close()
 }

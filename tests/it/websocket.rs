@@ -21,7 +21,7 @@ use crate::support::{
 };
 
 /// How long a test waits for what must come.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn base64(text: &str) -> String {
     BASE64_STANDARD.encode(text)
@@ -32,13 +32,13 @@ type Headers<'a> = &'a [(&'static str, &'a str)];
 
 /// What a server says.
 #[derive(Debug, PartialEq)]
-enum Told {
+enum Received {
     /// A text that is JSON.
     Json(Value),
     /// Any other text.
     Text(String),
     /// The end; the code of its close frame, if there is one.
-    End(Option<u16>),
+    Closed(Option<u16>),
 }
 
 /// One websocket.
@@ -56,34 +56,34 @@ impl Socket {
             request.headers_mut().insert(*name, HeaderValue::from_str(value)?);
         }
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        match timeout(PATIENCE, client_async(request, stream)).await? {
+        match timeout(TIMEOUT, client_async(request, stream)).await? {
             Ok((socket, _)) => Ok(Ok(Self(socket))),
-            Err(Error::Http(answer)) => Ok(Err(answer.status().as_u16())),
+            Err(Error::Http(response)) => Ok(Err(response.status().as_u16())),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn text(&mut self, text: &str) -> Result<()> {
+    async fn send_text(&mut self, text: &str) -> Result<()> {
         Ok(self.0.send(Message::text(text)).await?)
     }
 
-    async fn json(&mut self, value: Value) -> Result<()> {
-        self.text(&value.to_string()).await
+    async fn send_json(&mut self, value: Value) -> Result<()> {
+        self.send_text(&value.to_string()).await
     }
 
-    async fn next(&mut self) -> Result<Told> {
+    async fn next(&mut self) -> Result<Received> {
         loop {
-            match timeout(PATIENCE, self.0.next()).await.context("nothing in time")? {
+            match timeout(TIMEOUT, self.0.next()).await.context("nothing in time")? {
                 Some(Ok(Message::Text(text))) => {
-                    let json = serde_json::from_str(&text).map(Told::Json);
-                    return Ok(json.unwrap_or_else(|_| Told::Text(text.to_string())));
+                    let json = serde_json::from_str(&text).map(Received::Json);
+                    return Ok(json.unwrap_or_else(|_| Received::Text(text.to_string())));
                 }
                 Some(Ok(Message::Close(close))) => {
-                    return Ok(Told::End(close.map(|close| close.code.into())));
+                    return Ok(Received::Closed(close.map(|close| close.code.into())));
                 }
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
                 None | Some(Err(Error::Protocol(_) | Error::Io(_) | Error::ConnectionClosed)) => {
-                    return Ok(Told::End(None));
+                    return Ok(Received::Closed(None));
                 }
                 other => bail!("unexpected: {other:?}"),
             }
@@ -93,23 +93,23 @@ impl Socket {
     /// The result that must come next.
     async fn result(&mut self) -> Result<Value> {
         match self.next().await? {
-            Told::Json(mut value) if value["result"].is_object() => Ok(value["result"].take()),
+            Received::Json(mut value) if value["result"].is_object() => Ok(value["result"].take()),
             other => bail!("no result: {other:?}"),
         }
     }
 }
 
 /// A call over a websocket: what comes until its end.
-async fn call(port: u16, path: &str, body: Value) -> Result<Vec<Told>> {
+async fn call(port: u16, path: &str, body: Value) -> Result<Vec<Received>> {
     let mut socket = Socket::open(port, path).await?;
-    socket.json(body).await?;
-    let mut told = Vec::new();
+    socket.send_json(body).await?;
+    let mut received = Vec::new();
     loop {
         let next = socket.next().await?;
-        let ended = matches!(next, Told::End(_));
-        told.push(next);
-        if ended {
-            return Ok(told);
+        let is_closed = matches!(next, Received::Closed(_));
+        received.push(next);
+        if is_closed {
+            return Ok(received);
         }
     }
 }
@@ -117,9 +117,9 @@ async fn call(port: u16, path: &str, body: Value) -> Result<Vec<Told>> {
 /// A change by plain HTTP.
 async fn post(port: u16, path: &'static str, body: Value) -> Result<Value> {
     tokio::task::spawn_blocking(move || {
-        let answer = Http::new(port).post(path, &body)?;
-        ensure!(answer.status == 200, "{path}: {}", answer.text());
-        answer.json()
+        let response = Http::new(port).post(path, &body)?;
+        ensure!(response.status == 200, "{path}: {}", response.text());
+        response.json()
     })
     .await?
 }
@@ -129,8 +129,8 @@ async fn put(port: u16, key: &str, value: &str) -> Result<Value> {
 }
 
 /// Takes out of an answer what differs between any two clusters.
-fn comparable(mut told: Told) -> Told {
-    if let Told::Json(value) = &mut told
+fn normalize(mut received: Received) -> Received {
+    if let Received::Json(value) = &mut received
         && let Some(header) = value.pointer_mut("/result/header").and_then(Value::as_object_mut)
     {
         for name in ["cluster_id", "member_id", "raft_term"] {
@@ -138,51 +138,51 @@ fn comparable(mut told: Told) -> Told {
         }
     }
     // Texts about malformed documents are each server's own.
-    if let Told::Json(value) = &mut told
+    if let Received::Json(value) = &mut received
         && value["code"] == 2
     {
         *value = json!({"code": 2});
     }
     // etcd closes its connection without a word.
-    if let Told::End(_) = told { Told::End(None) } else { told }
+    if let Received::Closed(_) = received { Received::Closed(None) } else { received }
 }
 
 /// Conversations as a client of etcd has them: everything it is told.
-async fn conversations(port: u16) -> Result<Vec<Told>> {
-    let mut told = Vec::new();
+async fn record_transcript(port: u16) -> Result<Vec<Received>> {
+    let mut received = Vec::new();
     let create =
         |key: &str, id: &str| json!({"create_request": {"key": base64(key), "watch_id": id}});
 
     // The parameter has no effect in etcd either, whose proxy makes every request a POST.
     let mut watch = Socket::open(port, "/v3/watch?method=PUT").await?;
-    watch.json(create("a", "7")).await?;
-    told.push(watch.next().await?);
-    watch.json(create("b", "8")).await?;
-    told.push(watch.next().await?);
+    watch.send_json(create("a", "7")).await?;
+    received.push(watch.next().await?);
+    watch.send_json(create("b", "8")).await?;
+    received.push(watch.next().await?);
     put(port, "a", "1").await?;
-    told.push(watch.next().await?);
-    watch.json(json!({"progress_request": {}})).await?;
-    told.push(watch.next().await?);
-    watch.json(json!({"cancel_request": {"watch_id": "7"}})).await?;
-    told.push(watch.next().await?);
+    received.push(watch.next().await?);
+    watch.send_json(json!({"progress_request": {}})).await?;
+    received.push(watch.next().await?);
+    watch.send_json(json!({"cancel_request": {"watch_id": "7"}})).await?;
+    received.push(watch.next().await?);
     put(port, "a", "2").await?;
     put(port, "b", "1").await?;
-    told.push(watch.next().await?);
+    received.push(watch.next().await?);
     // Documents and messages need not be the same.
-    watch.text(&format!("{}{}", create("c", "9"), create("d", "10"))).await?;
-    told.push(watch.next().await?);
-    told.push(watch.next().await?);
-    watch.text("{\"create_request\":").await?;
+    watch.send_text(&format!("{}{}", create("c", "9"), create("d", "10"))).await?;
+    received.push(watch.next().await?);
+    received.push(watch.next().await?);
+    watch.send_text("{\"create_request\":").await?;
     watch.0.send(Message::binary(&b"{\"key\":\"ZQ==\"}}"[..])).await?;
-    told.push(watch.next().await?);
+    received.push(watch.next().await?);
     watch.0.close(None).await?;
-    told.push(watch.next().await?);
+    received.push(watch.next().await?);
 
     post(port, "/v3/lease/grant", json!({"ID": "77", "TTL": "100"})).await?;
-    let mut alive = Socket::open(port, "/v3beta/lease/keepalive").await?;
+    let mut keep_alive = Socket::open(port, "/v3beta/lease/keepalive").await?;
     for id in ["77", "77", "78"] {
-        alive.json(json!({"ID": id})).await?;
-        told.push(alive.next().await?);
+        keep_alive.send_json(json!({"ID": id})).await?;
+        received.push(keep_alive.next().await?);
     }
 
     for (path, text) in [
@@ -193,32 +193,32 @@ async fn conversations(port: u16) -> Result<Vec<Told>> {
     ] {
         let mut socket = Socket::open(port, path).await?;
         // An unknown path is answered, and closed, without it.
-        let _ = socket.text(text).await;
-        told.push(socket.next().await?);
-        told.push(socket.next().await?);
+        let _ = socket.send_text(text).await;
+        received.push(socket.next().await?);
+        received.push(socket.next().await?);
     }
-    Ok(told.into_iter().map(comparable).collect())
+    Ok(received.into_iter().map(normalize).collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conversations_are_those_of_etcd() -> Result<()> {
+async fn websocket_sessions_match_etcd() -> Result<()> {
     let reference = Cluster::start(Options::reference()?.flag("--unsafe-no-fsync")).await?;
     let candidate = Cluster::start(Options::candidate(1)?).await?;
-    let want = conversations(reference.members[0].client_port()).await?;
-    let have = conversations(candidate.members[0].client_port()).await?;
-    assert_eq!(have, want);
+    let want = record_transcript(reference.members[0].client_port()).await?;
+    let got = record_transcript(candidate.members[0].client_port()).await?;
+    assert_eq!(got, want);
     reference.close()?;
     candidate.close()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_websocket_has_two_watches_and_a_cancel() -> Result<()> {
+async fn multiplexes_and_cancels_watches() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     let mut watch = Socket::open(port, "/v3/watch").await?;
     for (key, id) in [("a", "1"), ("b", "2")] {
         let create = json!({"create_request": {"key": base64(key), "watch_id": id}});
-        watch.json(create).await?;
+        watch.send_json(create).await?;
         let created = watch.result().await?;
         ensure!(created["created"] == true && created["watch_id"] == id, "{created}");
     }
@@ -228,7 +228,7 @@ async fn one_websocket_has_two_watches_and_a_cancel() -> Result<()> {
         ensure!(event["watch_id"] == id, "{event}");
         ensure!(event["events"][0]["kv"]["key"] == base64(key), "{event}");
     }
-    watch.json(json!({"cancel_request": {"watch_id": "1"}})).await?;
+    watch.send_json(json!({"cancel_request": {"watch_id": "1"}})).await?;
     let canceled = watch.result().await?;
     ensure!(canceled["canceled"] == true && canceled["watch_id"] == "1", "{canceled}");
     put(port, "a", "unseen").await?;
@@ -241,14 +241,19 @@ async fn one_websocket_has_two_watches_and_a_cancel() -> Result<()> {
 /// etcd answers no call with one request over a websocket: it waits for an end of the body that
 /// cannot come. Here the first document is the request.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_with_one_request_is_answered_and_ends_the_websocket() -> Result<()> {
+async fn unary_call_responds_and_closes() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     let key = base64("k");
-    let told = call(port, "/v3/kv/put", json!({"key": key, "value": base64("v")})).await?;
-    assert!(matches!(&told[..], [Told::Json(_), Told::End(Some(1000))]), "{told:?}");
-    let told = call(port, "/v3/kv/range", json!({"key": key})).await?;
-    let [Told::Json(range), Told::End(Some(1000))] = &told[..] else { bail!("{told:?}") };
+    let received = call(port, "/v3/kv/put", json!({"key": key, "value": base64("v")})).await?;
+    assert!(
+        matches!(&received[..], [Received::Json(_), Received::Closed(Some(1000))]),
+        "{received:?}"
+    );
+    let received = call(port, "/v3/kv/range", json!({"key": key})).await?;
+    let [Received::Json(range), Received::Closed(Some(1000))] = &received[..] else {
+        bail!("{received:?}")
+    };
     ensure!(range["kvs"][0]["value"] == base64("v") && range["count"] == "1", "{range}");
     let mut plain = Http::new(port);
     for (path, body) in [
@@ -259,14 +264,14 @@ async fn a_call_with_one_request_is_answered_and_ends_the_websocket() -> Result<
         ("/v3/lease/revoke", r#"{"ID":"5"}"#),
     ] {
         let mut socket = Socket::open(port, path).await?;
-        socket.text(body).await?;
+        socket.send_text(body).await?;
         if body.ends_with("\"}") && body.contains(":\"}") {
             // The document goes on in the next message.
-            socket.text("\"}").await?;
+            socket.send_text("\"}").await?;
         }
-        let Told::Json(error) = socket.next().await? else { bail!("{path} {body}: no error") };
+        let Received::Json(error) = socket.next().await? else { bail!("{path} {body}: no error") };
         ensure!(error["code"].is_number() && error["message"].is_string(), "{error}");
-        ensure!(matches!(socket.next().await?, Told::End(Some(1000))), "{path} {body}");
+        ensure!(matches!(socket.next().await?, Received::Closed(Some(1000))), "{path} {body}");
         if !body.contains(":\"}") {
             let want = tokio::task::block_in_place(|| plain.call("POST", path, body.as_bytes()))?;
             let mut want = want.json()?;
@@ -278,13 +283,17 @@ async fn a_call_with_one_request_is_answered_and_ends_the_websocket() -> Result<
             assert_eq!(error, want, "{path} {body}");
         }
     }
-    let told = call(port, "/v3/maintenance/snapshot", json!({})).await?;
-    ensure!(told.len() > 1 && told.last() == Some(&Told::End(Some(1000))), "{}", told.len());
+    let received = call(port, "/v3/maintenance/snapshot", json!({})).await?;
+    ensure!(
+        received.len() > 1 && received.last() == Some(&Received::Closed(Some(1000))),
+        "{}",
+        received.len()
+    );
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_comes_as_a_protocol() -> Result<()> {
+async fn accepts_token_as_subprotocol() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?.flag("--bcrypt-cost=4")).await?;
     let port = cluster.members[0].client_port();
     for (path, body) in [
@@ -311,19 +320,19 @@ async fn a_token_comes_as_a_protocol() -> Result<()> {
     for (headers, allowed) in cases {
         let opened = Socket::open_with(port, "/v3/watch", headers).await?;
         let Ok(mut watch) = opened else { bail!("refused: {headers:?}") };
-        watch.json(create.clone()).await?;
+        watch.send_json(create.clone()).await?;
         let created = watch.result().await?;
         assert_eq!(created.get("canceled").is_none(), allowed, "{headers:?}: {created}");
     }
-    let refused = call(port, "/v3/kv/range", json!({"key": base64("a")})).await?;
-    let [Told::Json(error), Told::End(_)] = &refused[..] else { bail!("{refused:?}") };
+    let rejected = call(port, "/v3/kv/range", json!({"key": base64("a")})).await?;
+    let [Received::Json(error), Received::Closed(_)] = &rejected[..] else { bail!("{rejected:?}") };
     ensure!(error["message"] == "etcdserver: user name is empty", "{error}");
     cluster.close()
 }
 
 /// CVE-2018-1099 and its like: a page in a browser may open a websocket anywhere.
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_and_origins_that_may_not_ask_get_no_websocket() -> Result<()> {
+async fn rejects_disallowed_hosts_and_origins() -> Result<()> {
     let options = Options::candidate(1)?
         .flag("--host-whitelist=127.0.0.1")
         .flag("--cors=http://a.example,http://b.example");

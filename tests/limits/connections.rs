@@ -29,7 +29,7 @@ const FLOOD: (usize, usize) = (2_500, 15_000);
 /// Where it comes from; the innocent client comes from 127.0.0.1.
 const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// Time until a refused connection is closed.
-const CLOSE_MAX: Duration = Duration::from_secs(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect_from(source: Ipv4Addr, port: u16) -> Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -56,11 +56,11 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 /// Idle connections of one source are closed above its share; files stay within their limit, and
 /// everybody else connects and is served (Consul CVE-2020-7219).
 #[test]
-fn a_flood_of_connections_keeps_nobody_else_out() -> Result<()> {
+fn connection_flood_does_not_block_other_clients() -> Result<()> {
     let mut options = Options::candidate(1)?;
     options.files_max = Some(FILES_MAX);
     let target = Target::start(options)?;
-    let innocent = target.innocent();
+    let probe = target.start_probe();
     let flood = size(FLOOD.0, FLOOD.1);
     let start = Instant::now();
     let mut open = Vec::new();
@@ -71,50 +71,50 @@ fn a_flood_of_connections_keeps_nobody_else_out() -> Result<()> {
         stream.set_nonblocking(true)?;
         open.push(stream);
     }
-    let (mut kept, deadline) = (flood, Instant::now() + CLOSE_MAX);
-    while kept > PER_SOURCE_MAX {
+    let (mut remaining, deadline) = (flood, Instant::now() + CLOSE_TIMEOUT);
+    while remaining > PER_SOURCE_MAX {
         open.retain_mut(|stream| !is_closed(stream));
-        kept = open.len();
-        ensure!(Instant::now() < deadline, "{kept} connections of one source stay");
+        remaining = open.len();
+        ensure!(Instant::now() < deadline, "{remaining} connections of one source stay");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let files = target.files()?;
+    let files = target.open_files()?;
     eprintln!(
-        "limits: {kept} of {flood} connections kept after {:.1?}, {files} files open",
+        "limits: {remaining} of {flood} connections kept after {:.1?}, {files} files open",
         start.elapsed()
     );
-    ensure!(kept >= PER_SOURCE_MAX / 2, "only {kept} are left");
+    ensure!(remaining >= PER_SOURCE_MAX / 2, "only {remaining} are left");
     ensure!(files < CONNECTIONS_MAX + 128, "{files} files are open");
     // Newcomers from elsewhere, with the flood still there.
     for _ in 0..20 {
-        let answer = target.cluster.members[0].http().get("/health")?;
-        ensure!(answer.status == 200, "{}", answer.text());
+        let response = target.cluster.members[0].http().get("/health")?;
+        ensure!(response.status == 200, "{}", response.text());
     }
     drop(open);
-    target.judge(innocent, "connection flood")?;
+    target.check_probe(probe, "connection flood")?;
     target.finish()
 }
 
 /// One frame as received.
-struct Received {
+struct ReceivedFrame {
     kind: u8,
     flags: u8,
     stream: u32,
     payload: Vec<u8>,
 }
 
-fn receive(stream: &mut TcpStream) -> Result<Received> {
+fn receive(stream: &mut TcpStream) -> Result<ReceivedFrame> {
     let mut head = [0; 9];
     stream.read_exact(&mut head)?;
     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload)?;
     let number = u32::from_be_bytes(head[5..9].try_into()?);
-    Ok(Received { kind: head[3], flags: head[4], stream: number, payload })
+    Ok(ReceivedFrame { kind: head[3], flags: head[4], stream: number, payload })
 }
 
 /// MAX_CONCURRENT_STREAMS (3) in a SETTINGS payload.
-fn streams_announced(payload: &[u8]) -> Option<u32> {
+fn advertised_max_streams(payload: &[u8]) -> Option<u32> {
     payload.as_chunks::<6>().0.iter().find_map(|[high, low, a, b, c, d]| {
         ([*high, *low] == [0, 3]).then(|| u32::from_be_bytes([*a, *b, *c, *d]))
     })
@@ -128,42 +128,42 @@ const STREAMS_MAX_DEFAULT: u32 = 65_536;
 const REFUSED_STREAM: u32 = 7;
 
 #[test]
-fn streams_above_the_announced_number_are_refused() -> Result<()> {
+fn rejects_streams_above_advertised_limit() -> Result<()> {
     let cases: [(&[&str], u32); 2] =
         [(&[], STREAMS_MAX_DEFAULT), (&["--max-concurrent-streams=50"], STREAMS_MAX)];
-    for (flags, announced) in cases {
-        let target = Target::one(flags)?;
-        let innocent = target.innocent();
+    for (flags, limit) in cases {
+        let target = Target::single(flags)?;
+        let probe = target.start_probe();
         let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
-        stream.set_read_timeout(Some(CLOSE_MAX))?;
+        stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
         // A client that goes beyond by little is no abuser: its streams are refused, no more.
-        let opened = announced + 100;
+        let opened = limit + 100;
         let open: Vec<_> = (0..opened)
             .map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, &call(WATCH)))
             .collect();
-        let mut writing = stream.try_clone()?;
-        let writer = std::thread::spawn(move || writing.write_all(&connection(&open)));
+        let mut write_half = stream.try_clone()?;
+        let writer = std::thread::spawn(move || write_half.write_all(&connection(&open)));
         let first = receive(&mut stream)?;
         ensure!(first.kind == SETTINGS, "{}", first.kind);
-        let told = streams_announced(&first.payload);
-        ensure!(told == Some(announced), "announces {told:?}, not {announced}");
-        let mut refused = Vec::new();
-        while refused.len() < 100 {
+        let advertised = advertised_max_streams(&first.payload);
+        ensure!(advertised == Some(limit), "announces {advertised:?}, not {limit}");
+        let mut rejected = Vec::new();
+        while rejected.len() < 100 {
             let frame = receive(&mut stream).context("waits for refusals")?;
             if frame.kind == RST_STREAM {
                 let code = u32::from_be_bytes(frame.payload[..4].try_into()?);
                 ensure!(code == REFUSED_STREAM, "stream {}: code {code}", frame.stream);
-                refused.push(frame.stream);
+                rejected.push(frame.stream);
             }
         }
-        ensure!(refused[0] == 2 * announced + 1, "the first refused is {}", refused[0]);
+        ensure!(rejected[0] == 2 * limit + 1, "the first refused is {}", rejected[0]);
         writer.join().expect("no panic")?;
         eprintln!(
-            "limits: {announced} streams open, 100 refused, {} MiB resident",
+            "limits: {limit} streams open, 100 refused, {} MiB resident",
             mib(target.resident()?)
         );
         ensure!(target.resident()? < 512 << 20, "{} MiB", mib(target.resident()?));
-        target.judge(innocent, "stream flood")?;
+        target.check_probe(probe, "stream flood")?;
         drop(stream);
         target.finish()?;
     }
@@ -172,21 +172,21 @@ fn streams_above_the_announced_number_are_refused() -> Result<()> {
 
 /// Time of each flood, at most: the server has its last word at once, and then reads on for a
 /// second so that the word arrives.
-const FLOOD_MAX: Duration = Duration::from_secs(10);
+const FLOOD_TIMEOUT: Duration = Duration::from_secs(10);
 /// GOAWAY.
 const GOAWAY: u8 = 7;
 /// Its code for clients that overdo it.
 const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// Sends `unit` again and again until the server closes; what its GOAWAY says, if that came.
-fn flood(port: u16, mut start: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Result<Option<u32>> {
+fn flood(port: u16, mut buffer: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Result<Option<u32>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(CLOSE_MAX))?;
-    stream.set_write_timeout(Some(CLOSE_MAX))?;
-    let mut reading = stream.try_clone()?;
+    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(CLOSE_TIMEOUT))?;
+    let mut read_half = stream.try_clone()?;
     let reader = std::thread::spawn(move || {
         let mut goaway = None;
-        while let Ok(frame) = receive(&mut reading) {
+        while let Ok(frame) = receive(&mut read_half) {
             if frame.kind == GOAWAY && frame.payload.len() >= 8 {
                 let code = frame.payload[4..8].try_into().map_or(0, u32::from_be_bytes);
                 goaway = Some(code);
@@ -197,32 +197,32 @@ fn flood(port: u16, mut start: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Result
         goaway
     });
     let (mut sent, mut number) = (0, 0);
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        while start.len() < 64 << 10 {
-            start.extend(unit(number));
+        while buffer.len() < 64 << 10 {
+            buffer.extend(unit(number));
             number += 1;
         }
-        match stream.write_all(&start) {
-            Ok(()) => sent += start.len(),
+        match stream.write_all(&buffer) {
+            Ok(()) => sent += buffer.len(),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 bail!("the server neither reads nor closes")
             }
             Err(_) => break,
         }
-        start.clear();
-        ensure!(began.elapsed() < FLOOD_MAX, "{sent} bytes in {number} units were taken");
+        buffer.clear();
+        ensure!(started.elapsed() < FLOOD_TIMEOUT, "{sent} bytes in {number} units were taken");
     }
-    eprintln!("limits: closed after {} KiB, {:.1?}", sent >> 10, began.elapsed());
+    eprintln!("limits: closed after {} KiB, {:.1?}", sent >> 10, started.elapsed());
     Ok(reader.join().expect("no panic"))
 }
 
 /// Rapid reset (CVE-2023-44487), pings, settings, empty data, tiny windows and endless CONTINUATION
 /// (CVE-2024-27316) end their connection early, and nobody else's.
 #[test]
-fn floods_of_frames_end_their_own_connection() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn frame_floods_close_only_their_connection() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let before = target.resident()?;
     let open = |stream| frame(HEADERS, END_HEADERS, stream, &call(WATCH));
     type Unit = Box<dyn Fn(u32) -> Vec<u8>>;
@@ -245,32 +245,32 @@ fn floods_of_frames_end_their_own_connection() -> Result<()> {
             Box::new(|_| frame(CONTINUATION, 0, 1, &header("x", "y"))),
         ),
     ];
-    for (name, start, unit) in floods {
-        let code = flood(target.port(), start, unit).context(name)?;
+    for (name, prefix, unit) in floods {
+        let code = flood(target.port(), prefix, unit).context(name)?;
         eprintln!("limits: flood of {name}: goaway {code:?}");
         // The last word may be lost when bytes of ours are still on the way.
         ensure!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{name}: {code:?}");
     }
-    let grown = target.resident()?.saturating_sub(before);
-    ensure!(grown < 128 << 20, "{} MiB stay behind", mib(grown));
-    target.judge(innocent, "floods of frames")?;
+    let growth = target.resident()?.saturating_sub(before);
+    ensure!(growth < 128 << 20, "{} MiB stay behind", mib(growth));
+    target.check_probe(probe, "floods of frames")?;
     target.finish()
 }
 
 /// Heads above 64 KiB are refused on both protocols.
 #[test]
-fn heads_that_are_too_large_are_refused() -> Result<()> {
-    let target = Target::one(&[])?;
+fn rejects_oversized_headers() -> Result<()> {
+    let target = Target::single(&[])?;
     let long = "x".repeat(128 << 10);
     let head = format!("GET /health HTTP/1.1\r\nHost: x\r\nX-Long: {long}\r\n\r\n");
     let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
-    stream.set_read_timeout(Some(CLOSE_MAX))?;
+    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
     // The refusal may come before all is sent.
     drop(stream.write_all(head.as_bytes()));
-    let mut answer = Vec::new();
-    let read = stream.read_to_end(&mut answer);
-    let text = String::from_utf8_lossy(&answer);
-    ensure!(answer.is_empty() || text.starts_with("HTTP/1.1 431"), "{read:?} {text}");
+    let mut response = Vec::new();
+    let read = stream.read_to_end(&mut response);
+    let text = String::from_utf8_lossy(&response);
+    ensure!(response.is_empty() || text.starts_with("HTTP/1.1 431"), "{read:?} {text}");
 
     let mut block = call(WATCH);
     for _ in 0..1_200 {
@@ -279,9 +279,9 @@ fn heads_that_are_too_large_are_refused() -> Result<()> {
     let mut frames = vec![frame(HEADERS, 0, 1, &block[..16_000])];
     frames.extend(block[16_000..].chunks(16_000).map(|part| frame(CONTINUATION, 0, 1, part)));
     let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
-    stream.set_read_timeout(Some(CLOSE_MAX))?;
+    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
     drop(stream.write_all(&connection(&frames)));
-    let refused = loop {
+    let rejected = loop {
         match receive(&mut stream) {
             Ok(frame) if frame.kind == GOAWAY || frame.kind == RST_STREAM => break true,
             // An answer that is over with its head is a refusal: a watch goes on.
@@ -294,7 +294,7 @@ fn heads_that_are_too_large_are_refused() -> Result<()> {
             }
         }
     };
-    ensure!(refused, "a head of 130 KiB was taken");
+    ensure!(rejected, "a head of 130 KiB was taken");
     ensure!(PREFACE.len() == 24, "the preface is the RFC's");
     target.finish()
 }

@@ -8,7 +8,7 @@ use tripod::etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
 };
 
-use super::target::{Peak, Target, mib, size, with_one_leader};
+use super::target::{PeakMemory, Target, mib, size, with_stable_leader};
 use crate::support::{client::Client, cluster::Options, wait};
 
 /// Leases that expire together: in CI, and in full.
@@ -29,8 +29,8 @@ const CONCURRENCY: usize = 256;
 /// All leases end within their TTL and the time that 1,000 a second take; every second one has a
 /// key, which goes with it. Meanwhile nobody loses the leadership.
 #[test]
-fn many_leases_expire_together_without_harm() -> Result<()> {
-    with_one_leader(many_leases_expire)
+fn mass_lease_expiry_keeps_cluster_stable() -> Result<()> {
+    with_stable_leader(many_leases_expire)
 }
 
 fn many_leases_expire() -> Result<bool> {
@@ -38,11 +38,11 @@ fn many_leases_expire() -> Result<bool> {
     let (count, ttl) = (size(LEASES.0, LEASES.1), size(TTL_S.0, TTL_S.1));
     let pids: Vec<u32> =
         target.cluster.members.iter().map(|member| member.pid()).collect::<Result<_>>()?;
-    let peaks: Vec<_> = pids.iter().map(|pid| Peak::watch(*pid)).collect();
+    let peaks: Vec<_> = pids.iter().map(|pid| PeakMemory::watch(*pid)).collect();
     let term =
         |target: &Target| target.run(async { Ok(target.client().status().await?.raft_term) });
     let term_before = term(&target)?;
-    let innocent = target.innocent();
+    let probe = target.start_probe();
     let start = Instant::now();
     target.run(async {
         let clients: Vec<Client> = (0..CONNECTIONS).map(|_| target.client()).collect();
@@ -68,9 +68,9 @@ fn many_leases_expire() -> Result<bool> {
     let granted = start.elapsed();
     let expiring = Duration::from_secs((ttl + count / EXPIRED_PER_S) as u64);
     target.run(wait::eventually("all leases are gone", expiring + GRACE, || async {
-        let answer = target.client().lease().lease_leases(LeaseLeasesRequest {}).await?;
-        let left = answer.into_inner().leases.len();
-        ensure!(left == 0, "{left} left");
+        let response = target.client().lease().lease_leases(LeaseLeasesRequest {}).await?;
+        let remaining = response.into_inner().leases.len();
+        ensure!(remaining == 0, "{remaining} left");
         Ok(())
     }))?;
     eprintln!(
@@ -81,7 +81,7 @@ fn many_leases_expire() -> Result<bool> {
     if term(&target)? != term_before {
         return Ok(false);
     }
-    target.judge(innocent, "leases that expire together")?;
+    target.check_probe(probe, "leases that expire together")?;
     let bound = BASE_BYTES_MAX + LEASE_BYTES_MAX * count as u64;
     for peak in peaks {
         let peak = peak.bytes();
@@ -93,33 +93,33 @@ fn many_leases_expire() -> Result<bool> {
 }
 
 /// Keys of one lease; the full figure of the plan, also in CI.
-const ATTACHED: usize = 50_000;
+const ATTACHED_KEYS: usize = 50_000;
 /// Renewals sent at once: in CI, and in full.
 const RENEWALS: (usize, usize) = (20_000, 500_000);
 /// What may stay behind a flood that is over, in bytes.
-const LEFT_BYTES_MAX: u64 = 192 << 20;
+const RETAINED_BYTES_MAX: u64 = 192 << 20;
 
 /// A lease with 50,000 keys is revoked in one revision, all its keys with it. Then a flood of
 /// renewals on one stream: each is answered, in order.
 #[test]
-fn a_lease_with_many_keys_is_revoked_and_renewals_may_flood() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn handles_large_revoke_and_renewal_flood() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let client = target.client();
     let grant = LeaseGrantRequest { ttl: 600, id: 77 };
     target.run(async {
         client.lease().lease_grant(grant).await?;
         Ok(())
     })?;
-    target.fill("attached", ATTACHED, b"value", 77)?;
-    ensure!(target.count("attached")? == ATTACHED as i64, "not all attached");
+    target.fill("attached", ATTACHED_KEYS, b"value", 77)?;
+    ensure!(target.count("attached")? == ATTACHED_KEYS as i64, "not all attached");
     let start = Instant::now();
     let revoke = LeaseRevokeRequest { id: 77 };
     target.run(async {
         client.lease().lease_revoke(revoke).await?;
         Ok(())
     })?;
-    eprintln!("limits: lease with {ATTACHED} keys revoked in {:.1?}", start.elapsed());
+    eprintln!("limits: lease with {ATTACHED_KEYS} keys revoked in {:.1?}", start.elapsed());
     ensure!(target.count("attached")? == 0, "keys outlived the lease");
 
     let before = target.resident()?;
@@ -133,16 +133,17 @@ fn a_lease_with_many_keys_is_revoked_and_renewals_may_flood() -> Result<()> {
     target.run(async {
         let requests =
             futures::stream::iter((0..renewals).map(|_| LeaseKeepAliveRequest { id: 78 }));
-        let mut answers = client.lease().lease_keep_alive(requests).await?.into_inner();
+        let mut responses = client.lease().lease_keep_alive(requests).await?.into_inner();
         for number in 0..renewals {
-            let answer = answers.message().await?.with_context(|| format!("answer {number}"))?;
-            ensure!(answer.id == 78 && answer.ttl == 600, "{answer:?}");
+            let response =
+                responses.message().await?.with_context(|| format!("answer {number}"))?;
+            ensure!(response.id == 78 && response.ttl == 600, "{response:?}");
         }
         Ok(())
     })?;
-    let grown = target.resident()?.saturating_sub(before);
-    eprintln!("limits: {renewals} renewals in {:.1?}, {} MiB more", start.elapsed(), mib(grown));
-    ensure!(grown < LEFT_BYTES_MAX, "{} MiB stay behind", mib(grown));
-    target.judge(innocent, "keys of a lease and renewals")?;
+    let growth = target.resident()?.saturating_sub(before);
+    eprintln!("limits: {renewals} renewals in {:.1?}, {} MiB more", start.elapsed(), mib(growth));
+    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB stay behind", mib(growth));
+    target.check_probe(probe, "keys of a lease and renewals")?;
     target.finish()
 }

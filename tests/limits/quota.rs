@@ -19,46 +19,46 @@ const VALUE_BYTES: usize = 64 << 10;
 /// What every write is told then.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Time for an alarm to be known everywhere.
-const ALARM_MAX: Duration = Duration::from_secs(10);
+const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn is_no_space<T: std::fmt::Debug>(answer: Result<T, Status>) -> Result<()> {
-    let status = answer.err().context("it was taken")?;
-    let right = status.code() == Code::ResourceExhausted && status.message() == NO_SPACE;
-    ensure!(right, "{status}");
+fn ensure_no_space<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
+    let status = response.err().context("it was taken")?;
+    let matches = status.code() == Code::ResourceExhausted && status.message() == NO_SPACE;
+    ensure!(matches, "{status}");
     Ok(())
 }
 
 /// A full quota raises NOSPACE for the whole cluster, refuses what needs space on every member,
 /// lets reads and deletes through, and is over after compaction, defragmentation and disarm.
 #[test]
-fn a_full_quota_refuses_writes_everywhere_and_is_recovered_from() -> Result<()> {
+fn full_quota_rejects_writes_until_recovery() -> Result<()> {
     let options = Options::candidate(3)?.flag(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     let target = Target::start(options)?;
-    let clients: Vec<_> = (0..3).map(|index| target.client_of(index, ALARM_MAX)).collect();
+    let clients: Vec<_> = (0..3).map(|index| target.client_for(index, ALARM_TIMEOUT)).collect();
     target.run(async {
         let first = &clients[0];
         let mut puts = 0;
-        let refused = loop {
+        let error = loop {
             match first.put("filling", vec![b'x'; VALUE_BYTES]).await {
                 Ok(_) => puts += 1,
                 Err(status) => break status,
             }
             ensure!(puts < 4 * QUOTA_BYTES / VALUE_BYTES, "the quota never fills");
         };
-        is_no_space::<()>(Err(refused))?;
+        ensure_no_space::<()>(Err(error))?;
         eprintln!("limits: quota of {QUOTA_BYTES} bytes full after {puts} puts of {VALUE_BYTES}");
         for client in &clients {
-            wait::eventually("every member refuses", ALARM_MAX, || async {
-                is_no_space(client.put("small", "v").await)
+            wait::eventually("every member refuses", ALARM_TIMEOUT, || async {
+                ensure_no_space(client.put("small", "v").await)
             })
             .await?;
             // Nested puts count too (etcd 3.6.14 forgot them).
             let inner = TxnRequest { success: vec![put_op("n", "v", 0)], ..Default::default() };
             let op = RequestOp { request: Some(Operation::RequestTxn(inner)) };
             let nested = TxnRequest { success: vec![op], ..Default::default() };
-            is_no_space(client.kv().txn(nested).await)?;
+            ensure_no_space(client.kv().txn(nested).await)?;
             let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-            is_no_space(client.lease().lease_grant(grant).await)?;
+            ensure_no_space(client.lease().lease_grant(grant).await)?;
             ensure!(client.get("filling").await?.kvs.len() == 1, "reads go on");
             client.delete("nothing").await?;
             let alarms =
@@ -70,7 +70,7 @@ fn a_full_quota_refuses_writes_everywhere_and_is_recovered_from() -> Result<()> 
         let compact = pb::CompactionRequest { revision, physical: true };
         first.kv().compact(compact).await?;
         for client in &clients {
-            wait::eventually("space is free again", ALARM_MAX, || async {
+            wait::eventually("space is free again", ALARM_TIMEOUT, || async {
                 client.maintenance().defragment(pb::DefragmentRequest {}).await?;
                 let status = client.status().await?;
                 let half = i64::try_from(QUOTA_BYTES / 2)?;
@@ -86,7 +86,7 @@ fn a_full_quota_refuses_writes_everywhere_and_is_recovered_from() -> Result<()> 
             first.maintenance().alarm(disarm).await?;
         }
         for client in &clients {
-            wait::eventually("every member takes writes again", ALARM_MAX, || async {
+            wait::eventually("every member takes writes again", ALARM_TIMEOUT, || async {
                 client.put("after", "v").await?;
                 Ok(())
             })
@@ -99,17 +99,17 @@ fn a_full_quota_refuses_writes_everywhere_and_is_recovered_from() -> Result<()> 
 
 /// Source: etcd 3.5.1, whose v2 keys know no quota. The bound is ours.
 #[test]
-fn v2_keys_are_written_beside_a_full_store_until_they_fill_the_quota_themselves() -> Result<()> {
+fn v2_keys_have_separate_quota() -> Result<()> {
     const VALUES: usize = QUOTA_BYTES / VALUE_BYTES;
     let options = Options::candidate(1)?.flag(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     let target = Target::start(options)?;
-    let (client, value) = (target.client_of(0, ALARM_MAX), "x".repeat(VALUE_BYTES));
+    let (client, value) = (target.client_for(0, ALARM_TIMEOUT), "x".repeat(VALUE_BYTES));
     target.run(async {
         for _ in 0..VALUES {
             // The last ones are refused.
             let _ = client.put("filling", value.clone()).await;
         }
-        is_no_space(client.put("small", "v").await)
+        ensure_no_space(client.put("small", "v").await)
     })?;
     let mut http = target.http();
     let mut send = |method, key: usize| {
@@ -121,23 +121,23 @@ fn v2_keys_are_written_beside_a_full_store_until_they_fill_the_quota_themselves(
     assert_eq!(send("PUT", VALUES)?.json()?["cause"], NO_SPACE);
     assert_eq!(send("DELETE", 1)?.status, 200);
     assert_eq!(send("PUT", VALUES)?.status, 201);
-    target.run(async { is_no_space(client.put("small", "v").await) })?;
+    target.run(async { ensure_no_space(client.put("small", "v").await) })?;
     target.cluster.close()
 }
 
 /// Writes and compactions of the storm: in CI, and in full.
-const STORM: (usize, usize) = (1_500, 20_000);
+const STORM_WRITES: (usize, usize) = (1_500, 20_000);
 /// Revisions kept behind each compaction.
-const KEPT: i64 = 20;
+const RETAINED_REVISIONS: i64 = 20;
 
 /// One compaction for each five writes. A reader sees every write at once, and a watcher that
 /// listens gets each event once and in order: compaction takes nothing from who is up to date.
 #[test]
-fn a_storm_of_compactions_harms_neither_reader_nor_watcher() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn compaction_storm_does_not_affect_readers_or_watchers() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let client = target.client();
-    let writes = size(STORM.0, STORM.1);
+    let writes = size(STORM_WRITES.0, STORM_WRITES.1);
     target.run(async {
         let create = pb::WatchCreateRequest { key: "storm".into(), ..Default::default() };
         let request = pb::WatchRequest {
@@ -147,7 +147,7 @@ fn a_storm_of_compactions_harms_neither_reader_nor_watcher() -> Result<()> {
         let mut stream = client.watch_service().watch(requests).await?.into_inner();
         let created = stream.message().await?.context("created")?;
         ensure!(created.created, "{created:?}");
-        let watching = tokio::spawn(async move {
+        let watcher = tokio::spawn(async move {
             let mut next = 0;
             while next < writes {
                 let message = stream.message().await?.context("the watch ended")?;
@@ -162,22 +162,25 @@ fn a_storm_of_compactions_harms_neither_reader_nor_watcher() -> Result<()> {
         });
         let mut compactions = 0;
         for number in 0..writes {
-            let answer = client.put("storm", number.to_string()).await?;
-            let revision = answer.header.context("header")?.revision;
-            if number % 5 == 4 && revision > KEPT + 2 {
-                let compact = pb::CompactionRequest { revision: revision - KEPT, physical: false };
+            let response = client.put("storm", number.to_string()).await?;
+            let revision = response.header.context("header")?.revision;
+            if number % 5 == 4 && revision > RETAINED_REVISIONS + 2 {
+                let compact = pb::CompactionRequest {
+                    revision: revision - RETAINED_REVISIONS,
+                    physical: false,
+                };
                 client.kv().compact(compact).await?;
                 compactions += 1;
                 let read = client.get("storm").await?;
                 ensure!(read.kvs[0].value == number.to_string(), "{read:?} after {number}");
             }
         }
-        tokio::time::timeout(Duration::from_secs(30), watching)
+        tokio::time::timeout(Duration::from_secs(30), watcher)
             .await
             .context("events missing")???;
         eprintln!("limits: {compactions} compactions between {writes} writes");
         Ok(())
     })?;
-    target.judge(innocent, "compaction storm")?;
+    target.check_probe(probe, "compaction storm")?;
     target.finish()
 }

@@ -18,13 +18,13 @@ use tonic::Code;
 use tripod::{
     etcd::proto::etcdserverpb::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        WatchRequest, request_op::Request as Operation, response_op::Response as Answer,
+        WatchRequest, request_op::Request as Operation, response_op::Response as OpResponse,
         watch_request::RequestUnion,
     },
     net::tls::{Connector, Settings, Trust},
 };
 
-use super::target::{Peak, Target, mib, put_op, size};
+use super::target::{PeakMemory, Target, mib, put_op, size};
 use crate::support::{client::Client, cluster::Options, tls::Certificates};
 
 /// Keys in the range: in CI, and in full.
@@ -35,21 +35,21 @@ const CLIENTS: (usize, usize) = (20, 100);
 const VALUE_BYTES: usize = 400;
 /// Bytes that long answers may take together; see `src/client/budget.rs`. Twice: an answer is
 /// there as pairs and as encoded bytes for a moment.
-const ANSWERS_BYTES_MAX: u64 = 2 * (256 << 20);
+const RESPONSE_BYTES_MAX: u64 = 2 * (256 << 20);
 /// What else may grow meanwhile: buffers, log, the innocent client's writes.
 const SLACK_BYTES: u64 = 192 << 20;
 /// Memory of one pair at rest and of its answer, for a range that is larger than the budget.
 const PAIR_BYTES: u64 = 2 * (VALUE_BYTES as u64 + 200);
 /// Time for all answers, debug build: in CI, and in full.
-const ANSWERS_MAX_S: (usize, usize) = (60, 1_800);
+const RESPONSE_TIMEOUT_S: (usize, usize) = (60, 1_800);
 
 /// Each answer shows one revision, however long it takes: a transaction keeps writing the same
 /// number under the first and the last key.
 #[test]
-fn ranges_over_everything_by_many_clients_are_right_and_bounded() -> Result<()> {
-    let target = Target::one(&[])?;
+fn concurrent_full_ranges_are_consistent_and_bounded() -> Result<()> {
+    let target = Target::single(&[])?;
     let (keys, clients) = (size(KEYS.0, KEYS.1), size(CLIENTS.0, CLIENTS.1));
-    let ends = |number: usize| TxnRequest {
+    let boundary_txn = |number: usize| TxnRequest {
         success: vec![
             put_op("all/", number.to_string(), 0),
             put_op("all/~", number.to_string(), 0),
@@ -57,20 +57,20 @@ fn ranges_over_everything_by_many_clients_are_right_and_bounded() -> Result<()> 
         ..Default::default()
     };
     target.run(async {
-        target.client().kv().txn(ends(0)).await?;
+        target.client().kv().txn(boundary_txn(0)).await?;
         Ok(())
     })?;
     target.fill("all", keys, &[b'v'; VALUE_BYTES], 0)?;
     let before = target.resident()?;
-    let innocent = target.innocent();
-    let peak = Peak::watch(target.cluster.members[0].pid()?);
+    let probe = target.start_probe();
+    let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
     let start = Instant::now();
-    let deadline = Duration::from_secs(size(ANSWERS_MAX_S.0, ANSWERS_MAX_S.1) as u64);
+    let timeout = Duration::from_secs(size(RESPONSE_TIMEOUT_S.0, RESPONSE_TIMEOUT_S.1) as u64);
     target.run(async {
         let writer = target.client();
-        let writing = tokio::spawn(async move {
+        let write_task = tokio::spawn(async move {
             for number in 1.. {
-                if writer.kv().txn(ends(number)).await.is_err() {
+                if writer.kv().txn(boundary_txn(number)).await.is_err() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -78,37 +78,42 @@ fn ranges_over_everything_by_many_clients_are_right_and_bounded() -> Result<()> 
         });
         let url = target.cluster.members[0].client_url();
         let reads: Vec<_> = (0..clients)
-            .map(|_| tokio::spawn(read_all(Client::with_limit(&url, deadline), keys + 2)))
+            .map(|_| tokio::spawn(read_all(Client::with_timeout(&url, timeout), keys + 2)))
             .collect();
         for read in reads {
             read.await??;
         }
-        writing.abort();
+        write_task.abort();
         Ok(())
     })?;
-    let grown = peak.bytes().saturating_sub(before);
+    let growth = peak.bytes().saturating_sub(before);
     eprintln!(
         "limits: {clients} ranges over {keys} keys in {:.1?}: {} MiB at rest, {} MiB more at most",
         start.elapsed(),
         mib(before),
-        mib(grown)
+        mib(growth)
     );
-    let bound = ANSWERS_BYTES_MAX.max(PAIR_BYTES * keys as u64) + SLACK_BYTES;
-    ensure!(grown < bound, "{} MiB more, bound {}", mib(grown), mib(bound));
-    target.judge(innocent, "ranges over everything")?;
+    let bound = RESPONSE_BYTES_MAX.max(PAIR_BYTES * keys as u64) + SLACK_BYTES;
+    ensure!(growth < bound, "{} MiB more, bound {}", mib(growth), mib(bound));
+    target.check_probe(probe, "ranges over everything")?;
     target.finish()
 }
 
 async fn read_all(client: Client, keys: usize) -> Result<()> {
     let request =
         RangeRequest { key: "all/".into(), range_end: "all0".into(), ..Default::default() };
-    let answer = client.kv().range(request).await?.into_inner();
-    ensure!(answer.kvs.len() == keys && answer.count == keys as i64, "{} pairs", answer.kvs.len());
-    let (first, last) = (answer.kvs.first().context("first")?, answer.kvs.last().context("last")?);
+    let response = client.kv().range(request).await?.into_inner();
+    ensure!(
+        response.kvs.len() == keys && response.count == keys as i64,
+        "{} pairs",
+        response.kvs.len()
+    );
+    let (first, last) =
+        (response.kvs.first().context("first")?, response.kvs.last().context("last")?);
     ensure!(first.value == last.value, "two revisions: {:?}, {:?}", first.value, last.value);
-    ensure!(answer.kvs.is_sorted_by(|a, b| a.key < b.key), "not in order");
-    let header = answer.header.context("header")?;
-    ensure!(answer.kvs.iter().all(|kv| kv.mod_revision <= header.revision), "newer than it says");
+    ensure!(response.kvs.is_sorted_by(|a, b| a.key < b.key), "not in order");
+    let header = response.header.context("header")?;
+    ensure!(response.kvs.iter().all(|kv| kv.mod_revision <= header.revision), "newer than it says");
     Ok(())
 }
 
@@ -128,64 +133,64 @@ const READS_TOO_MANY: usize = 128;
 /// like other long answers, and one that would answer too much is refused before it changes
 /// anything (etcd 3.6.14: the cost of a transaction overlooked what is nested).
 #[test]
-fn transactions_that_read_ranges_again_and_again_are_bounded_or_refused() -> Result<()> {
-    let target = Target::one(&[])?;
+fn txn_response_size_is_bounded() -> Result<()> {
+    let target = Target::single(&[])?;
     for group in 0..LARGE_VALUES / GROUP {
         target.fill(&format!("large/{group}"), GROUP, &[b'v'; LARGE_BYTES], 0)?;
     }
-    let reads = |count: usize, also: Vec<RequestOp>| {
+    let reads = |count: usize, extra_ops: Vec<RequestOp>| {
         let range =
             RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
         let read = RequestOp { request: Some(Operation::RequestRange(range)) };
-        let success = also.into_iter().chain(vec![read; count]).collect();
+        let success = extra_ops.into_iter().chain(vec![read; count]).collect();
         TxnRequest { success, ..Default::default() }
     };
-    let inside = |txn| RequestOp { request: Some(Operation::RequestTxn(txn)) };
+    let nest = |txn| RequestOp { request: Some(Operation::RequestTxn(txn)) };
     let half = READS_TOO_MANY / 2 - 1;
     let revision = target.revision()?;
     for (name, txn) in [
         ("reads alone", reads(READS_TOO_MANY, vec![])),
         ("with a put", reads(READS_TOO_MANY - 1, vec![put_op("new", "1", 0)])),
-        ("nested", reads(half, vec![inside(reads(half, vec![])), put_op("new", "1", 0)])),
+        ("nested", reads(half, vec![nest(reads(half, vec![])), put_op("new", "1", 0)])),
     ] {
-        let answer = target.run(async { Ok(target.client().kv().txn(txn).await) })?;
-        let status = answer.err().with_context(|| format!("{name}: taken"))?;
+        let response = target.run(async { Ok(target.client().kv().txn(txn).await) })?;
+        let status = response.err().with_context(|| format!("{name}: taken"))?;
         ensure!(status.code() == Code::ResourceExhausted, "{name}: {status}");
         ensure!(status.message().contains("page by page"), "{name}: {status}");
     }
     ensure!(target.revision()? == revision, "a refused transaction changed something");
     let before = target.resident()?;
-    let innocent = target.innocent();
-    let peak = Peak::watch(target.cluster.members[0].pid()?);
+    let probe = target.start_probe();
+    let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
     let start = Instant::now();
-    let deadline = Duration::from_secs(ANSWERS_MAX_S.0 as u64);
+    let timeout = Duration::from_secs(RESPONSE_TIMEOUT_S.0 as u64);
     target.run(async {
         let url = target.cluster.members[0].client_url();
         let calls: Vec<_> = (0..TXN_CLIENTS)
             .map(|number| {
-                let also = if number % 2 == 0 { vec![] } else { vec![put_op("new", "1", 0)] };
-                let (txn, client) = (reads(READS, also), Client::with_limit(&url, deadline));
+                let extra_ops = if number % 2 == 0 { vec![] } else { vec![put_op("new", "1", 0)] };
+                let (txn, client) = (reads(READS, extra_ops), Client::with_timeout(&url, timeout));
                 tokio::spawn(async move { client.kv().txn(txn).await })
             })
             .collect();
         for call in calls {
-            let answer = call.await??.into_inner();
-            let pairs = answer.responses.iter().map(|one| match &one.response {
-                Some(Answer::ResponseRange(range)) => range.kvs.len(),
+            let response = call.await??.into_inner();
+            let pairs = response.responses.iter().map(|op| match &op.response {
+                Some(OpResponse::ResponseRange(range)) => range.kvs.len(),
                 _ => 0,
             });
             ensure!(pairs.sum::<usize>() == READS * LARGE_VALUES, "pairs are missing");
         }
         Ok(())
     })?;
-    let grown = peak.bytes().saturating_sub(before);
+    let growth = peak.bytes().saturating_sub(before);
     eprintln!(
         "limits: {TXN_CLIENTS} transactions of {READS} ranges in {:.1?}: {} MiB more at most",
         start.elapsed(),
-        mib(grown)
+        mib(growth)
     );
-    ensure!(grown < ANSWERS_BYTES_MAX + SLACK_BYTES, "{} MiB more", mib(grown));
-    target.judge(innocent, "transactions of many ranges")?;
+    ensure!(growth < RESPONSE_BYTES_MAX + SLACK_BYTES, "{} MiB more", mib(growth));
+    target.check_probe(probe, "transactions of many ranges")?;
     target.finish()
 }
 
@@ -196,8 +201,8 @@ const DELETED_VALUES: usize = 256;
 /// Previous values count like other long answers, and a delete that would answer with too many
 /// deletes nothing (etcd has no bound but its client's).
 #[test]
-fn deletes_with_previous_values_are_bounded_or_refused() -> Result<()> {
-    let target = Target::one(&[])?;
+fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
+    let target = Target::single(&[])?;
     for group in 0..DELETED_GROUPS {
         for part in 0..DELETED_VALUES / GROUP {
             target.fill(&format!("old/{group:02}/{part:02}"), GROUP, &[b'v'; LARGE_BYTES], 0)?;
@@ -209,66 +214,75 @@ fn deletes_with_previous_values_are_bounded_or_refused() -> Result<()> {
         prev_kv: true,
     };
     let (revision, before) = (target.revision()?, target.resident()?);
-    let innocent = target.innocent();
-    let peak = Peak::watch(target.cluster.members[0].pid()?);
+    let probe = target.start_probe();
+    let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
     let url = target.cluster.members[0].client_url();
-    let deadline = Duration::from_secs(ANSWERS_MAX_S.0 as u64);
+    let timeout = Duration::from_secs(RESPONSE_TIMEOUT_S.0 as u64);
     target.run(async {
-        let client = Client::with_limit(&url, deadline);
-        let answer = client.kv().delete_range(delete("old/".to_owned())).await;
-        let status = answer.err().context("taken")?;
+        let client = Client::with_timeout(&url, timeout);
+        let response = client.kv().delete_range(delete("old/".to_owned())).await;
+        let status = response.err().context("taken")?;
         ensure!(status.code() == Code::ResourceExhausted, "{status}");
         ensure!(status.message().contains("in parts"), "{status}");
         Ok(())
     })?;
-    let left = target.count("old")?;
-    ensure!(left == (DELETED_GROUPS * DELETED_VALUES) as i64, "{left} keys left");
+    let remaining = target.count("old")?;
+    ensure!(remaining == (DELETED_GROUPS * DELETED_VALUES) as i64, "{remaining} keys left");
     let start = Instant::now();
     target.run(async {
         let calls: Vec<_> = (0..DELETED_GROUPS)
             .map(|group| {
-                let client = Client::with_limit(&url, deadline);
+                let client = Client::with_timeout(&url, timeout);
                 let request = delete(format!("old/{group:02}/"));
                 tokio::spawn(async move { client.kv().delete_range(request).await })
             })
             .collect();
         for call in calls {
-            let answer = call.await??.into_inner();
-            let whole = answer.prev_kvs.iter().filter(|kv| kv.value.len() == LARGE_BYTES).count();
-            ensure!((answer.deleted, whole) == (DELETED_VALUES as i64, DELETED_VALUES), "{whole}");
+            let response = call.await??.into_inner();
+            let complete =
+                response.prev_kvs.iter().filter(|kv| kv.value.len() == LARGE_BYTES).count();
+            ensure!(
+                (response.deleted, complete) == (DELETED_VALUES as i64, DELETED_VALUES),
+                "{complete}"
+            );
         }
         Ok(())
     })?;
-    let grown = peak.bytes().saturating_sub(before);
+    let growth = peak.bytes().saturating_sub(before);
     eprintln!(
         "limits: {DELETED_GROUPS} deletes of 16 MiB with previous values in {:.1?}: {} MiB more",
         start.elapsed(),
-        mib(grown)
+        mib(growth)
     );
-    ensure!(grown < ANSWERS_BYTES_MAX + SLACK_BYTES, "{} MiB more", mib(grown));
+    ensure!(growth < RESPONSE_BYTES_MAX + SLACK_BYTES, "{} MiB more", mib(growth));
     ensure!(target.count("old")? == 0 && target.revision()? > revision, "keys are left");
-    target.judge(innocent, "deletes with previous values")?;
+    target.check_probe(probe, "deletes with previous values")?;
     target.finish()
 }
 
 /// Clients that read a long range again and again on one connection, and the length of their answers.
 const READERS: usize = 10;
-const LONG_BYTES: usize = 5 << 20;
+const RANGE_BYTES: usize = 5 << 20;
 /// Puts beside them.
 const PUTS: usize = 40;
 /// Longest median wait of a put, and of its event, beside them: what puts on etcd took at worst.
-const BESIDE_MAX: Duration = Duration::from_millis(94);
+const MEDIAN_LATENCY_MAX: Duration = Duration::from_millis(94);
 
-type Calls = SendRequest<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
+type Sender = SendRequest<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 
 /// Begins a call; one that `stays` takes more requests, which never come.
-async fn call(calls: &Calls, path: &str, message: &impl Message, stays: bool) -> Result<Incoming> {
+async fn call(
+    sender: &Sender,
+    path: &str,
+    message: &impl Message,
+    keep_open: bool,
+) -> Result<Incoming> {
     let mut framed = BytesMut::new();
     framed.put_u8(0);
     framed.put_u32(u32::try_from(message.encoded_len())?);
     message.encode(&mut framed)?;
     let first = futures::stream::iter([Ok(Frame::data(framed.freeze()))]);
-    let body = if stays {
+    let body = if keep_open {
         StreamBody::new(first.chain(futures::stream::pending())).boxed_unsync()
     } else {
         StreamBody::new(first).boxed_unsync()
@@ -276,11 +290,11 @@ async fn call(calls: &Calls, path: &str, message: &impl Message, stays: bool) ->
     let request = Request::post(format!("https://127.0.0.1/etcdserverpb.{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers");
-    Ok(calls.clone().send_request(request.body(body)?).await?.into_body())
+    Ok(sender.clone().send_request(request.body(body)?).await?.into_body())
 }
 
 /// Waits of puts and of their events, sorted.
-async fn beside_readers(
+async fn measure_with_readers(
     options: Options,
     certificates: &Certificates,
 ) -> Result<[Vec<Duration>; 2]> {
@@ -299,23 +313,23 @@ async fn beside_readers(
     // As gRPC clients do: a small request would wait 40 ms in our own socket.
     socket.set_nodelay(true)?;
     let stream = connector.connect(socket, "127.0.0.1").await?;
-    let (calls, connection) = http2::Builder::new(TokioExecutor::new())
+    let (sender, connection) = http2::Builder::new(TokioExecutor::new())
         .adaptive_window(true)
         .handshake(TokioIo::new(stream))
         .await?;
     tokio::spawn(connection);
     let put =
         |key: String, value: Bytes| PutRequest { key: key.into(), value, ..Default::default() };
-    for number in 0..LONG_BYTES >> 20 {
+    for number in 0..RANGE_BYTES >> 20 {
         let value = vec![b'v'; 1 << 20].into();
-        call(&calls, "KV/Put", &put(format!("long/{number}"), value), false)
+        call(&sender, "KV/Put", &put(format!("long/{number}"), value), false)
             .await?
             .collect()
             .await?;
     }
     let mut readers = tokio::task::JoinSet::<Result<()>>::new();
     for _ in 0..READERS {
-        let calls = calls.clone();
+        let sender = sender.clone();
         readers.spawn(async move {
             let all = RangeRequest {
                 key: "long/".into(),
@@ -324,44 +338,45 @@ async fn beside_readers(
             };
             loop {
                 let length =
-                    call(&calls, "KV/Range", &all, false).await?.collect().await?.to_bytes().len();
-                ensure!(length > LONG_BYTES, "{length} bytes");
+                    call(&sender, "KV/Range", &all, false).await?.collect().await?.to_bytes().len();
+                ensure!(length > RANGE_BYTES, "{length} bytes");
             }
         });
     }
     let create = WatchCreateRequest { key: "small".into(), ..Default::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut events = call(&calls, "Watch/Watch", &create, true).await?;
+    let mut events = call(&sender, "Watch/Watch", &create, true).await?;
     events.frame().await.context("the watch ended")??;
-    let [mut puts, mut heard] = [Vec::new(), Vec::new()];
+    let [mut put_latencies, mut event_latencies] = [Vec::new(), Vec::new()];
     for _ in 0..PUTS {
-        let began = Instant::now();
-        let answer = call(&calls, "KV/Put", &put("small".into(), "x".into()), false).await?;
-        answer.collect().await?;
-        puts.push(began.elapsed());
+        let started = Instant::now();
+        let response = call(&sender, "KV/Put", &put("small".into(), "x".into()), false).await?;
+        response.collect().await?;
+        put_latencies.push(started.elapsed());
         events.frame().await.context("the watch ended")??;
-        heard.push(began.elapsed());
+        event_latencies.push(started.elapsed());
     }
     ensure!(readers.try_join_next().is_none(), "a reader has ended");
     readers.abort_all();
-    puts.sort_unstable();
-    heard.sort_unstable();
+    put_latencies.sort_unstable();
+    event_latencies.sort_unstable();
     cluster.close()?;
-    Ok([puts, heard])
+    Ok([put_latencies, event_latencies])
 }
 
 /// Long answers share a connection with small ones, and do not make them wait for their end. Here etcd 3.5.1 answered a put
 /// after 16 ms, and let its event wait for six seconds.
 #[test]
-fn a_put_beside_long_readers_on_one_connection_is_answered_soon() -> Result<()> {
-    let certificates = Certificates::make()?;
+fn large_responses_do_not_block_puts_on_same_connection() -> Result<()> {
+    let certificates = Certificates::generate()?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let waits = runtime.block_on(beside_readers(Options::candidate(1)?, &certificates))?;
-    let [put, heard] = waits.map(|waits| (waits[PUTS / 2], waits[PUTS - 1]));
+    let latencies =
+        runtime.block_on(measure_with_readers(Options::candidate(1)?, &certificates))?;
+    let [put, event] = latencies.map(|latencies| (latencies[PUTS / 2], latencies[PUTS - 1]));
     eprintln!(
-        "limits: beside {READERS} long readers a put is answered after {put:.1?}, its event comes after {heard:.1?} \
+        "limits: beside {READERS} long readers a put is answered after {put:.1?}, its event comes after {event:.1?} \
          (median, worst)"
     );
-    ensure!(put.0.max(heard.0) <= BESIDE_MAX, "{put:?} {heard:?}");
+    ensure!(put.0.max(event.0) <= MEDIAN_LATENCY_MAX, "{put:?} {event:?}");
     Ok(())
 }

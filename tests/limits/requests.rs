@@ -26,15 +26,15 @@ const TXN_OPS_MAX: usize = 128;
 /// Transactions inside each other.
 const TXN_DEPTH_MAX: usize = 32;
 /// Levels that no honest client sends.
-const ABSURD_DEPTH: usize = 10_000;
+const EXTREME_DEPTH: usize = 10_000;
 /// What too many operations and too many levels get, as from etcd 3.5.1.
 const TOO_MANY_OPS: &str = "etcdserver: too many operations in txn request";
 /// Longest time for any one refusal, debug build.
-const REFUSAL_MAX: Duration = Duration::from_secs(5);
+const REJECT_LATENCY_MAX: Duration = Duration::from_secs(5);
 
 #[test]
-fn requests_are_accepted_up_to_the_size_and_refused_above_without_a_trace() -> Result<()> {
-    let target = Target::one(&[])?;
+fn oversized_requests_are_rejected_without_side_effects() -> Result<()> {
+    let target = Target::single(&[])?;
     let cases = [
         ("just below the limit", REQUEST_BYTES_MAX - ENVELOPE, Code::Ok, ""),
         (
@@ -60,23 +60,23 @@ fn requests_are_accepted_up_to_the_size_and_refused_above_without_a_trace() -> R
         let txn =
             TxnRequest { success: vec![put_op("size", value.clone(), 0)], ..Default::default() };
         let txn = target.run(async { Ok(client.kv().txn(txn).await) })?;
-        for (how, answer) in [("put", plain.map(drop)), ("txn", txn.map(drop))] {
-            let (got, message) = match &answer {
+        for (method, response) in [("put", plain.map(drop)), ("txn", txn.map(drop))] {
+            let (got, message) = match &response {
                 Ok(()) => (Code::Ok, ""),
                 Err(status) => (status.code(), status.message()),
             };
-            ensure!(got == code && message.contains(text), "{name}, {how}: {answer:?}");
+            ensure!(got == code && message.contains(text), "{name}, {method}: {response:?}");
         }
         let body = json!({ "key": STANDARD.encode("size"), "value": STANDARD.encode(&value) });
-        let answer = target.http().post("/v3/kv/put", &body)?;
+        let response = target.http().post("/v3/kv/put", &body)?;
         let status = match code {
             Code::Ok => 200,
             Code::InvalidArgument => 400,
             _ => 429,
         };
-        ensure!(answer.status == status, "{name}: JSON {} {}", answer.status, answer.text());
+        ensure!(response.status == status, "{name}: JSON {} {}", response.status, response.text());
         if status != 200 {
-            let message = answer.json()?["message"].as_str().unwrap_or("").to_owned();
+            let message = response.json()?["message"].as_str().unwrap_or("").to_owned();
             ensure!(message.contains(text), "{name}: {message}");
         }
         let written = target.revision()? - before;
@@ -99,12 +99,12 @@ fn puts(prefix: &str, count: usize) -> Vec<RequestOp> {
 }
 
 #[test]
-fn transactions_are_bounded_in_operations_nesting_and_duplicates() -> Result<()> {
-    let target = Target::one(&[])?;
-    let of = |success| TxnRequest { success, ..Default::default() };
-    let with = |mut ops: Vec<RequestOp>, op| {
+fn enforces_txn_op_depth_and_duplicate_limits() -> Result<()> {
+    let target = Target::single(&[])?;
+    let txn = |success| TxnRequest { success, ..Default::default() };
+    let txn_with = |mut ops: Vec<RequestOp>, op| {
         ops.push(op);
-        of(ops)
+        txn(ops)
     };
     let child = |then, or_else| RequestOp {
         request: Some(Operation::RequestTxn(TxnRequest {
@@ -113,34 +113,34 @@ fn transactions_are_bounded_in_operations_nesting_and_duplicates() -> Result<()>
             ..Default::default()
         })),
     };
-    let many = TOO_MANY_OPS;
-    let twice = "etcdserver: duplicate key given in txn request";
+    let too_many = TOO_MANY_OPS;
+    let duplicate = "etcdserver: duplicate key given in txn request";
     let half = TXN_OPS_MAX / 2;
     let compares = |count: usize| TxnRequest {
         compare: vec![pb::Compare { key: "c".into(), ..Default::default() }; count],
         ..Default::default()
     };
     let cases = [
-        ("128 operations", of(puts("a", TXN_OPS_MAX)), ""),
-        ("129 operations", of(puts("a", TXN_OPS_MAX + 1)), many),
+        ("128 operations", txn(puts("a", TXN_OPS_MAX)), ""),
+        ("129 operations", txn(puts("a", TXN_OPS_MAX + 1)), too_many),
         ("128 compares", compares(TXN_OPS_MAX), ""),
-        ("129 compares", compares(TXN_OPS_MAX + 1), many),
+        ("129 compares", compares(TXN_OPS_MAX + 1), too_many),
         (
             "a child with what its parent leaves",
-            with(puts("b", half - 1), child(puts("c", half), vec![])),
+            txn_with(puts("b", half - 1), child(puts("c", half), vec![])),
             "",
         ),
-        ("one more", with(puts("b", half - 1), child(puts("c", half + 1), vec![])), many),
-        ("32 levels", of(vec![nested(TXN_DEPTH_MAX - 1, put_op("d", "v", 0))]), ""),
-        ("33 levels", of(vec![nested(TXN_DEPTH_MAX, put_op("d", "v", 0))]), many),
-        ("a key twice", of(vec![put_op("e", "1", 0), put_op("e", "2", 0)]), twice),
-        ("a key again in a child", with(puts("f", 1), child(puts("f", 1), vec![])), twice),
-        ("a key in both branches", with(puts("g", 1), child(puts("h", 1), puts("h", 1))), ""),
+        ("one more", txn_with(puts("b", half - 1), child(puts("c", half + 1), vec![])), too_many),
+        ("32 levels", txn(vec![nested(TXN_DEPTH_MAX - 1, put_op("d", "v", 0))]), ""),
+        ("33 levels", txn(vec![nested(TXN_DEPTH_MAX, put_op("d", "v", 0))]), too_many),
+        ("a key twice", txn(vec![put_op("e", "1", 0), put_op("e", "2", 0)]), duplicate),
+        ("a key again in a child", txn_with(puts("f", 1), child(puts("f", 1), vec![])), duplicate),
+        ("a key in both branches", txn_with(puts("g", 1), child(puts("h", 1), puts("h", 1))), ""),
     ];
     for (name, request, text) in cases {
         let before = target.revision()?;
-        let answer = target.run(async { Ok(target.client().kv().txn(request).await) })?;
-        match answer {
+        let response = target.run(async { Ok(target.client().kv().txn(request).await) })?;
+        match response {
             Ok(_) => ensure!(text.is_empty(), "{name}: taken"),
             Err(status) => {
                 ensure!(!text.is_empty() && status.message() == text, "{name}: {status}");
@@ -154,21 +154,21 @@ fn transactions_are_bounded_in_operations_nesting_and_duplicates() -> Result<()>
 
 /// The answers are those of etcd 3.5.1, from 129 levels on.
 #[test]
-fn absurd_depths_are_refused_on_either_wire_in_bounded_time() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let before = Instant::now();
-    for depth in [TXN_DEPTH_MAX + 1, 60, 100, ABSURD_DEPTH] {
+    for depth in [TXN_DEPTH_MAX + 1, 60, 100, EXTREME_DEPTH] {
         let bytes = Bytes::from(nested_txn(depth));
-        let call = target.client();
-        let answer = target.runtime.block_on(call.unary("/etcdserverpb.KV/Txn", bytes));
-        let status = answer.err().with_context(|| format!("{depth} levels were taken"))?;
+        let client = target.client();
+        let response = target.runtime.block_on(client.unary("/etcdserverpb.KV/Txn", bytes));
+        let status = response.err().with_context(|| format!("{depth} levels were taken"))?;
         ensure!(status.code() == Code::InvalidArgument, "{depth} levels: {status}");
         ensure!(status.message() == TOO_MANY_OPS, "{depth} levels: {status}");
     }
-    let json = |depth: usize, core: &str| {
+    let json = |depth: usize, innermost: &str| {
         let open = r#"{"success":[{"request_txn":"#.repeat(depth);
-        format!("{open}{core}{}", "}]}".repeat(depth))
+        format!("{open}{innermost}{}", "}]}".repeat(depth))
     };
     // As long as the gateway reads: deep, and deep around a large value.
     let large = format!(
@@ -179,24 +179,24 @@ fn absurd_depths_are_refused_on_either_wire_in_bounded_time() -> Result<()> {
         ("33 levels", json(TXN_DEPTH_MAX + 1, "{}")),
         ("148 levels", json(148, "{}")),
         ("148 levels around a large value", json(148, &large)),
-        ("10,000 levels", json(ABSURD_DEPTH, "{}")),
-        ("10,000 open brackets", "[".repeat(ABSURD_DEPTH)),
-        ("an unknown field of 10,000 levels", format!("{{\"x\":{}", "[".repeat(ABSURD_DEPTH))),
+        ("10,000 levels", json(EXTREME_DEPTH, "{}")),
+        ("10,000 open brackets", "[".repeat(EXTREME_DEPTH)),
+        ("an unknown field of 10,000 levels", format!("{{\"x\":{}", "[".repeat(EXTREME_DEPTH))),
     ];
     for (name, body) in cases {
         let start = Instant::now();
-        let answer = target.http().call("POST", "/v3/kv/txn", body.as_bytes()).context(name)?;
+        let response = target.http().call("POST", "/v3/kv/txn", body.as_bytes()).context(name)?;
         // What is too large is refused for that, as by gRPC.
         let is_large = name.contains("large");
         let (status, code) = if is_large { (429, 8) } else { (400, 3) };
-        ensure!(answer.status == status, "{name}: {}", answer.status);
-        ensure!(start.elapsed() < REFUSAL_MAX, "{name}: {:?}", start.elapsed());
-        let error: Value = answer.json().context(name)?;
+        ensure!(response.status == status, "{name}: {}", response.status);
+        ensure!(start.elapsed() < REJECT_LATENCY_MAX, "{name}: {:?}", start.elapsed());
+        let error: Value = response.json().context(name)?;
         ensure!(error["code"] == code, "{name}: {error}");
         let is_txn = ["33 levels", "148 levels"].contains(&name);
         ensure!(!is_txn || error["message"] == TOO_MANY_OPS, "{name}: {error}");
     }
     eprintln!("limits: depths: all refused in {:.1?}", before.elapsed());
-    target.judge(innocent, "absurd depths")?;
+    target.check_probe(probe, "absurd depths")?;
     target.finish()
 }

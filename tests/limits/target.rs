@@ -26,11 +26,11 @@ use crate::support::{
 
 /// Longest time an innocent client may wait for one answer, whatever goes on beside it: a debug
 /// build on two cores that others use too.
-pub(crate) const INNOCENT_MAX: Duration = Duration::from_secs(10);
+pub(crate) const PROBE_LATENCY_MAX: Duration = Duration::from_secs(10);
 /// The same for 99 of 100 answers.
-pub(crate) const INNOCENT_P99_MAX: Duration = Duration::from_secs(3);
+pub(crate) const PROBE_P99_MAX: Duration = Duration::from_secs(3);
 /// Pause between two requests of the innocent client.
-const INNOCENT_PAUSE: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Puts of one transaction when many keys are written.
 const FILL_BATCH: usize = 128;
 /// Transactions under way at once then.
@@ -38,7 +38,7 @@ const FILL_CONCURRENCY: usize = 8;
 
 /// A test during which the leader has to stay; whether it did. A machine that stands still for a moment changes the leader,
 /// too, but not each time.
-pub(crate) fn with_one_leader(test: impl Fn() -> Result<bool>) -> Result<()> {
+pub(crate) fn with_stable_leader(test: impl Fn() -> Result<bool>) -> Result<()> {
     ensure!(test()? || test()?, "the leader changed, and changed again");
     Ok(())
 }
@@ -61,7 +61,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// One member with these flags.
-    pub(crate) fn one(flags: &[&str]) -> Result<Self> {
+    pub(crate) fn single(flags: &[&str]) -> Result<Self> {
         let options = Options::candidate(1)?;
         Self::start(flags.iter().fold(options, |options, flag| options.flag(*flag)))
     }
@@ -74,14 +74,14 @@ impl Target {
     }
 
     pub(crate) fn client(&self) -> Client {
-        self.client_of(0, Duration::from_secs(60))
+        self.client_for(0, Duration::from_secs(60))
     }
 
     /// A client of one member, whose calls end after `limit`.
-    pub(crate) fn client_of(&self, index: usize, limit: Duration) -> Client {
+    pub(crate) fn client_for(&self, index: usize, timeout: Duration) -> Client {
         // A client starts a task for its connection.
-        let _inside = self.runtime.enter();
-        Client::with_limit(&self.cluster.members[index].client_url(), limit)
+        let _guard = self.runtime.enter();
+        Client::with_timeout(&self.cluster.members[index].client_url(), timeout)
     }
 
     pub(crate) fn http(&self) -> Http {
@@ -102,7 +102,7 @@ impl Target {
     }
 
     /// Open files of the first member.
-    pub(crate) fn files(&self) -> Result<usize> {
+    pub(crate) fn open_files(&self) -> Result<usize> {
         let pid = self.cluster.members[0].pid()?;
         Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
     }
@@ -112,38 +112,43 @@ impl Target {
     }
 
     /// A client on a connection of its own that writes and reads until it is finished.
-    pub(crate) fn innocent(&self) -> Innocent {
-        let client = self.client_of(0, INNOCENT_MAX);
+    pub(crate) fn start_probe(&self) -> Probe {
+        let client = self.client_for(0, PROBE_LATENCY_MAX);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let task = self.runtime.spawn(async move {
-            let mut waits = Vec::new();
+            let mut latencies = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                let value = Bytes::from(waits.len().to_string());
+                let value = Bytes::from(latencies.len().to_string());
                 let start = Instant::now();
-                client.put("innocent", value.clone()).await.context("innocent put")?;
-                waits.push(start.elapsed());
+                client.put("probe", value.clone()).await.context("probe put")?;
+                latencies.push(start.elapsed());
                 let start = Instant::now();
-                let read = client.get("innocent").await.context("innocent get")?;
-                waits.push(start.elapsed());
+                let read = client.get("probe").await.context("probe get")?;
+                latencies.push(start.elapsed());
                 ensure!(read.kvs.first().is_some_and(|kv| kv.value == value), "{read:?}");
-                tokio::time::sleep(INNOCENT_PAUSE).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
-            Ok(waits)
+            Ok(latencies)
         });
-        Innocent { stop, task }
+        Probe { stop, task }
     }
 
     /// Ends the innocent client and judges what it saw.
-    pub(crate) fn judge(&self, innocent: Innocent, beside: &str) -> Result<()> {
-        innocent.stop.store(true, Ordering::Relaxed);
-        let waits = self.runtime.block_on(innocent.task)?;
-        let mut waits = waits.with_context(|| format!("beside {beside}"))?;
-        waits.sort_unstable();
-        let (count, max) = (waits.len(), waits.last().copied().unwrap_or_default());
-        let p99 = waits[(count - 1) * 99 / 100];
-        eprintln!("limits: {beside}: innocent client {count} calls, p99 {p99:.1?}, max {max:.1?}");
-        ensure!(max < INNOCENT_MAX && p99 < INNOCENT_P99_MAX, "{beside}: p99 {p99:?}, max {max:?}");
+    pub(crate) fn check_probe(&self, probe: Probe, scenario: &str) -> Result<()> {
+        probe.stop.store(true, Ordering::Relaxed);
+        let latencies = self.runtime.block_on(probe.task)?;
+        let mut latencies = latencies.with_context(|| format!("beside {scenario}"))?;
+        latencies.sort_unstable();
+        let (count, max) = (latencies.len(), latencies.last().copied().unwrap_or_default());
+        let p99 = latencies[(count - 1) * 99 / 100];
+        eprintln!(
+            "limits: {scenario}: innocent client {count} calls, p99 {p99:.1?}, max {max:.1?}"
+        );
+        ensure!(
+            max < PROBE_LATENCY_MAX && p99 < PROBE_P99_MAX,
+            "{scenario}: p99 {p99:?}, max {max:?}"
+        );
         Ok(())
     }
 
@@ -204,19 +209,19 @@ pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
     Ok(pages * 4096)
 }
 
-/// See [`Target::innocent`].
-pub(crate) struct Innocent {
+/// See [`Target::start_probe`].
+pub(crate) struct Probe {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Result<Vec<Duration>>>,
 }
 
 /// Looks at a process's memory until it is stopped; the most it saw.
-pub(crate) struct Peak {
+pub(crate) struct PeakMemory {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<u64>,
 }
 
-impl Peak {
+impl PeakMemory {
     pub(crate) fn watch(pid: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);

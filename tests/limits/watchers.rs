@@ -20,7 +20,7 @@ use tripod::etcd::proto::{
     etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
 
-use super::target::{Peak, Target, mib, size};
+use super::target::{PeakMemory, Target, mib, size};
 use crate::{
     it::bad_input::frames::{DATA, END_HEADERS, HEADERS, WATCH, call, connection, frame, message},
     support::{
@@ -43,11 +43,11 @@ const EVENTS: (usize, usize) = (400, 5_000);
 const VALUE_BYTES: usize = 8 << 10;
 /// Memory a member may take for all of them, in bytes: above all 64 KiB of queue and as much on the
 /// way to it for each of the stalled streams.
-const WATCHED_BYTES_MAX: u64 = 768 << 20;
+const RESIDENT_BYTES_MAX: u64 = 768 << 20;
 /// Receive buffer of a client that never reads, in bytes.
 const RECEIVE_BYTES: usize = 8 << 10;
 /// Time for any of the waits here.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn create(key: &str, start_revision: i64) -> WatchRequest {
     let create =
@@ -61,7 +61,7 @@ fn stalled(port: u16, watchers: usize) -> Result<TcpStream> {
     socket.set_recv_buffer_size(RECEIVE_BYTES)?;
     socket.connect(&std::net::SocketAddr::from(([127, 0, 0, 1], port)).into())?;
     let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(WAIT_MAX))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let request = create("hot", 0).encode_to_vec();
     let request = message(0, u32::try_from(request.len())?, &request);
     let frames: Vec<_> = (0..STREAMS)
@@ -87,10 +87,10 @@ fn messages_in_next_frame(stream: &mut TcpStream) -> Result<usize> {
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload)?;
     let mut count = 0;
-    let mut at = 0;
-    while head[3] == DATA && at + 5 <= length {
-        let size = u32::from_be_bytes(payload[at + 1..at + 5].try_into()?);
-        at += 5 + size as usize;
+    let mut offset = 0;
+    while head[3] == DATA && offset + 5 <= length {
+        let size = u32::from_be_bytes(payload[offset + 1..offset + 5].try_into()?);
+        offset += 5 + size as usize;
         count += 1;
     }
     Ok(count)
@@ -105,19 +105,23 @@ async fn open(client: &Client, request: WatchRequest) -> Result<Streaming<WatchR
 }
 
 /// Numbers in the events of `stream` until `count` have come; they must be `first..`.
-async fn expect(stream: &mut Streaming<WatchResponse>, first: usize, count: usize) -> Result<()> {
+async fn expect_events(
+    stream: &mut Streaming<WatchResponse>,
+    first: usize,
+    count: usize,
+) -> Result<()> {
     let mut next = first;
     while next < first + count {
-        let message = tokio::time::timeout(WAIT_MAX, stream.message())
+        let message = tokio::time::timeout(TIMEOUT, stream.message())
             .await
             .with_context(|| format!("no event {next}"))??
             .context("the watch ended")?;
         ensure!(!message.canceled, "canceled before {next}: {message:?}");
         for event in message.events {
             ensure!(
-                number_of(&event)? == next,
+                event_number(&event)? == next,
                 "event {} where {next} was next",
-                number_of(&event)?
+                event_number(&event)?
             );
             next += 1;
         }
@@ -125,7 +129,7 @@ async fn expect(stream: &mut Streaming<WatchResponse>, first: usize, count: usiz
     Ok(())
 }
 
-fn number_of(event: &tripod::etcd::proto::mvccpb::Event) -> Result<usize> {
+fn event_number(event: &tripod::etcd::proto::mvccpb::Event) -> Result<usize> {
     let value = &event.kv.as_ref().context("an event has a pair")?.value;
     Ok(std::str::from_utf8(value.get(..9).context("value")?)?.parse()?)
 }
@@ -140,8 +144,8 @@ fn value(number: usize) -> Vec<u8> {
 /// Most of 9,000 watchers never read. The writer and the innocent client go on, watchers that read
 /// get everything in order, and memory stays bounded.
 #[test]
-fn very_many_watchers_that_never_read_are_held_within_bounds() -> Result<()> {
-    let target = Target::one(&[])?;
+fn stalled_watchers_use_bounded_memory() -> Result<()> {
+    let target = Target::single(&[])?;
     let connections = size(STALLED_CONNECTIONS.0, STALLED_CONNECTIONS.1);
     let watchers = size(WATCHERS.0, WATCHERS.1);
     let started = Instant::now();
@@ -150,14 +154,14 @@ fn very_many_watchers_that_never_read_are_held_within_bounds() -> Result<()> {
     let total = connections * STREAMS as usize * watchers;
     eprintln!("limits: {total} watchers made in {:.1?}", started.elapsed());
     let before = target.resident()?;
-    let peak = Peak::watch(target.cluster.members[0].pid()?);
-    let innocent = target.innocent();
+    let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
+    let probe = target.start_probe();
     let events = size(EVENTS.0, EVENTS.1);
     target.run(async {
         let mut readers = Vec::new();
         for _ in 0..READERS {
             let mut stream = open(&target.client(), create("hot", 0)).await?;
-            readers.push(tokio::spawn(async move { expect(&mut stream, 0, events).await }));
+            readers.push(tokio::spawn(async move { expect_events(&mut stream, 0, events).await }));
         }
         let client = target.client();
         let mut slowest = Duration::ZERO;
@@ -170,65 +174,69 @@ fn very_many_watchers_that_never_read_are_held_within_bounds() -> Result<()> {
             reader.await??;
         }
         eprintln!("limits: {events} writes to {total} watchers, the slowest took {slowest:.1?}");
-        ensure!(slowest < super::target::INNOCENT_MAX, "a write took {slowest:?}");
+        ensure!(slowest < super::target::PROBE_LATENCY_MAX, "a write took {slowest:?}");
         Ok(())
     })?;
-    target.judge(innocent, "watchers that never read")?;
-    let most = peak.bytes();
-    eprintln!("limits: {} MiB before, {} MiB at most", mib(before), mib(most));
-    ensure!(most < WATCHED_BYTES_MAX, "{} MiB", mib(most));
+    target.check_probe(probe, "watchers that never read")?;
+    let peak_bytes = peak.bytes();
+    eprintln!("limits: {} MiB before, {} MiB at most", mib(before), mib(peak_bytes));
+    ensure!(peak_bytes < RESIDENT_BYTES_MAX, "{} MiB", mib(peak_bytes));
     drop(stalled);
     target.finish()
 }
 
 /// Events while the slow ones sleep: more than mailbox, queues and windows take together.
-const SLEPT_THROUGH: usize = 2_500;
+const BACKLOG: usize = 2_500;
 
 /// One slow watcher reads again and gets every event in order. For another the history is compacted
 /// while it sleeps: it gets a gapless start and then word of the compact revision.
 #[test]
-fn a_slow_watcher_catches_up_in_order_or_is_told_of_the_compaction() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let client = target.client();
     target.run(async {
         let mut slow = open(&target.client(), create("slow", 0)).await?;
-        for number in 0..SLEPT_THROUGH {
+        for number in 0..BACKLOG {
             client.put("slow", value(number)).await?;
         }
         let start = Instant::now();
-        expect(&mut slow, 0, SLEPT_THROUGH).await?;
+        expect_events(&mut slow, 0, BACKLOG).await?;
         eprintln!("limits: the slow watcher caught up after {:.1?}", start.elapsed());
         // It is live again.
-        client.put("slow", value(SLEPT_THROUGH)).await?;
-        expect(&mut slow, SLEPT_THROUGH, 1).await?;
+        client.put("slow", value(BACKLOG)).await?;
+        expect_events(&mut slow, BACKLOG, 1).await?;
 
         let mut late = open(&target.client(), create("late", 0)).await?;
-        for number in 0..SLEPT_THROUGH {
+        for number in 0..BACKLOG {
             client.put("late", value(number)).await?;
         }
         let revision = client.revision().await?;
         client.kv().compact(pb::CompactionRequest { revision, physical: true }).await?;
         let mut next = 0;
         let canceled = loop {
-            let message = tokio::time::timeout(WAIT_MAX, late.message())
+            let message = tokio::time::timeout(TIMEOUT, late.message())
                 .await
                 .context("no end")??
                 .context("the stream ended without a reason")?;
             for event in &message.events {
-                ensure!(number_of(event)? == next, "event {} after {next}", number_of(event)?);
+                ensure!(
+                    event_number(event)? == next,
+                    "event {} after {next}",
+                    event_number(event)?
+                );
                 next += 1;
             }
             if message.canceled {
                 break message;
             }
-            ensure!(next < SLEPT_THROUGH, "everything was held in memory");
+            ensure!(next < BACKLOG, "everything was held in memory");
         };
         ensure!(canceled.compact_revision == revision, "{canceled:?}, compacted {revision}");
-        eprintln!("limits: the late watcher had {next} of {SLEPT_THROUGH} events, then its end");
+        eprintln!("limits: the late watcher had {next} of {BACKLOG} events, then its end");
         Ok(())
     })?;
-    target.judge(innocent, "slow watchers")?;
+    target.check_probe(probe, "slow watchers")?;
     target.finish()
 }
 
@@ -237,17 +245,17 @@ const CHURN: (usize, usize) = (20_000, 500_000);
 const STREAM_CHURN: (usize, usize) = (2_000, 50_000);
 const WATCHERS_METRIC: &str = "etcd_debugging_mvcc_watcher_total ";
 /// What may stay behind, in bytes.
-const LEFT_BYTES_MAX: u64 = 96 << 20;
+const RETAINED_BYTES_MAX: u64 = 96 << 20;
 
 /// Watchers that come and go leave nothing: memory returns, and writes cost what they did (Consul
 /// CVE-2020-13250: a cache that every new request grew).
 #[test]
-fn watchers_that_come_and_go_leave_nothing() -> Result<()> {
-    let target = Target::one(&[])?;
-    let innocent = target.innocent();
+fn watcher_churn_does_not_leak() -> Result<()> {
+    let target = Target::single(&[])?;
+    let probe = target.start_probe();
     let client = target.client();
     let before = target.resident()?;
-    let files = target.files()?;
+    let files = target.open_files()?;
     let start = Instant::now();
     let (churn, streams) = (size(CHURN.0, CHURN.1), size(STREAM_CHURN.0, STREAM_CHURN.1));
     target.run(async {
@@ -262,42 +270,41 @@ fn watchers_that_come_and_go_leave_nothing() -> Result<()> {
         let mut stream = client.watch_service().watch(requests).await?.into_inner();
         let (mut created, mut canceled) = (0, 0);
         while canceled < churn {
-            let message =
-                tokio::time::timeout(WAIT_MAX, stream.message()).await??.context("end")?;
+            let message = tokio::time::timeout(TIMEOUT, stream.message()).await??.context("end")?;
             ensure!(message.events.is_empty(), "{message:?}");
             created += usize::from(message.created);
             canceled += usize::from(message.canceled);
         }
         ensure!(created == churn, "{created} created, {canceled} canceled");
-        let grown = target.resident()?.saturating_sub(before);
-        eprintln!("limits: {} MiB more after {churn} watchers of one stream", mib(grown));
+        let growth = target.resident()?.saturating_sub(before);
+        eprintln!("limits: {} MiB more after {churn} watchers of one stream", mib(growth));
         for _ in 0..streams {
             // Only a stream whose requests have ended, too, is reset when its answers are dropped.
-            let (requests, mut waiting) = tokio::sync::mpsc::channel(1);
+            let (requests, mut receiver) = tokio::sync::mpsc::channel(1);
             requests.send(create("churn", 0)).await?;
-            let waiting = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
-            let mut stream = client.watch_service().watch(waiting).await?.into_inner();
+            let receiver = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
+            let mut stream = client.watch_service().watch(receiver).await?.into_inner();
             let message = stream.message().await?.context("created")?;
             ensure!(message.created && !message.canceled, "{message:?}");
         }
         Ok(())
     })?;
     // The first stream has no watcher left, and the last of the others may be on its way.
-    wait::eventually_blocking("all watchers are gone", WAIT_MAX, || {
+    wait::eventually_blocking("all watchers are gone", TIMEOUT, || {
         let text = target.http().get("/metrics")?.text();
         let line = text.lines().find(|line| line.starts_with(WATCHERS_METRIC));
         let watchers = line.and_then(|line| line.rsplit(' ').next()).context("no such metric")?;
         ensure!(watchers == "0", "{watchers} watchers are left");
         Ok(())
     })?;
-    let grown = target.resident()?.saturating_sub(before);
+    let growth = target.resident()?.saturating_sub(before);
     eprintln!(
         "limits: {churn} watchers and {streams} streams came and went in {:.1?}, {} MiB stay",
         start.elapsed(),
-        mib(grown)
+        mib(growth)
     );
-    ensure!(grown < LEFT_BYTES_MAX, "{} MiB stay behind", mib(grown));
-    ensure!(target.files()? <= files + 8, "files stay open");
-    target.judge(innocent, "watchers that come and go")?;
+    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB stay behind", mib(growth));
+    ensure!(target.open_files()? <= files + 8, "files stay open");
+    target.check_probe(probe, "watchers that come and go")?;
     target.finish()
 }

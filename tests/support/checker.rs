@@ -14,7 +14,7 @@
 
 use std::{collections::HashMap, fmt};
 
-use super::history::{Action, Change, History, Operation, Outcome, Pair, Seen};
+use super::history::{Action, Change, History, Observed, Operation, Outcome, Pair};
 
 /// Violations reported of one history; the first tells the story.
 const VIOLATIONS_MAX: usize = 20;
@@ -31,13 +31,13 @@ pub(crate) enum Violation {
     /// A write was acknowledged at a revision where the store has something else.
     Lost { operation: String, found: Option<Change> },
     /// Two acknowledged writes claim one revision.
-    Shared { revision: i64, operation: String },
+    DuplicateRevision { revision: i64, operation: String },
     /// An answer that does not fit the state at its revision.
-    WrongAnswer { operation: String, state: Option<Pair> },
+    WrongResponse { operation: String, state: Option<Pair> },
     /// An answer at a revision that the store never had.
     NeverReached { operation: String, last: i64 },
     /// `late` is ordered after `early` by revision, yet returned before `early` was called.
-    Backwards { early: String, late: String },
+    RealTimeOrder { early: String, late: String },
 }
 
 impl fmt::Display for Violation {
@@ -50,11 +50,11 @@ impl fmt::Display for Violation {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     /// Operations with an answer.
-    pub(crate) answered: usize,
+    pub(crate) completed: usize,
     /// Operations without one that turned out to have happened.
-    pub(crate) settled: usize,
+    pub(crate) resolved: usize,
     /// Operations without one that left no trace.
-    pub(crate) floating: usize,
+    pub(crate) unresolved: usize,
     /// Changes of the store.
     pub(crate) changes: usize,
 }
@@ -66,21 +66,21 @@ pub(crate) struct Summary {
 /// # Errors
 /// The first violations found; the history is not linearizable.
 pub(crate) fn check(history: &History, first_revision: i64) -> Result<Summary, Vec<Violation>> {
-    let mut check = Check::new(history, first_revision);
-    check.replay();
-    check.real_time();
-    if check.violations.is_empty() {
-        Ok(check.summary)
+    let mut checker = Checker::new(history, first_revision);
+    checker.replay();
+    checker.check_real_time();
+    if checker.violations.is_empty() {
+        Ok(checker.summary)
     } else {
-        check.violations.truncate(VIOLATIONS_MAX);
-        Err(check.violations)
+        checker.violations.truncate(VIOLATIONS_MAX);
+        Err(checker.violations)
     }
 }
 
 /// Place of an operation in the claimed order: writes come before reads of their revision.
-type Place = (i64, bool);
+type Position = (i64, bool);
 
-struct Check<'a> {
+struct Checker<'a> {
     history: &'a History,
     revision: i64,
     state: HashMap<&'a str, &'a Pair>,
@@ -93,14 +93,14 @@ struct Check<'a> {
     /// Unknown deletes by key, in order of call, newest first.
     unknown_deletes: HashMap<&'a str, Vec<&'a Operation>>,
     /// All operations with a place, and when they had returned at the latest.
-    placed: Vec<(Place, u64, &'a Operation)>,
+    ordered: Vec<(Position, u64, &'a Operation)>,
     summary: Summary,
     violations: Vec<Violation>,
 }
 
-impl<'a> Check<'a> {
+impl<'a> Checker<'a> {
     fn new(history: &'a History, first_revision: i64) -> Self {
-        let mut check = Self {
+        let mut checker = Self {
             history,
             revision: first_revision,
             state: HashMap::new(),
@@ -108,47 +108,48 @@ impl<'a> Check<'a> {
             readers: Vec::new(),
             unknown_writes: HashMap::new(),
             unknown_deletes: HashMap::new(),
-            placed: Vec::with_capacity(history.operations.len()),
+            ordered: Vec::with_capacity(history.operations.len()),
             summary: Summary { changes: history.changes.len(), ..Summary::default() },
             violations: Vec::new(),
         };
         for operation in &history.operations {
-            check.sort_in(operation);
+            checker.classify(operation);
         }
-        check.readers.sort_by_key(|operation| std::cmp::Reverse(answered_at(operation)));
-        for deletes in check.unknown_deletes.values_mut() {
+        checker.readers.sort_by_key(|operation| std::cmp::Reverse(response_revision(operation)));
+        for deletes in checker.unknown_deletes.values_mut() {
             deletes.sort_by_key(|operation| std::cmp::Reverse(operation.called_ns));
         }
-        check
+        checker
     }
 
-    fn sort_in(&mut self, operation: &'a Operation) {
+    fn classify(&mut self, operation: &'a Operation) {
         match (&operation.outcome, &operation.action) {
             (Outcome::Unknown, Action::Read { .. }) => {}
             (Outcome::Unknown, Action::Delete { key }) => {
-                self.summary.floating += 1;
+                self.summary.unresolved += 1;
                 self.unknown_deletes.entry(key).or_default().push(operation);
             }
             (Outcome::Unknown, Action::Put { value, .. } | Action::Swap { value, .. }) => {
-                self.summary.floating += 1;
+                self.summary.unresolved += 1;
                 self.unknown_writes.insert(value, operation);
             }
-            (Outcome::Answered { revision, seen }, _) => {
-                self.summary.answered += 1;
-                let reads = matches!(seen, Seen::Value(_) | Seen::Deleted(0));
-                self.placed.push(((*revision, reads), operation.returned_ns, operation));
-                if reads {
+            (Outcome::Completed { revision, observed }, _) => {
+                self.summary.completed += 1;
+                let is_read = matches!(observed, Observed::Value(_) | Observed::Deleted(0));
+                self.ordered.push(((*revision, is_read), operation.returned_ns, operation));
+                if is_read {
                     self.readers.push(operation);
                 } else if self.writers.insert(*revision, operation).is_some() {
                     let operation = format!("{operation:?}");
-                    self.violations.push(Violation::Shared { revision: *revision, operation });
+                    self.violations
+                        .push(Violation::DuplicateRevision { revision: *revision, operation });
                 }
             }
         }
     }
 
     fn replay(&mut self) {
-        self.answer_readers();
+        self.check_reads();
         let history = self.history;
         for changes in history.changes.chunk_by(|a, b| a.revision == b.revision) {
             let revision = changes[0].revision;
@@ -157,8 +158,8 @@ impl<'a> Check<'a> {
             }
             self.revision = revision;
             for change in changes {
-                self.counters(change);
-                self.explain(change);
+                self.check_counters(change);
+                self.check_change(change);
             }
             for change in changes {
                 match &change.pair {
@@ -166,7 +167,7 @@ impl<'a> Check<'a> {
                     None => self.state.remove(change.key.as_str()),
                 };
             }
-            self.answer_readers();
+            self.check_reads();
         }
         let last = self.revision;
         let lost = std::mem::take(&mut self.writers).into_values();
@@ -178,7 +179,7 @@ impl<'a> Check<'a> {
     }
 
     /// A pair's counters follow from the pair before it.
-    fn counters(&mut self, change: &Change) {
+    fn check_counters(&mut self, change: &Change) {
         let before = self.state.get(change.key.as_str()).copied();
         let expected = change.pair.as_ref().map(|pair| Pair {
             value: pair.value.clone(),
@@ -193,14 +194,14 @@ impl<'a> Check<'a> {
     }
 
     /// Finds the operation that made a change and checks its answer.
-    fn explain(&mut self, change: &'a Change) {
+    fn check_change(&mut self, change: &'a Change) {
         if let Some(operation) = self.writers.remove(&change.revision) {
-            if !made(operation, change) {
+            if !caused(operation, change) {
                 let found = Some(change.clone());
                 self.violations
                     .push(Violation::Lost { operation: format!("{operation:?}"), found });
-            } else if !self.write_fits(operation) {
-                self.wrong_answer(operation);
+            } else if !self.write_is_consistent(operation) {
+                self.report_wrong_response(operation);
             }
             return;
         }
@@ -209,12 +210,12 @@ impl<'a> Check<'a> {
             None => self.unknown_deletes.get_mut(change.key.as_str()).and_then(Vec::pop),
         };
         match unknown {
-            Some(operation) if made(operation, change) => {
-                self.summary.settled += 1;
-                self.summary.floating -= 1;
-                self.placed.push(((change.revision, false), u64::MAX, operation));
-                if !self.write_fits(operation) {
-                    self.wrong_answer(operation);
+            Some(operation) if caused(operation, change) => {
+                self.summary.resolved += 1;
+                self.summary.unresolved -= 1;
+                self.ordered.push(((change.revision, false), u64::MAX, operation));
+                if !self.write_is_consistent(operation) {
+                    self.report_wrong_response(operation);
                 }
             }
             _ => self.violations.push(Violation::Phantom(change.clone())),
@@ -222,7 +223,7 @@ impl<'a> Check<'a> {
     }
 
     /// Whether a write could happen in, and answer from, the state just before it.
-    fn write_fits(&self, operation: &Operation) -> bool {
+    fn write_is_consistent(&self, operation: &Operation) -> bool {
         let before = self.state.get(operation.action.key()).copied();
         let condition = match &operation.action {
             Action::Swap { expected, .. } => {
@@ -230,57 +231,64 @@ impl<'a> Check<'a> {
             }
             _ => true,
         };
-        let answer = match &operation.outcome {
-            Outcome::Answered { seen: Seen::Replaced(previous), .. } => previous.as_ref() == before,
-            Outcome::Answered { seen: Seen::Deleted(count), .. } => *count == 1,
+        let response_matches = match &operation.outcome {
+            Outcome::Completed { observed: Observed::Replaced(previous), .. } => {
+                previous.as_ref() == before
+            }
+            Outcome::Completed { observed: Observed::Deleted(count), .. } => *count == 1,
             _ => true,
         };
-        condition && answer
+        condition && response_matches
     }
 
     /// Answers all reads at the revision reached.
-    fn answer_readers(&mut self) {
-        while let Some(operation) = self.readers.pop_if(|next| answered_at(next) <= self.revision) {
+    fn check_reads(&mut self) {
+        while let Some(operation) =
+            self.readers.pop_if(|next| response_revision(next) <= self.revision)
+        {
             let state = self.state.get(operation.action.key()).copied();
-            let fits = match (&operation.action, &operation.outcome) {
-                _ if answered_at(operation) < self.revision => false,
-                (_, Outcome::Answered { seen: Seen::Deleted(_), .. }) => state.is_none(),
+            let matches = match (&operation.action, &operation.outcome) {
+                _ if response_revision(operation) < self.revision => false,
+                (_, Outcome::Completed { observed: Observed::Deleted(_), .. }) => state.is_none(),
                 (
                     Action::Swap { expected, .. },
-                    Outcome::Answered { seen: Seen::Value(value), .. },
+                    Outcome::Completed { observed: Observed::Value(value), .. },
                 ) => {
                     value.as_ref() == state
                         && *expected != state.map_or(0, |pair| pair.mod_revision)
                 }
-                (_, Outcome::Answered { seen: Seen::Value(value), .. }) => value.as_ref() == state,
+                (_, Outcome::Completed { observed: Observed::Value(value), .. }) => {
+                    value.as_ref() == state
+                }
                 _ => false,
             };
-            if !fits {
-                self.wrong_answer(operation);
+            if !matches {
+                self.report_wrong_response(operation);
             }
         }
     }
 
-    fn wrong_answer(&mut self, operation: &Operation) {
+    fn report_wrong_response(&mut self, operation: &Operation) {
         let state = self.state.get(operation.action.key()).map(|pair| (*pair).clone());
-        self.violations.push(Violation::WrongAnswer { operation: format!("{operation:?}"), state });
+        self.violations
+            .push(Violation::WrongResponse { operation: format!("{operation:?}"), state });
     }
 
     /// From the newest place to the oldest: nothing later may have returned before a call here.
-    fn real_time(&mut self) {
-        self.placed.sort_by_key(|(place, ..)| *place);
+    fn check_real_time(&mut self) {
+        self.ordered.sort_by_key(|(position, ..)| *position);
         let mut later: Option<(u64, &Operation)> = None;
-        for group in self.placed.chunk_by(|a, b| a.0 == b.0).rev() {
+        for group in self.ordered.chunk_by(|a, b| a.0 == b.0).rev() {
             for (_, _, early) in group {
                 if let Some((returned_ns, late)) = later
                     && returned_ns < early.called_ns
                 {
                     let (early, late) = (format!("{early:?}"), format!("{late:?}"));
-                    self.violations.push(Violation::Backwards { early, late });
+                    self.violations.push(Violation::RealTimeOrder { early, late });
                 }
             }
             for (_, returned_ns, operation) in group {
-                if later.is_none_or(|(least, _)| *returned_ns < least) {
+                if later.is_none_or(|(earliest, _)| *returned_ns < earliest) {
                     later = Some((*returned_ns, operation));
                 }
             }
@@ -288,15 +296,15 @@ impl<'a> Check<'a> {
     }
 }
 
-fn answered_at(operation: &Operation) -> i64 {
+fn response_revision(operation: &Operation) -> i64 {
     match operation.outcome {
-        Outcome::Answered { revision, .. } => revision,
+        Outcome::Completed { revision, .. } => revision,
         Outcome::Unknown => i64::MAX,
     }
 }
 
 /// Whether `change` is what `operation` asked for.
-fn made(operation: &Operation, change: &Change) -> bool {
+fn caused(operation: &Operation, change: &Change) -> bool {
     match (&operation.action, &change.pair) {
         (Action::Put { key, value } | Action::Swap { key, value, .. }, Some(pair)) => {
             *key == change.key && *value == pair.value

@@ -17,16 +17,16 @@ use tripod::etcd::proto::{
         watch_client::WatchClient,
     },
     mvccpb,
-    unary::Verbatim,
+    unary::BytesCodec,
 };
 
 /// Limit of one call; a member without a leader answers nothing for long.
-pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest answer taken, in bytes.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// Everything from key `\0` on.
-pub(crate) const EVERYTHING: (&[u8], &[u8]) = (b"\0", b"\0");
+pub(crate) const ALL_KEYS: (&[u8], &[u8]) = (b"\0", b"\0");
 
 /// A gRPC client of one member. Connects at the first call, cheap to clone.
 #[derive(Clone, Debug)]
@@ -35,21 +35,21 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A client of the member at `url` with [`CALL_LIMIT`].
+    /// A client of the member at `url` with [`CALL_TIMEOUT`].
     pub(crate) fn new(url: &str) -> Self {
-        Self::with_limit(url, CALL_LIMIT)
+        Self::with_timeout(url, CALL_TIMEOUT)
     }
 
     /// A client whose calls end after `limit`.
-    pub(crate) fn with_limit(url: &str, limit: Duration) -> Self {
+    pub(crate) fn with_timeout(url: &str, timeout: Duration) -> Self {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("a URL of this test");
-        let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(limit);
+        let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(timeout);
         Self { channel: endpoint.connect_lazy() }
     }
 
     /// The KV service.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Auth service.
@@ -59,12 +59,12 @@ impl Client {
 
     /// The Lease service.
     pub(crate) fn lease(&self) -> LeaseClient<Channel> {
-        LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Watch service.
     pub(crate) fn watch_service(&self) -> WatchClient<Channel> {
-        WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Cluster service.
@@ -74,7 +74,7 @@ impl Client {
 
     /// The Maintenance service.
     pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
-        MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Puts `value` and returns the whole answer.
@@ -103,10 +103,10 @@ impl Client {
     }
 
     /// All pairs, as this member has them (a local read).
-    pub(crate) async fn everything(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
+    pub(crate) async fn range_all(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
         let request = pb::RangeRequest {
-            key: Bytes::from_static(EVERYTHING.0),
-            range_end: Bytes::from_static(EVERYTHING.1),
+            key: Bytes::from_static(ALL_KEYS.0),
+            range_end: Bytes::from_static(ALL_KEYS.1),
             revision,
             serializable: true,
             ..Default::default()
@@ -116,8 +116,8 @@ impl Client {
 
     /// The newest revision, by a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64> {
-        let answer = self.get("revision probe").await?;
-        Ok(answer.header.context("an answer has a header")?.revision)
+        let response = self.get("revision probe").await?;
+        Ok(response.header.context("an answer has a header")?.revision)
     }
 
     /// What the member says about itself.
@@ -132,13 +132,13 @@ impl Client {
     }
 
     /// Opens a watch on all keys from `start_revision` on.
-    pub(crate) async fn watch_everything(
+    pub(crate) async fn watch_all(
         &self,
         start_revision: i64,
     ) -> Result<Streaming<pb::WatchResponse>> {
         let create = pb::WatchCreateRequest {
-            key: Bytes::from_static(EVERYTHING.0),
-            range_end: Bytes::from_static(EVERYTHING.1),
+            key: Bytes::from_static(ALL_KEYS.0),
+            range_end: Bytes::from_static(ALL_KEYS.1),
             start_revision,
             ..Default::default()
         };
@@ -159,9 +159,9 @@ impl Client {
         if start_revision > end_revision {
             return Ok(events);
         }
-        let mut stream = self.watch_everything(start_revision).await?;
+        let mut stream = self.watch_all(start_revision).await?;
         loop {
-            let message = tokio::time::timeout(CALL_LIMIT * 2, stream.message())
+            let message = tokio::time::timeout(CALL_TIMEOUT * 2, stream.message())
                 .await
                 .with_context(|| format!("no event up to {end_revision} in time"))??
                 .context("the watch ended")?;
@@ -187,7 +187,7 @@ impl Client {
     pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
         let mut grpc = self.raw().await?;
         let path = path.parse().map_err(|_| Status::internal("path"))?;
-        Ok(grpc.unary(Request::new(request), path, Verbatim).await?.into_inner())
+        Ok(grpc.unary(Request::new(request), path, BytesCodec).await?.into_inner())
     }
 
     /// A bidirectional call with encoded messages.
@@ -198,12 +198,12 @@ impl Client {
     ) -> Result<Streaming<Bytes>, Status> {
         let mut grpc = self.raw().await?;
         let path = path.parse().map_err(|_| Status::internal("path"))?;
-        Ok(grpc.streaming(Request::new(requests), path, Verbatim).await?.into_inner())
+        Ok(grpc.streaming(Request::new(requests), path, BytesCodec).await?.into_inner())
     }
 
     async fn raw(&self) -> Result<tonic::client::Grpc<Channel>, Status> {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone())
-            .max_decoding_message_size(ANSWER_BYTES_MAX);
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(grpc)
     }

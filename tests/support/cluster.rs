@@ -15,12 +15,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tripod::net::tls::Connector;
 
-use super::{client::Client, http::Http, lab::Room, port::Port, program::Program, wait};
+use super::{binary::ServerBinary, client::Client, http::Http, lab::NetNs, port::Port, wait};
 
 /// How long a start may take: election, catch-up and a busy machine included.
-pub(crate) const START_LIMIT: Duration = Duration::from_secs(40);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a graceful stop may take.
-pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Log bytes shown of each member when a test fails.
 const LOG_TAIL_BYTES: u64 = 6_000;
 
@@ -28,7 +28,7 @@ const LOG_TAIL_BYTES: u64 = 6_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     /// The server program.
-    pub(crate) program: Program,
+    pub(crate) binary: ServerBinary,
     /// Number of members.
     pub(crate) size: usize,
     /// Flags every member gets besides its addresses.
@@ -40,34 +40,34 @@ pub(crate) struct Options {
     /// Limit of open files of each member, instead of this process's.
     pub(crate) files_max: Option<u64>,
     /// Network namespaces for the members, one for each; without, they share 127.0.0.1.
-    pub(crate) rooms: Vec<Arc<Room>>,
+    pub(crate) namespaces: Vec<Arc<NetNs>>,
 }
 
 impl Options {
     /// `size` members of the program under test.
     pub(crate) fn candidate(size: usize) -> Result<Self> {
-        Ok(Self::of(Program::candidate()?, size))
+        Ok(Self::new(ServerBinary::candidate()?, size))
     }
 
     /// One member of real etcd.
     pub(crate) fn reference() -> Result<Self> {
-        Ok(Self::of(Program::reference()?, 1))
+        Ok(Self::new(ServerBinary::reference()?, 1))
     }
 
     /// One member of an older etcd.
     pub(crate) fn older_reference() -> Result<Self> {
-        Ok(Self::of(Program::older_reference()?, 1))
+        Ok(Self::new(ServerBinary::older_reference()?, 1))
     }
 
-    fn of(program: Program, size: usize) -> Self {
+    fn new(binary: ServerBinary, size: usize) -> Self {
         Self {
-            program,
+            binary,
             size,
             flags: Vec::new(),
             data_root: None,
             tls: None,
             files_max: None,
-            rooms: Vec::new(),
+            namespaces: Vec::new(),
         }
     }
 
@@ -93,10 +93,10 @@ pub(crate) struct Member {
     quiet: bool,
     flags: Vec<String>,
     env: Vec<(String, String)>,
-    program: Program,
+    binary: ServerBinary,
     tls: Option<Arc<Connector>>,
     files_max: Option<u64>,
-    room: Option<Arc<Room>>,
+    netns: Option<Arc<NetNs>>,
 }
 
 impl Member {
@@ -111,12 +111,12 @@ impl Member {
     }
 
     fn host(&self) -> Ipv4Addr {
-        self.room.as_ref().map_or(Ipv4Addr::LOCALHOST, |room| room.address())
+        self.netns.as_ref().map_or(Ipv4Addr::LOCALHOST, |netns| netns.address())
     }
 
     /// Its network namespace.
-    pub(crate) fn room(&self) -> Result<&Arc<Room>> {
-        self.room.as_ref().context("the member shares its network")
+    pub(crate) fn netns(&self) -> Result<&Arc<NetNs>> {
+        self.netns.as_ref().context("the member shares its network")
     }
 
     fn scheme(&self) -> &'static str {
@@ -140,7 +140,7 @@ impl Member {
 
     /// HTTP calls to this member.
     pub(crate) fn http(&self) -> Http {
-        Http::at(self.host(), self.client_port.number)
+        Http::with_host(self.host(), self.client_port.number)
     }
 
     /// True between a start and a stop or kill, whether or not it serves.
@@ -160,7 +160,7 @@ impl Member {
 
     /// Takes flags that [`Member::add_flag`] gave away again.
     pub(crate) fn remove_flag(&mut self, flag: &str) {
-        self.flags.retain(|given| given != flag);
+        self.flags.retain(|existing| existing != flag);
     }
 
     /// Listens for peers on another port from its next start on.
@@ -170,7 +170,7 @@ impl Member {
     }
 
     /// Starts without `--initial-cluster` from now on.
-    pub(crate) fn forget_initial_cluster(&mut self) {
+    pub(crate) fn clear_initial_cluster(&mut self) {
         self.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
     }
 
@@ -201,14 +201,14 @@ impl Member {
     pub(crate) fn start_under(&mut self, tracer: &[&str]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is started already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path)?;
-        let mut command = self.program.command_with_files(self.files_max);
-        if let Some((program, arguments)) = tracer.split_first() {
-            let mut traced = Command::new(program);
+        let mut command = self.binary.command_with_file_limit(self.files_max);
+        if let Some((wrapper, arguments)) = tracer.split_first() {
+            let mut traced = Command::new(wrapper);
             traced.args(arguments).arg(command.get_program()).args(command.get_args());
             command = traced;
         }
-        if let Some(room) = &self.room {
-            command = room.within(&command);
+        if let Some(netns) = &self.netns {
+            command = netns.wrap(&command);
         }
         let child = command
             .arg(format!("--name={}", self.name))
@@ -223,7 +223,7 @@ impl Member {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .with_context(|| format!("cannot start {}", self.program.path.display()))?;
+            .with_context(|| format!("cannot start {}", self.binary.path.display()))?;
         self.child = Some(child);
         Ok(())
     }
@@ -243,10 +243,10 @@ impl Member {
         Ok(())
     }
 
-    /// SIGTERM and the exit status, which must come within [`STOP_LIMIT`].
+    /// SIGTERM and the exit status, which must come within [`STOP_TIMEOUT`].
     pub(crate) fn stop(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
-        self.exit_within(STOP_LIMIT)
+        self.wait_exit(STOP_TIMEOUT)
     }
 
     /// Stops the process in its tracks (SIGSTOP).
@@ -260,12 +260,13 @@ impl Member {
     }
 
     /// Waits for the process to end by itself.
-    pub(crate) fn exit_within(&mut self, limit: Duration) -> Result<ExitStatus> {
+    pub(crate) fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let name = self.name.clone();
         let child = self.child.as_mut().context("the member is not started")?;
-        let what = format!("{name} ends");
-        let status =
-            wait::eventually_blocking(&what, limit, || child.try_wait()?.context("still running"))?;
+        let description = format!("{name} ends");
+        let status = wait::eventually_blocking(&description, timeout, || {
+            child.try_wait()?.context("still running")
+        })?;
         self.child = None;
         Ok(status)
     }
@@ -281,7 +282,7 @@ impl Member {
     }
 
     /// Waits until `/health` says true, which takes a leader and a linearizable read.
-    pub(crate) async fn healthy_within(&mut self, limit: Duration) -> Result<()> {
+    pub(crate) async fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         loop {
             self.check_running()?;
@@ -294,7 +295,7 @@ impl Member {
             if healthy {
                 return Ok(());
             }
-            ensure!(start.elapsed() < limit, "{} is not healthy after {limit:?}", self.name);
+            ensure!(start.elapsed() < timeout, "{} is not healthy after {timeout:?}", self.name);
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
     }
@@ -326,8 +327,8 @@ impl Drop for Member {
 }
 
 fn is_healthy(http: Http) -> bool {
-    let answer = http.timeout(Duration::from_secs(3)).get("/health");
-    answer.is_ok_and(|answer| answer.status == 200 && answer.text().contains("true"))
+    let response = http.timeout(Duration::from_secs(3)).get("/health");
+    response.is_ok_and(|response| response.status == 200 && response.text().contains("true"))
 }
 
 /// A running cluster. Dropping it kills its processes and removes its data; unless
@@ -347,7 +348,7 @@ impl Cluster {
         for member in &mut cluster.members {
             member.start()?;
         }
-        cluster.healthy().await?;
+        cluster.wait_healthy().await?;
         Ok(cluster)
     }
 
@@ -367,23 +368,23 @@ impl Cluster {
     }
 
     /// Lays out one more member, which joins the others; its position. Not started.
-    pub(crate) fn newcomer(&mut self) -> Result<usize> {
+    pub(crate) fn prepare_member(&mut self) -> Result<usize> {
         let index = self.members.len();
         let data_root =
             self.options.data_root.clone().unwrap_or_else(|| self.dir.path().to_owned());
-        let mut newcomer = member(index, &self.options, self.dir.path(), &data_root)?;
-        newcomer.flags.push("--initial-cluster-state=existing".to_owned());
-        self.members.push(newcomer);
+        let mut new_member = member(index, &self.options, self.dir.path(), &data_root)?;
+        new_member.flags.push("--initial-cluster-state=existing".to_owned());
+        self.members.push(new_member);
         let all: Vec<usize> = (0..=index).collect();
-        self.name_members(index, &all);
+        self.set_initial_cluster(index, &all);
         Ok(index)
     }
 
     /// Gives the member at `index` the `--initial-cluster` of the members at `positions`.
-    pub(crate) fn name_members(&mut self, index: usize, positions: &[usize]) {
-        let named = positions.iter().map(|at| &self.members[*at]);
+    pub(crate) fn set_initial_cluster(&mut self, index: usize, positions: &[usize]) {
+        let peers = positions.iter().map(|position| &self.members[*position]);
         let list: Vec<String> =
-            named.map(|member| format!("{}={}", member.name, member.peer_url())).collect();
+            peers.map(|member| format!("{}={}", member.name, member.peer_url())).collect();
         self.members[index].flags.push(format!("--initial-cluster={}", list.join(",")));
     }
 
@@ -392,31 +393,31 @@ impl Cluster {
         for member in self.members.iter_mut().filter(|member| member.is_started()) {
             member.check_running()?;
         }
-        self.hush();
+        self.suppress_logs();
         Ok(())
     }
 
     /// Shows no logs when dropped, for tests that report failures in their own way.
-    pub(crate) fn hush(&mut self) {
+    pub(crate) fn suppress_logs(&mut self) {
         for member in &mut self.members {
             member.quiet = true;
         }
     }
 
     /// Waits until every started member is healthy.
-    pub(crate) async fn healthy(&mut self) -> Result<()> {
+    pub(crate) async fn wait_healthy(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| member.is_started()) {
-            member.healthy_within(START_LIMIT).await?;
+            member.wait_healthy(START_TIMEOUT).await?;
         }
         Ok(())
     }
 
     /// Starts every member that is down and waits until all are healthy.
-    pub(crate) async fn restart_missing(&mut self) -> Result<()> {
+    pub(crate) async fn start_stopped(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| !member.is_started()) {
             member.start()?;
         }
-        self.healthy().await
+        self.wait_healthy().await
     }
 
     /// Client URLs of all members, comma separated.
@@ -426,17 +427,17 @@ impl Cluster {
 
     /// Position of the leader, as a member that has one sees it.
     pub(crate) async fn leader(&self) -> Result<usize> {
-        wait::eventually("a leader is known", START_LIMIT, || self.leader_now()).await
+        wait::eventually("a leader is known", START_TIMEOUT, || self.current_leader()).await
     }
 
-    async fn leader_now(&self) -> Result<usize> {
+    async fn current_leader(&self) -> Result<usize> {
         for (index, member) in self.members.iter().enumerate() {
             if !member.is_started() {
                 continue;
             }
             let Ok(status) = member.client().status().await else { continue };
-            let own = status.header.map_or(0, |header| header.member_id);
-            if status.leader != 0 && status.leader == own {
+            let member_id = status.header.map_or(0, |header| header.member_id);
+            if status.leader != 0 && status.leader == member_id {
                 return Ok(index);
             }
         }
@@ -444,21 +445,22 @@ impl Cluster {
     }
 
     /// Waits until all members have applied `revision` and answer the same hash for it.
-    pub(crate) async fn agree_at(&self, revision: i64) -> Result<u32> {
+    pub(crate) async fn wait_consistent(&self, revision: i64) -> Result<u32> {
         let mut first: Option<(String, u32)> = None;
         for member in &self.members {
             let client = member.client();
-            let what = format!("{} answers HashKV at {revision}", member.name);
-            let answer =
-                wait::eventually(&what, START_LIMIT, || async { client.hash_kv(revision).await })
-                    .await?;
+            let description = format!("{} answers HashKV at {revision}", member.name);
+            let response = wait::eventually(&description, START_TIMEOUT, || async {
+                client.hash_kv(revision).await
+            })
+            .await?;
             match &first {
-                None => first = Some((member.name.clone(), answer.hash)),
+                None => first = Some((member.name.clone(), response.hash)),
                 Some((name, hash)) => ensure!(
-                    *hash == answer.hash,
+                    *hash == response.hash,
                     "at revision {revision} {name} has hash {hash}, {} has {}",
                     member.name,
-                    answer.hash
+                    response.hash
                 ),
             }
         }
@@ -480,10 +482,10 @@ fn member(index: usize, options: &Options, dir: &Path, data_root: &Path) -> Resu
         quiet: false,
         flags,
         env: Vec::new(),
-        program: options.program.clone(),
+        binary: options.binary.clone(),
         tls: options.tls.clone(),
         files_max: options.files_max,
-        room: options.rooms.get(index).cloned(),
+        netns: options.namespaces.get(index).cloned(),
         name,
     })
 }

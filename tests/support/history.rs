@@ -58,7 +58,7 @@ impl Action {
 
 /// The part of an answer that depends on the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum Observed {
     /// A put, or a swap that went through.
     Wrote,
     /// A put that also answers what it replaced.
@@ -73,7 +73,7 @@ pub(crate) enum Seen {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// An answer: the revision in its header, and what it said.
-    Answered { revision: i64, seen: Seen },
+    Completed { revision: i64, observed: Observed },
     /// An error or no answer: it may have happened, may happen later, or never.
     Unknown,
 }
@@ -82,7 +82,7 @@ pub(crate) enum Outcome {
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     /// The client that asked; it asks one thing at a time.
-    #[expect(dead_code, reason = "printed with a history that is wrong")]
+    #[expect(dead_code, reason = "printed with violations")]
     pub(crate) client: usize,
     /// Before the request was sent.
     pub(crate) called_ns: u64,
@@ -146,7 +146,7 @@ impl Recorder {
     }
 
     /// Notes an operation that has ended.
-    pub(crate) fn note(&self, operation: Operation) {
+    pub(crate) fn record(&self, operation: Operation) {
         self.operations.lock().expect("no panic while noting").push(operation);
     }
 

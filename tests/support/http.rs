@@ -19,7 +19,7 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// One whole answer.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     /// HTTP status.
     pub(crate) status: u16,
     /// Header names in lower case, and values.
@@ -28,7 +28,7 @@ pub(crate) struct Answer {
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -41,7 +41,7 @@ impl Answer {
 
     /// First value of a header, by its lower-case name.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(have, _)| have == name).map(|(_, value)| value.as_str())
+        self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 
@@ -49,45 +49,45 @@ impl Answer {
 #[derive(Debug)]
 pub(crate) struct Http {
     address: SocketAddr,
-    limit: Duration,
+    timeout: Duration,
     connection: Option<Connection>,
 }
 
 impl Http {
     /// A client of a port on 127.0.0.1 that connects at its first call.
     pub(crate) fn new(port: u16) -> Self {
-        Self::at(Ipv4Addr::LOCALHOST, port)
+        Self::with_host(Ipv4Addr::LOCALHOST, port)
     }
 
     /// The same for another host.
-    pub(crate) fn at(host: impl Into<IpAddr>, port: u16) -> Self {
+    pub(crate) fn with_host(host: impl Into<IpAddr>, port: u16) -> Self {
         let address = SocketAddr::new(host.into(), port);
-        Self { address, limit: Duration::from_secs(10), connection: None }
+        Self { address, timeout: Duration::from_secs(10), connection: None }
     }
 
     /// The same with another limit on each call.
-    pub(crate) fn timeout(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub(crate) fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
     /// GET.
-    pub(crate) fn get(&mut self, path: &str) -> Result<Answer> {
+    pub(crate) fn get(&mut self, path: &str) -> Result<HttpResponse> {
         self.call("GET", path, b"")
     }
 
     /// POST of JSON.
-    pub(crate) fn post(&mut self, path: &str, body: &Value) -> Result<Answer> {
+    pub(crate) fn post(&mut self, path: &str, body: &Value) -> Result<HttpResponse> {
         self.call("POST", path, body.to_string().as_bytes())
     }
 
     /// Any request; `body` is sent with its length.
-    pub(crate) fn call(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer> {
+    pub(crate) fn call(&mut self, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse> {
         self.request(method, path, JSON, body)
     }
 
     /// A request with a form as its body, as `curl -d` sends it.
-    pub(crate) fn form(&mut self, method: &str, path: &str, form: &str) -> Result<Answer> {
+    pub(crate) fn form(&mut self, method: &str, path: &str, form: &str) -> Result<HttpResponse> {
         let headers = [("Content-Type", "application/x-www-form-urlencoded")];
         self.request(method, path, &headers, form.as_bytes())
     }
@@ -99,7 +99,7 @@ impl Http {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer> {
+    ) -> Result<HttpResponse> {
         let reused = self.connection.is_some();
         match self.call_once(method, path, headers, body) {
             // The server may close an idle connection at any time. It then took nothing of this
@@ -117,8 +117,8 @@ impl Http {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer> {
-        let deadline = Instant::now() + self.limit;
+    ) -> Result<HttpResponse> {
+        let deadline = Instant::now() + self.timeout;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => Connection::open(self.address)?,
@@ -130,11 +130,11 @@ impl Http {
             method == "HEAD" || [204, 304].contains(&status),
             deadline,
         )?;
-        let answer = Answer { status, headers, body };
-        if answer.header("connection").is_none_or(|value| !value.eq_ignore_ascii_case("close")) {
+        let response = HttpResponse { status, headers, body };
+        if response.header("connection").is_none_or(|value| !value.eq_ignore_ascii_case("close")) {
             self.connection = Some(connection);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -181,9 +181,9 @@ impl Connection {
 
     /// Reads more bytes; false at the end of the stream.
     fn fill(&mut self, deadline: Instant) -> Result<bool> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        ensure!(!left.is_zero(), "no answer in time");
-        self.stream.set_read_timeout(Some(left))?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        ensure!(!remaining.is_zero(), "no answer in time");
+        self.stream.set_read_timeout(Some(remaining))?;
         let mut chunk = [0; 16 * 1024];
         let count = self.stream.read(&mut chunk).context("no answer")?;
         self.buffer.extend_from_slice(&chunk[..count]);
@@ -226,7 +226,7 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Vec<u8>> {
         let header =
-            |name: &str| headers.iter().find(|(have, _)| have == name).map(|(_, value)| value);
+            |name: &str| headers.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         if empty {
             return Ok(Vec::new());
         }
@@ -238,7 +238,7 @@ impl Connection {
             return Ok(body);
         }
         match header("content-length") {
-            Some(length) => self.exactly(length.parse()?, deadline),
+            Some(length) => self.read_exact(length.parse()?, deadline),
             None => {
                 while self.fill(deadline)? {}
                 Ok(std::mem::take(&mut self.buffer))
@@ -246,7 +246,7 @@ impl Connection {
         }
     }
 
-    fn exactly(&mut self, length: usize, deadline: Instant) -> Result<Vec<u8>> {
+    fn read_exact(&mut self, length: usize, deadline: Instant) -> Result<Vec<u8>> {
         while self.buffer.len() < length {
             ensure!(self.fill(deadline)?, "the body is cut short");
         }
@@ -262,8 +262,8 @@ impl Connection {
             while !self.line(deadline)?.is_empty() {}
             return Ok(None);
         }
-        let chunk = self.exactly(size, deadline)?;
-        self.exactly(2, deadline)?;
+        let chunk = self.read_exact(size, deadline)?;
+        self.read_exact(2, deadline)?;
         Ok(Some(chunk))
     }
 }
@@ -295,22 +295,22 @@ impl Lines {
     pub(crate) fn post(port: u16, path: &str, body: &[u8]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("POST", path, JSON, body)?;
-        Ok(Self::of(connection))
+        Ok(Self::new(connection))
     }
 
     /// GETs and leaves the answer to [`Lines::next`] or [`Lines::next_line`].
     pub(crate) fn get(port: u16, path: &str, headers: &[(&str, &str)]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("GET", path, headers, b"")?;
-        Ok(Self::of(connection))
+        Ok(Self::new(connection))
     }
 
-    fn of(connection: Connection) -> Self {
+    fn new(connection: Connection) -> Self {
         Self { connection, status: None, chunked: false, text: Vec::new(), ended: false }
     }
 
     /// Waits for the head of the answer; its status.
-    pub(crate) fn opened(&mut self, deadline: Instant) -> Result<u16> {
+    pub(crate) fn read_status(&mut self, deadline: Instant) -> Result<u16> {
         if let Some(status) = self.status {
             return Ok(status);
         }
@@ -322,7 +322,7 @@ impl Lines {
 
     /// The next line of text; `None` at the end of the stream.
     pub(crate) fn next_line(&mut self, deadline: Instant) -> Result<Option<String>> {
-        self.opened(deadline)?;
+        self.read_status(deadline)?;
         loop {
             if let Some(end) = self.text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.text.drain(..=end).collect();
@@ -337,7 +337,7 @@ impl Lines {
 
     /// The next document; `None` at the end of the stream. Fails when none came until `deadline`.
     pub(crate) fn next(&mut self, deadline: Instant) -> Result<Option<Value>> {
-        self.opened(deadline)?;
+        self.read_status(deadline)?;
         loop {
             if let Some(end) = self.text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.text.drain(..=end).collect();
@@ -354,7 +354,7 @@ impl Lines {
 
     /// The next chunk as the server sent it; `None` at the end of the stream.
     pub(crate) fn next_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
-        self.opened(deadline)?;
+        self.read_status(deadline)?;
         ensure!(self.chunked && self.text.is_empty(), "the answer has no chunks");
         self.connection.chunk(deadline)
     }

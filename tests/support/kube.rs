@@ -18,19 +18,19 @@ use tokio_rustls::client::TlsStream;
 use tripod::net::tls::{Connector, Settings, Trust};
 
 /// Limit of one call.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The administrator, for all members of a cluster.
 #[derive(Debug)]
 pub(crate) struct Kube {
-    authority: PathBuf,
+    ca_file: PathBuf,
     files: TempDir,
 }
 
 impl Kube {
     /// With what the member whose data is in `data_dir` has written.
-    pub(crate) fn of(data_dir: &Path) -> Result<Self> {
-        let authority = data_dir.join("kubernetes/ca.crt");
+    pub(crate) fn from_data_dir(data_dir: &Path) -> Result<Self> {
+        let ca_file = data_dir.join("kubernetes/ca.crt");
         let dir = data_dir.join("kubernetes");
         let config = fs::read_to_string(dir.join("admin.kubeconfig"))?;
         let files = tempfile::tempdir()?;
@@ -41,15 +41,15 @@ impl Kube {
                 STANDARD.decode(data.context("a kubeconfig with everything inside")?)?,
             )?;
         }
-        Ok(Self { authority, files })
+        Ok(Self { ca_file, files })
     }
 
     /// Somebody else with a certificate and key, PEM.
-    pub(crate) fn as_other(&self, certificate: &[u8], key: &[u8]) -> Result<Self> {
+    pub(crate) fn with_identity(&self, certificate: &[u8], key: &[u8]) -> Result<Self> {
         let files = tempfile::tempdir()?;
         fs::write(files.path().join("crt"), certificate)?;
         fs::write(files.path().join("key"), key)?;
-        Ok(Self { authority: self.authority.clone(), files })
+        Ok(Self { ca_file: self.ca_file.clone(), files })
     }
 
     /// A connection for these protocols.
@@ -64,7 +64,7 @@ impl Kube {
             protocols,
             ..Settings::default()
         };
-        let connector = Connector::new(settings, Trust::File(self.authority.clone()))?;
+        let connector = Connector::new(settings, Trust::File(self.ca_file.clone()))?;
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         Ok(connector.connect(socket, "127.0.0.1").await?)
     }
@@ -77,7 +77,7 @@ impl Kube {
         path: &str,
         body: &Value,
     ) -> Result<Value> {
-        tokio::time::timeout(CALL_LIMIT, self.exchange(port, method, path, body))
+        tokio::time::timeout(CALL_TIMEOUT, self.exchange(port, method, path, body))
             .await
             .context("no answer in time")?
     }
@@ -85,20 +85,20 @@ impl Kube {
     async fn exchange(&self, port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
         let mut stream = self.connect(port, &[]).await?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let of_type =
+        let content_type =
             if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
         // HTTP/1.0 has no chunks: the answer ends with the connection.
         let head = format!(
-            "{method} {path} HTTP/1.0\r\nhost: a\r\ncontent-type: {of_type}\r\ncontent-length: {}\r\n\r\n",
+            "{method} {path} HTTP/1.0\r\nhost: a\r\ncontent-type: {content_type}\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(body.as_bytes()).await?;
         stream.flush().await?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // An end without farewell is an end as well.
-        let _ = stream.read_to_end(&mut answer).await;
-        let text = String::from_utf8_lossy(&answer);
+        let _ = stream.read_to_end(&mut response).await;
+        let text = String::from_utf8_lossy(&response);
         let (head, body) = text.split_once("\r\n\r\n").context("no answer")?;
         let status: u16 = head.split(' ').nth(1).context("no status")?.parse()?;
         ensure!(status < 300, "{method} {path}: {status}: {body}");

@@ -18,11 +18,11 @@ use super::wait;
 /// Set for a test that runs on the router.
 const ENTERED: &str = "TRIPOD_TEST_LAB";
 /// Addresses of members, and of the router towards them: 10.77.N.1 and 10.78.N.1.
-const MEMBERS: &str = "10.77.0.0/16";
+const MEMBER_SUBNET: &str = "10.77.0.0/16";
 /// First of the router's rules for lost packets; two for each member.
-const RULES: u32 = 1000;
+const FIRST_RULE_PRIORITY: u32 = 1000;
 /// Time for a namespace to come up.
-const START_LIMIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// True if this process runs on the router; else runs the calling test there and tells how it went.
 pub(crate) fn enter() -> Result<bool> {
@@ -57,52 +57,52 @@ fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
 
 /// What the router loses of a member's traffic with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum PacketLoss {
     /// What it sends.
-    Sent,
+    Egress,
     /// What it is sent.
-    Heard,
+    Ingress,
     /// Everything.
     All,
 }
 
 /// The network namespace of one member.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct NetNs {
     number: u8,
     holder: Child,
 }
 
-impl Room {
+impl NetNs {
     /// Makes the room `number`, which nobody has yet.
-    pub(crate) fn make(number: u8) -> Result<Self> {
+    pub(crate) fn create(number: u8) -> Result<Self> {
         let holder = Command::new("unshare")
             .args(["--net", "sleep", "infinity"])
             .stdin(Stdio::null())
             .spawn()
             .context("cannot run unshare")?;
-        let room = Self { number, holder };
-        wait::eventually_blocking("a network namespace", START_LIMIT, || {
-            let ours = fs::read_link("/proc/self/ns/net")?;
-            let theirs = fs::read_link(room.namespace())?;
-            ensure!(ours != theirs, "still in ours");
+        let netns = Self { number, holder };
+        wait::eventually_blocking("a network namespace", START_TIMEOUT, || {
+            let parent = fs::read_link("/proc/self/ns/net")?;
+            let child = fs::read_link(netns.namespace())?;
+            ensure!(parent != child, "still in ours");
             Ok(())
         })?;
-        let (own, router) = (room.address().to_string(), format!("10.78.{number}.1"));
-        let (link, pid) = (format!("member{number}"), room.holder.id().to_string());
+        let (address, router) = (netns.address().to_string(), format!("10.78.{number}.1"));
+        let (link, pid) = (format!("member{number}"), netns.holder.id().to_string());
         run("ip", &["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &pid])?;
-        run("ip", &["address", "add", &router, "peer", &own, "dev", &link])?;
+        run("ip", &["address", "add", &router, "peer", &address, "dev", &link])?;
         run("ip", &["link", "set", &link, "up"])?;
         for args in [
             &["link", "set", "lo", "up"][..],
-            &["address", "add", &own, "peer", &router, "dev", "eth0"],
+            &["address", "add", &address, "peer", &router, "dev", "eth0"],
             &["link", "set", "eth0", "up"],
             &["route", "add", "default", "via", &router],
         ] {
             let mut command = Command::new("ip");
-            finish(&mut room.within(command.args(args)))?;
+            run_command(&mut netns.wrap(command.args(args)))?;
         }
-        Ok(room)
+        Ok(netns)
     }
 
     /// Where a member in this room is reached.
@@ -115,20 +115,23 @@ impl Room {
     }
 
     /// `command` in this room, under the same process id.
-    pub(crate) fn within(&self, command: &Command) -> Command {
-        let mut entering = Command::new("nsenter");
-        entering.arg(format!("--net={}", self.namespace()));
-        entering.arg(command.get_program()).args(command.get_args());
-        entering
+    pub(crate) fn wrap(&self, command: &Command) -> Command {
+        let mut nsenter = Command::new("nsenter");
+        nsenter.arg(format!("--net={}", self.namespace()));
+        nsenter.arg(command.get_program()).args(command.get_args());
+        nsenter
     }
 
     /// Loses packets between this member and the others; what is under way included.
-    pub(crate) fn lose(&self, loss: Loss) -> Result<()> {
-        let own = self.address().to_string();
-        for (at, from, to) in [(0, own.as_str(), MEMBERS), (1, MEMBERS, own.as_str())] {
-            let is_lost = loss == Loss::All || (loss == Loss::Sent) == (at == 0);
-            if is_lost {
-                let rule = self.rule(at);
+    pub(crate) fn drop_packets(&self, loss: PacketLoss) -> Result<()> {
+        let address = self.address().to_string();
+        for (direction, from, to) in
+            [(0, address.as_str(), MEMBER_SUBNET), (1, MEMBER_SUBNET, address.as_str())]
+        {
+            let is_dropped =
+                loss == PacketLoss::All || (loss == PacketLoss::Egress) == (direction == 0);
+            if is_dropped {
+                let rule = self.rule(direction);
                 run("ip", &["rule", "add", "pref", &rule, "from", from, "to", to, "blackhole"])?;
             }
         }
@@ -137,22 +140,22 @@ impl Room {
 
     /// Lets everything pass again.
     pub(crate) fn heal(&self) -> Result<()> {
-        for at in 0..2 {
+        for direction in 0..2 {
             // It may never have been there.
             let _ = Command::new("ip")
-                .args(["rule", "del", "pref", &self.rule(at)])
+                .args(["rule", "del", "pref", &self.rule(direction)])
                 .stderr(Stdio::null())
                 .status()?;
         }
         Ok(())
     }
 
-    fn rule(&self, at: u32) -> String {
-        (RULES + 2 * u32::from(self.number) + at).to_string()
+    fn rule(&self, direction: u32) -> String {
+        (FIRST_RULE_PRIORITY + 2 * u32::from(self.number) + direction).to_string()
     }
 }
 
-impl Drop for Room {
+impl Drop for NetNs {
     fn drop(&mut self) {
         // Errors mean that it is gone already.
         drop(self.holder.kill());
@@ -161,13 +164,13 @@ impl Drop for Room {
 }
 
 fn run(program: &str, args: &[&str]) -> Result<()> {
-    finish(Command::new(program).args(args))
+    run_command(Command::new(program).args(args))
 }
 
-fn finish(command: &mut Command) -> Result<()> {
+fn run_command(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {}: {said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 //! The server under test is `tripod serve`, or the program named by `TRIPOD_SERVER_BIN` (any
 //! program that takes etcd's flags, so that real etcd can stand in for it).
 
+pub(crate) mod binary;
 pub(crate) mod checker;
 pub(crate) mod client;
 pub(crate) mod cluster;
@@ -12,7 +13,6 @@ pub(crate) mod kube;
 pub(crate) mod lab;
 pub(crate) mod port;
 pub(crate) mod power;
-pub(crate) mod program;
 pub(crate) mod random;
 pub(crate) mod tls;
 pub(crate) mod wait;

@@ -21,7 +21,7 @@ pub(crate) struct PowerDisk {
 
 impl PowerDisk {
     /// Makes and mounts one of `kind` (`xfs`, `ext4`) at the new folder `mount`.
-    pub(crate) fn make(kind: &str, mount: &Path) -> Result<Self> {
+    pub(crate) fn create(kind: &str, mount: &Path) -> Result<Self> {
         let disk = Self { image: mount.with_extension("image"), mount: mount.to_owned() };
         std::fs::create_dir_all(mount)?;
         run(Command::new("truncate").args(["-s", IMAGE_BYTES]).arg(&disk.image))?;
@@ -35,21 +35,21 @@ impl PowerDisk {
         &self.mount
     }
 
-    /// Cuts the power. Everything fails until [`PowerDisk::bring_back`].
-    pub(crate) fn cut(&self) -> Result<()> {
+    /// Cuts the power. Everything fails until [`PowerDisk::power_on`].
+    pub(crate) fn power_off(&self) -> Result<()> {
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.mount))
     }
 
     /// Mounts what was on disk. Nobody may use the file system any more.
-    pub(crate) fn bring_back(&self) -> Result<()> {
-        let turn = turn()?;
+    pub(crate) fn power_on(&self) -> Result<()> {
+        let lock = lock_loop_devices()?;
         run(Command::new("umount").arg(&self.mount))?;
-        drop(turn);
+        drop(lock);
         self.mount()
     }
 
     fn mount(&self) -> Result<()> {
-        let _turn = turn()?;
+        let _lock = lock_loop_devices()?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mount))
     }
 }
@@ -57,26 +57,26 @@ impl PowerDisk {
 impl Drop for PowerDisk {
     fn drop(&mut self) {
         // Errors mean that it is gone already.
-        let _turn = turn();
+        let _lock = lock_loop_devices();
         drop(Command::new("umount").arg("-l").arg(&self.mount).status());
         drop(std::fs::remove_file(&self.image));
     }
 }
 
 /// Held while loop devices are taken or given back: two tests that do so at once can get the same one.
-fn turn() -> Result<File> {
+fn lock_loop_devices() -> Result<File> {
     let file = File::create(std::env::temp_dir().join("tripod-loop-devices.lock"))?;
     file.lock()?;
     Ok(file)
 }
 
 /// Whether this run may do without: only for a user who is not root, and never in CI.
-pub(crate) fn may_skip(what: &str) -> Result<bool> {
+pub(crate) fn skip_without_root(feature: &str) -> Result<bool> {
     if rustix::process::geteuid().is_root() {
         return Ok(false);
     }
-    ensure!(std::env::var_os("CI").is_none(), "{what} needs root");
-    eprintln!("{what}: SKIPPED, it needs root");
+    ensure!(std::env::var_os("CI").is_none(), "{feature} needs root");
+    eprintln!("{feature}: SKIPPED, it needs root");
     Ok(true)
 }
 

@@ -65,10 +65,10 @@ pub(crate) fn seed() -> u64 {
             .duration_since(std::time::UNIX_EPOCH)
             .map_or(1, |since| u64::from(since.subsec_nanos()) ^ since.as_secs())
     };
-    number("TRIPOD_TEST_SEED").unwrap_or_else(clock)
+    env_number("TRIPOD_TEST_SEED").unwrap_or_else(clock)
 }
 
 /// The number in environment variable `name`, if it is set to one.
-pub(crate) fn number(name: &str) -> Option<u64> {
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }

@@ -13,10 +13,12 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
-use tripod::net::tls::{Authority, Connector, Settings, Subject, Trust, Versions, read_facts};
+use tripod::net::tls::{
+    CertificateAuthority, Connector, Settings, Subject, Trust, Versions, read_cert_info,
+};
 
 /// Limit of one request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 24 * 3600;
 /// File of a client certificate that names nobody.
 pub(crate) const NAMELESS: &str = "nameless";
@@ -35,25 +37,25 @@ pub(crate) fn now() -> i64 {
 /// `NAME-key.pem`.
 pub(crate) struct Certificates {
     dir: TempDir,
-    authority: Authority,
+    ca: CertificateAuthority,
 }
 
 impl Certificates {
     /// Makes all of them, valid around now.
-    pub(crate) fn make() -> Result<Self> {
+    pub(crate) fn generate() -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("tripod-tls-").tempdir()?;
         let subject = |name: &str, hosts: &[&str], for_servers| Subject {
             common_name: if name == NAMELESS { String::new() } else { name.to_owned() },
             organization: ORGANIZATION.to_owned(),
             hosts: hosts.iter().map(|&host| host.to_owned()).collect(),
-            for_servers,
-            for_clients: true,
+            server_auth: for_servers,
+            client_auth: true,
             not_before: now() - DAY_S,
             not_after: now() + DAY_S,
         };
-        let authority = Authority::new(&subject("test authority", &[], false))?;
-        let made = Self { dir, authority };
-        made.authority.files().write(&made.path("ca"), &made.path("ca-key"))?;
+        let ca = CertificateAuthority::new(&subject("test authority", &[], false))?;
+        let certificates = Self { dir, ca };
+        certificates.ca.key_pair().write(&certificates.path("ca"), &certificates.path("ca-key"))?;
         let hosts = ["localhost", "127.0.0.1"];
         for (name, hosts, for_servers) in [
             ("member", &hosts[..], true),
@@ -61,11 +63,11 @@ impl Certificates {
             ("eve", &[], false),
             (NAMELESS, &[], false),
         ] {
-            let issued = made.authority.issue(&subject(name, hosts, for_servers))?;
-            issued.write(&made.path(name), &made.path(&format!("{name}-key")))?;
+            let issued = certificates.ca.issue(&subject(name, hosts, for_servers))?;
+            issued.write(&certificates.path(name), &certificates.path(&format!("{name}-key")))?;
         }
-        made.revoke(&[])?;
-        Ok(made)
+        certificates.revoke(&[])?;
+        Ok(certificates)
     }
 
     /// `NAME.pem`.
@@ -74,7 +76,7 @@ impl Certificates {
     }
 
     /// `NAME.pem` as text.
-    pub(crate) fn text(&self, name: &str) -> String {
+    pub(crate) fn path_string(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 
@@ -82,22 +84,22 @@ impl Certificates {
     pub(crate) fn revoke(&self, names: &[&str]) -> Result<()> {
         let serials = names
             .iter()
-            .map(|name| Ok(read_facts(&self.path(name))?.remove(0).serial))
+            .map(|name| Ok(read_cert_info(&self.path(name))?.remove(0).serial))
             .collect::<Result<Vec<_>>>()?;
-        let list = self.authority.revoke(&serials, now() - DAY_S, now() + DAY_S)?;
-        replace(&self.path("crl"), &list)
+        let crl = self.ca.revoke(&serials, now() - DAY_S, now() + DAY_S)?;
+        replace(&self.path("crl"), &crl)
     }
 
     /// etcd's flags for mutual TLS on both ports, with the CRL.
     pub(crate) fn flags(&self) -> Vec<String> {
-        let mut flags = vec![format!("--client-crl-file={}", self.text("crl"))];
+        let mut flags = vec![format!("--client-crl-file={}", self.path_string("crl"))];
         for port in ["", "peer-"] {
-            flags.push(format!("--{port}cert-file={}", self.text("member")));
-            flags.push(format!("--{port}key-file={}", self.text("member-key")));
-            flags.push(format!("--{port}trusted-ca-file={}", self.text("ca")));
+            flags.push(format!("--{port}cert-file={}", self.path_string("member")));
+            flags.push(format!("--{port}key-file={}", self.path_string("member-key")));
+            flags.push(format!("--{port}trusted-ca-file={}", self.path_string("ca")));
             flags.push(format!("--{port}client-cert-auth"));
         }
-        flags.push(format!("--peer-crl-file={}", self.text("crl")));
+        flags.push(format!("--peer-crl-file={}", self.path_string("crl")));
         flags
     }
 
@@ -127,7 +129,7 @@ pub(crate) async fn connects(connector: &Connector, port: u16) -> bool {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         connector.connect(socket, "127.0.0.1").await
     };
-    tokio::time::timeout(REQUEST_LIMIT, attempt).await.is_ok_and(|done| done.is_ok())
+    tokio::time::timeout(REQUEST_TIMEOUT, attempt).await.is_ok_and(|result| result.is_ok())
 }
 
 /// A GET over HTTP/1.1: status and body.
@@ -138,15 +140,15 @@ pub(crate) async fn get(connector: &Connector, port: u16, path: &str) -> Result<
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // An end without farewell is an end as well.
-        let _ = stream.read_to_end(&mut answer).await;
-        let text = String::from_utf8_lossy(&answer).into_owned();
+        let _ = stream.read_to_end(&mut response).await;
+        let text = String::from_utf8_lossy(&response).into_owned();
         let status = text.split(' ').nth(1).context("no answer")?.parse()?;
         let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
         Ok((status, body.to_owned()))
     };
-    tokio::time::timeout(REQUEST_LIMIT, attempt).await.context("no answer in time")?
+    tokio::time::timeout(REQUEST_TIMEOUT, attempt).await.context("no answer in time")?
 }
 
 /// Whether `/health` says so.

@@ -71,14 +71,14 @@ impl<T> Histogram<T> {
         clippy::cast_sign_loss,
         reason = "a rank in a histogram need not be exact, and is between 0 and the total"
     )]
-    pub fn percentile(&self, share: f64) -> u64 {
-        let rank = (self.total as f64 * share.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
+    pub fn percentile(&self, quantile: f64) -> u64 {
+        let rank = (self.total as f64 * quantile.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
         let mut seen = 0;
         let reached = self.counts.iter().position(|count| {
             seen += count;
             seen >= rank
         });
-        reached.map_or(0, least)
+        reached.map_or(0, lower_bound)
     }
 
     /// The usual percentiles.
@@ -171,7 +171,7 @@ fn bucket(value: u64) -> usize {
 }
 
 /// The least value of a bucket.
-fn least(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     let group = (bucket / GROUP).saturating_sub(1);
     ((bucket - group * GROUP) as u64) << group
 }
@@ -181,32 +181,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_in_the_bucket_that_begins_at_or_below_it() {
+    fn values_lie_within_their_bucket_bounds() {
         let powers = (0..u64::BITS).map(|power| 1_u64 << power);
         let near = powers.flat_map(|power| [power - 1, power, power + power / 2, power | 1]);
         for value in near.chain(0..5000).chain([u64::MAX]) {
-            let at = bucket(value);
-            assert!(at < BUCKETS && least(at) <= value, "{value} in {at}");
-            assert!(at + 1 == BUCKETS || value < least(at + 1), "{value} in {at}");
+            let index = bucket(value);
+            assert!(index < BUCKETS && lower_bound(index) <= value, "{value} in {index}");
+            assert!(index + 1 == BUCKETS || value < lower_bound(index + 1), "{value} in {index}");
         }
     }
 
     #[test]
-    fn percentiles_are_those_of_a_sorted_list_within_a_quarter() {
+    fn percentiles_are_accurate_to_25_percent() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!((histogram.percentile(0.5), histogram.total()), (0, 0));
         let values: Vec<u64> = (1..=1000).map(|value| value * value).collect();
         values.iter().for_each(|&value| histogram.record(value));
         let stats = histogram.percentile_stats();
         assert_eq!(stats.samples, 1000);
-        for (found, rank) in [(stats.p1, 10), (stats.p50, 500), (stats.p99, 990)] {
+        for (estimate, rank) in [(stats.p1, 10), (stats.p50, 500), (stats.p99, 990)] {
             let exact = values[rank - 1];
-            assert!(found <= exact && exact - found <= exact / 4, "{found} for {exact}");
+            assert!(estimate <= exact && exact - estimate <= exact / 4, "{estimate} for {exact}");
         }
     }
 
     #[test]
-    fn a_histogram_without_values_takes_no_memory_beside_itself() {
+    fn empty_histogram_does_not_allocate() {
         let histogram = Histogram::<()>::new();
         assert_eq!(histogram.clone().counts.capacity(), 0);
         let chart = AsciiChart::new().add("batch", histogram).to_string();

@@ -24,35 +24,35 @@ pub(crate) struct Voter {
 
 /// How all voters stand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Standing(BTreeMap<NodeId, Voter>);
+pub(crate) struct VoterHealth(BTreeMap<NodeId, Voter>);
 
-impl Standing {
+impl VoterHealth {
     pub(crate) fn new(voters: BTreeMap<NodeId, Voter>) -> Self {
         Self(voters)
     }
 
     /// May a member be added now?
-    pub(crate) fn may_add(&self, is_learner: bool) -> Result<(), MemberError> {
+    pub(crate) fn check_add(&self, is_learner: bool) -> Result<(), MemberError> {
         if !is_learner {
             // The new one is not started. A lone member may be joined all the same.
-            let lone = self.started() == 1 && self.0.len() == 1;
-            if !lone && self.started() < quorum(self.0.len() + 1) {
+            let is_single_member = self.started() == 1 && self.0.len() == 1;
+            if !is_single_member && self.started() < quorum(self.0.len() + 1) {
                 return Err(MemberError::NotEnoughStarted);
             }
         }
         // The new one may stay silent.
         let active = self.0.values().filter(|voter| voter.active).count();
-        let able = self.0.len() == 1 || active >= quorum(self.0.len() + 1);
-        if able { Ok(()) } else { Err(MemberError::Unhealthy) }
+        let has_quorum = self.0.len() == 1 || active >= quorum(self.0.len() + 1);
+        if has_quorum { Ok(()) } else { Err(MemberError::Unhealthy) }
     }
 
     /// Nobody is missing or has to catch up.
-    pub(crate) fn all_well(&self) -> bool {
+    pub(crate) fn all_healthy(&self) -> bool {
         self.0.values().all(|voter| voter.active && voter.in_sync)
     }
 
     /// May a learner that is in sync, and so is started, become a voter now?
-    pub(crate) fn may_promote(&self) -> Result<(), MemberError> {
+    pub(crate) fn check_promote(&self) -> Result<(), MemberError> {
         if self.started() + 1 < quorum(self.0.len() + 1) {
             return Err(MemberError::NotEnoughStarted);
         }
@@ -60,7 +60,7 @@ impl Standing {
     }
 
     /// May the voter `id` be removed now?
-    pub(crate) fn may_remove(&self, id: NodeId) -> Result<(), MemberError> {
+    pub(crate) fn check_remove(&self, id: NodeId) -> Result<(), MemberError> {
         let Some(leaving) = self.0.get(&id) else { return Ok(()) };
         let started = self.started() - usize::from(leaving.started);
         if started < quorum(self.0.len() - 1) {
@@ -68,8 +68,8 @@ impl Standing {
         }
         // One that is down takes nothing from the quorum. One that installs a snapshot adds nothing yet.
         let others = self.0.iter().filter(|(other, _)| **other != id);
-        let able = others.filter(|(_, voter)| voter.active && voter.in_sync).count();
-        if leaving.active && leaving.in_sync && able < quorum(self.0.len() - 1) {
+        let healthy = others.filter(|(_, voter)| voter.active && voter.in_sync).count();
+        if leaving.active && leaving.in_sync && healthy < quorum(self.0.len() - 1) {
             return Err(MemberError::Unhealthy);
         }
         Ok(())
@@ -89,17 +89,17 @@ mod tests {
     use super::*;
 
     /// `u`: up; `l`: up and far behind; `d`: started but down; `n`: never started. Ids count from 1.
-    fn standing(text: &str) -> Standing {
+    fn health(states: &str) -> VoterHealth {
         let voter = |state: char| Voter {
             started: state != 'n',
             active: matches!(state, 'u' | 'l'),
             in_sync: state == 'u',
         };
-        Standing::new((1..).zip(text.chars().map(voter)).collect())
+        VoterHealth::new((1..).zip(states.chars().map(voter)).collect())
     }
 
     #[test]
-    fn adding_needs_a_quorum_of_started_members_and_of_those_up() {
+    fn add_requires_started_and_active_quorum() {
         use MemberError::{NotEnoughStarted, Unhealthy};
         let cases = [
             ("u", false, Ok(())),
@@ -116,13 +116,13 @@ mod tests {
             ("uuudd", false, Err(Unhealthy)),
             ("uunn", false, Err(NotEnoughStarted)),
         ];
-        for (text, is_learner, want) in cases {
-            assert_eq!(standing(text).may_add(is_learner), want, "{text} {is_learner}");
+        for (states, is_learner, want) in cases {
+            assert_eq!(health(states).check_add(is_learner), want, "{states} {is_learner}");
         }
     }
 
     #[test]
-    fn removing_leaves_a_quorum_started_and_up() {
+    fn remove_must_leave_started_and_active_quorum() {
         use MemberError::{NotEnoughStarted, Unhealthy};
         let cases = [
             ("u", 1, Err(NotEnoughStarted)),
@@ -141,16 +141,16 @@ mod tests {
             ("ul", 2, Ok(())),
             ("ul", 1, Err(Unhealthy)),
         ];
-        for (text, id, want) in cases {
-            assert_eq!(standing(text).may_remove(id), want, "{text} without {id}");
+        for (states, id, want) in cases {
+            assert_eq!(health(states).check_remove(id), want, "{states} without {id}");
         }
     }
 
     #[test]
-    fn promoting_needs_a_quorum_of_started_members() {
+    fn promote_requires_started_quorum() {
         let cases = [("u", true), ("un", true), ("uu", true), ("unn", false), ("udn", true)];
-        for (text, ok) in cases {
-            assert_eq!(standing(text).may_promote().is_ok(), ok, "{text}");
+        for (states, ok) in cases {
+            assert_eq!(health(states).check_promote().is_ok(), ok, "{states}");
         }
     }
 }

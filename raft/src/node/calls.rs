@@ -7,12 +7,12 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::{sync::oneshot, time::Instant};
 use tripod_storage::codec;
 
-use super::Node;
+use super::RaftNode;
 use crate::{
     error::{CallError, MemberError},
     link::LinkError,
     members::Change,
-    route::{Route, unless_replaced},
+    route::{Route, until_leader_changes},
     server::CALL_BYTES_MAX,
     transport::Lane,
     types::NodeId,
@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// Pause before asking the leader again.
-const CALL_RETRY: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-impl Node {
+impl RaftNode {
     /// Asks the leader, wherever it is, and returns its handler's answer. Tried again while no
     /// leader takes it, and with the next one if it loses its place meanwhile, for at most the request
     /// timeout: handlers must bear a call twice.
@@ -41,22 +41,24 @@ impl Node {
         let mut routes = self.inner.routes.clone();
         loop {
             let route = *routes.borrow_and_update();
-            let asked = async {
+            let call = async {
                 match route {
-                    Route::Here => Ok(self.inner.server.called(body.clone()).await),
+                    Route::Local => Ok(self.inner.server.handle_leader_call(body.clone()).await),
                     Route::None => Ok(CallReply::NotLeader),
-                    Route::There(leader) => self.ask(leader, kind::CALL, &body, deadline).await,
+                    Route::Remote(leader) => {
+                        self.request(leader, kind::CALL, &body, deadline).await
+                    }
                 }
             };
-            let reply = unless_replaced(&routes, route, Duration::ZERO, asked).await;
+            let reply = until_leader_changes(&routes, route, Duration::ZERO, call).await;
             let reply = reply.unwrap_or(Ok(CallReply::NotLeader))?;
-            if let Some(answer) = reply.into_result(kind)? {
-                return Ok(answer);
+            if let Some(response) = reply.into_result(kind)? {
+                return Ok(response);
             }
             if Instant::now() >= deadline {
                 return Err(CallError::NoLeader);
             }
-            let _ = tokio::time::timeout(CALL_RETRY, routes.changed()).await;
+            let _ = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await;
         }
     }
 
@@ -73,12 +75,12 @@ impl Node {
     ) -> Result<Bytes, CallError> {
         let body = Bytes::from([&[kind], request].concat());
         let deadline = Instant::now() + timeout;
-        let reply: CallReply = self.ask(target, kind::CALL_MEMBER, &body, deadline).await?;
+        let reply: CallReply = self.request(target, kind::CALL_MEMBER, &body, deadline).await?;
         reply.into_result(kind)?.ok_or(CallError::NoLeader)
     }
 
     /// One request to another member from any thread; connections live on the consensus thread.
-    async fn ask<A: serde::de::DeserializeOwned + Refusal + Send + 'static>(
+    async fn request<A: serde::de::DeserializeOwned + NotLeaderReply + Send + 'static>(
         &self,
         target: NodeId,
         kind: u8,
@@ -100,12 +102,12 @@ impl Node {
         match receiver.await.map_err(|_| CallError::Stopped)? {
             Ok(bytes) => codec::decode(&bytes).map_err(|_| CallError::Timeout),
             Err(LinkError::NotSent(_)) => Ok(A::not_leader()),
-            Err(LinkError::NoAnswer(_)) => Err(CallError::Timeout),
+            Err(LinkError::NoResponse(_)) => Err(CallError::Timeout),
         }
     }
 
     /// What a change that is still to be made would be refused with, had it been made already.
-    fn is_undone(&self, change: &Change) -> Option<MemberError> {
+    fn already_applied_error(&self, change: &Change) -> Option<MemberError> {
         let metrics = self.inner.raft.metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
         let membership = membership.membership();
@@ -113,7 +115,7 @@ impl Node {
             Change::Remove(id) if membership.get_node(id).is_some() => Some(MemberError::NotFound),
             // One that promotes itself is refused in the same way.
             Change::Promote(id)
-                if membership.learner_ids().any(|one| one == *id)
+                if membership.learner_ids().any(|learner| learner == *id)
                     && membership.get_node(id).is_some_and(|peer| !peer.promote) =>
             {
                 Some(MemberError::NotLearner)
@@ -128,49 +130,52 @@ impl Node {
         let deadline = Instant::now() + self.inner.config.request_timeout();
         let body = Bytes::from(codec::encode(&change));
         let mut routes = self.inner.routes.clone();
-        let undone = self.is_undone(&change);
+        let already_applied = self.already_applied_error(&change);
         // A leader may have lost its place between the two steps of a change: its successor has completed it.
-        let mut may_be_done = false;
+        let mut may_be_applied = false;
         loop {
             let route = *routes.borrow_and_update();
             let result = match route {
-                Route::Here => self.inner.members.change_here(change.clone()).await,
+                Route::Local => self.inner.members.change_locally(change.clone()).await,
                 Route::None => Err(MemberError::NotLeader { leader: None }),
-                Route::There(leader) => {
-                    let asked = self.ask(leader, kind::MEMBER, &body, deadline);
+                Route::Remote(leader) => {
+                    let call = self.request(leader, kind::MEMBER, &body, deadline);
                     // Its answer may well come after its successor's first word: a transfer's does.
                     let grace = self.inner.config.election_timeout();
-                    match unless_replaced(&routes, route, grace, asked).await {
+                    match until_leader_changes(&routes, route, grace, call).await {
                         Some(Ok(result)) => result,
                         Some(Err(CallError::Stopped)) => Err(MemberError::Stopped),
                         Some(Err(_)) | None => Err(MemberError::Timeout),
                     }
                 }
             };
-            if may_be_done && undone.is_some() && result.as_ref().err() == undone.as_ref() {
+            if may_be_applied
+                && already_applied.is_some()
+                && result.as_ref().err() == already_applied.as_ref()
+            {
                 return Ok(());
             }
             if !matches!(result, Err(MemberError::NotLeader { .. })) || Instant::now() >= deadline {
                 return result;
             }
-            may_be_done |= route != Route::None;
-            let _ = tokio::time::timeout(CALL_RETRY, routes.changed()).await;
+            may_be_applied |= route != Route::None;
+            let _ = tokio::time::timeout(RETRY_BACKOFF, routes.changed()).await;
         }
     }
 }
 
 /// Answers that can say "ask the leader".
-trait Refusal {
+trait NotLeaderReply {
     fn not_leader() -> Self;
 }
 
-impl Refusal for CallReply {
+impl NotLeaderReply for CallReply {
     fn not_leader() -> Self {
         Self::NotLeader
     }
 }
 
-impl Refusal for Result<(), MemberError> {
+impl NotLeaderReply for Result<(), MemberError> {
     fn not_leader() -> Self {
         Err(MemberError::NotLeader { leader: None })
     }

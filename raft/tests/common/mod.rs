@@ -15,32 +15,36 @@ use std::{
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tripod_raft::{Bootstrap, Config, Node, NodeId, testing::TestNetwork};
+use tripod_raft::{Bootstrap, Config, NodeId, RaftNode, testing::TestNetwork};
 use tripod_storage::{
     Error,
     command::{Command, Put, Range},
-    engine::{Engine, MemoryEngine, Successor, WriteBatch},
+    engine::{Engine, MemoryEngine, Replacement, WriteBatch},
 };
 
 /// Members with their folders; ids from 1.
 pub struct Cluster {
     pub network: Arc<TestNetwork>,
     dir: TempDir,
-    nodes: BTreeMap<NodeId, Node>,
-    engines: BTreeMap<NodeId, Arc<Hanging>>,
+    nodes: BTreeMap<NodeId, RaftNode>,
+    engines: BTreeMap<NodeId, Arc<StallableEngine>>,
     voters: u64,
-    tune: Box<dyn Fn(&mut Config)>,
+    configure: Box<dyn Fn(&mut Config)>,
 }
 
 static LOGS: Once = Once::new();
 
 impl Cluster {
     pub async fn new(voters: u64, seed: u64) -> Self {
-        Self::tuned(voters, seed, |_| {}).await
+        Self::with_config(voters, seed, |_| {}).await
     }
 
     /// A cluster whose members' settings `tune` changes.
-    pub async fn tuned(voters: u64, seed: u64, tune: impl Fn(&mut Config) + 'static) -> Self {
+    pub async fn with_config(
+        voters: u64,
+        seed: u64,
+        configure: impl Fn(&mut Config) + 'static,
+    ) -> Self {
         LOGS.call_once(|| {
             let level = std::env::var("TEST_LOG").ok();
             if let Some(level) = level.and_then(|level| level.parse::<tracing::Level>().ok()) {
@@ -54,7 +58,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             engines: BTreeMap::new(),
             voters,
-            tune: Box::new(tune),
+            configure: Box::new(configure),
         };
         for id in 1..=voters {
             cluster.start(id);
@@ -77,9 +81,9 @@ impl Cluster {
         config.election_timeout_ms = 1_000;
         // Members here publish no names, which is how the check tells who has started.
         config.strict_reconfiguration = false;
-        (self.tune)(&mut config);
+        (self.configure)(&mut config);
         let engine = self.engines.entry(id).or_default().clone();
-        let node = Node::start(
+        let node = RaftNode::start(
             config,
             bootstrap,
             engine as Arc<dyn Engine>,
@@ -91,11 +95,11 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    pub fn node(&self, id: NodeId) -> Node {
+    pub fn node(&self, id: NodeId) -> RaftNode {
         self.nodes[&id].clone()
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (&NodeId, &RaftNode)> {
         self.nodes.iter()
     }
 
@@ -107,7 +111,7 @@ impl Cluster {
     }
 
     /// While it is held, the store of a member takes nothing, as one whose disk hangs.
-    pub fn hold_store(&self, id: NodeId) -> Arc<Hanging> {
+    pub fn stall_store(&self, id: NodeId) -> Arc<StallableEngine> {
         let engine = self.engines[&id].clone();
         engine.1.store(true, Ordering::SeqCst);
         engine
@@ -125,17 +129,17 @@ impl Cluster {
         self.start(id);
     }
 
-    /// Copies the log of a member that does not run, for [`Cluster::put_back`].
-    pub fn copy(&self, id: NodeId) -> TempDir {
+    /// Copies the log of a member that does not run, for [`Cluster::restore_log`].
+    pub fn copy_log(&self, id: NodeId) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
-        copy_all(&self.dir.path().join(id.to_string()), copy.path());
+        copy_dir(&self.dir.path().join(id.to_string()), copy.path());
         copy
     }
 
     /// Gives a member that does not run an older log, and nothing else.
-    pub fn put_back(&mut self, id: NodeId, copy: &TempDir) {
+    pub fn restore_log(&mut self, id: NodeId, copy: &TempDir) {
         self.wipe(id);
-        copy_all(copy.path(), &self.dir.path().join(id.to_string()));
+        copy_dir(copy.path(), &self.dir.path().join(id.to_string()));
     }
 
     /// Forgets everything a member stored.
@@ -147,9 +151,9 @@ impl Cluster {
     /// A member that leads and that every running member agrees on.
     pub async fn leader(&self) -> NodeId {
         eventually("a leader that all agree on", || {
-            let mut seen = self.nodes.values().map(Node::leader);
-            let first = seen.next()??;
-            (self.nodes.contains_key(&first) && seen.all(|other| other == Some(first)))
+            let mut leaders = self.nodes.values().map(RaftNode::leader);
+            let first = leaders.next()??;
+            (self.nodes.contains_key(&first) && leaders.all(|other| other == Some(first)))
                 .then_some(first)
         })
         .await
@@ -164,29 +168,29 @@ impl Cluster {
     }
 }
 
-fn copy_all(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().flatten() {
-        let place = to.join(entry.file_name());
+        let target = to.join(entry.file_name());
         if entry.path().is_dir() {
-            copy_all(&entry.path(), &place);
+            copy_dir(&entry.path(), &target);
         } else {
-            std::fs::copy(entry.path(), place).unwrap();
+            std::fs::copy(entry.path(), target).unwrap();
         }
     }
 }
 
 /// A store in memory that takes nothing while its flag is set.
 #[derive(Debug, Default)]
-pub struct Hanging(MemoryEngine, AtomicBool);
+pub struct StallableEngine(MemoryEngine, AtomicBool);
 
-impl Hanging {
-    pub fn let_go(&self) {
+impl StallableEngine {
+    pub fn resume(&self) {
         self.1.store(false, Ordering::SeqCst);
     }
 }
 
-impl Engine for Hanging {
+impl Engine for StallableEngine {
     fn write(&self, batch: WriteBatch) -> Result<(), Error> {
         while self.1.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(10));
@@ -222,19 +226,19 @@ impl Engine for Hanging {
         self.0.clear()
     }
 
-    fn successor(&self) -> Result<Box<dyn Successor + '_>, Error> {
-        self.0.successor()
+    fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
+        self.0.stage_replacement()
     }
 }
 
 /// Polls until `check` gives something.
-pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub async fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
-        if let Some(found) = check() {
-            return found;
+        if let Some(value) = check() {
+            return value;
         }
-        assert!(tokio::time::Instant::now() < deadline, "never happened: {what}");
+        assert!(tokio::time::Instant::now() < deadline, "never happened: {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -248,13 +252,13 @@ pub fn put(key: &str, value: &str) -> Command {
 }
 
 /// What the member's state holds right now.
-pub fn get(node: &Node, key: &str) -> Option<String> {
+pub fn get(node: &RaftNode, key: &str) -> Option<String> {
     let range = Range { key: Bytes::copy_from_slice(key.as_bytes()), ..Range::default() };
     let response = node.state().read().range(&range).unwrap().unwrap();
     response.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }
 
 /// The number in an environment variable.
-pub fn environment(name: &str, default: u64) -> u64 {
+pub fn env_u64(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

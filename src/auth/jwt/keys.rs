@@ -51,7 +51,7 @@ pub enum KeyError {
 }
 
 /// The keys of an algorithm from the bytes of the configured files.
-pub(super) fn pair(
+pub(super) fn parse_pair(
     algorithm: Algorithm,
     private: Option<&[u8]>,
     public: Option<&[u8]>,
@@ -141,9 +141,9 @@ fn p521_scalar(der: &[u8], pkcs8: bool) -> Option<&[u8]> {
     if pkcs8 {
         key.take(INTEGER)?;
         let mut algorithm = key.take(SEQUENCE)?;
-        let names = (algorithm.take(IDENTIFIER)?.0, algorithm.take(IDENTIFIER)?.0);
-        (names == (EC_PUBLIC_KEY, SECP521R1)).then_some(())?;
-        key = key.take(OCTETS)?.take(SEQUENCE)?;
+        let oids = (algorithm.take(OID)?.0, algorithm.take(OID)?.0);
+        (oids == (EC_PUBLIC_KEY, SECP521R1)).then_some(())?;
+        key = key.take(OCTET_STRING)?.take(SEQUENCE)?;
     }
     scalar(&mut key).filter(|scalar| scalar.len() == P521_BYTES)
 }
@@ -162,7 +162,7 @@ fn sec1(der: &[u8], scalar_bytes: usize) -> Option<(&[u8], &[u8])> {
 /// The scalar that stands behind the version at the start of an `EC PRIVATE KEY`.
 fn scalar<'a>(key: &mut Der<'a>) -> Option<&'a [u8]> {
     key.take(INTEGER)?;
-    Some(key.take(OCTETS)?.0)
+    Some(key.take(OCTET_STRING)?.0)
 }
 
 /// Label and contents of the first PEM block whose label ends with `kind`.
@@ -182,9 +182,9 @@ fn pem_block(pem: &[u8], kind: &str) -> Option<(String, Vec<u8>)> {
 }
 
 const INTEGER: u8 = 0x02;
-const BITS: u8 = 0x03;
-const OCTETS: u8 = 0x04;
-const IDENTIFIER: u8 = 0x06;
+const BIT_STRING: u8 = 0x03;
+const OCTET_STRING: u8 = 0x04;
+const OID: u8 = 0x06;
 const SEQUENCE: u8 = 0x30;
 const PARAMETERS: u8 = 0xa0;
 const POINT: u8 = 0xa1;
@@ -202,7 +202,7 @@ struct Der<'a>(&'a [u8]);
 impl<'a> Der<'a> {
     /// The contents of the next value, which must have this tag.
     fn take(&mut self, tag: u8) -> Option<Self> {
-        let (&[found, length], rest) = self.0.split_first_chunk::<2>()?;
+        let (&[actual_tag, length], rest) = self.0.split_first_chunk::<2>()?;
         let (length, rest) = match length {
             short @ ..=0x7f => (usize::from(short), rest),
             0x81 => rest.split_first().map(|(&length, rest)| (usize::from(length), rest))?,
@@ -213,12 +213,12 @@ impl<'a> Der<'a> {
         };
         let (contents, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
-        (found == tag).then_some(Der(contents))
+        (actual_tag == tag).then_some(Der(contents))
     }
 
     /// The bytes of the next value, a string of whole bytes.
     fn bits(&mut self) -> Option<&'a [u8]> {
-        let (unused, bytes) = self.take(BITS)?.0.split_first()?;
+        let (unused, bytes) = self.take(BIT_STRING)?.0.split_first()?;
         (*unused == 0).then_some(bytes)
     }
 }

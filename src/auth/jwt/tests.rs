@@ -30,7 +30,7 @@ fn jwt(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Jw
 }
 
 #[test]
-fn every_algorithm_signs_what_it_verifies_and_nothing_else() {
+fn round_trips_and_detects_tampering_for_every_algorithm() {
     type Case = (&'static str, &'static [u8], Option<&'static [u8]>);
     let cases: [Case; 19] = [
         ("RS256", RSA8, None),
@@ -59,22 +59,22 @@ fn every_algorithm_signs_what_it_verifies_and_nothing_else() {
         let claims = jwt.verify(&token, 1059).unwrap();
         assert_eq!((claims.username.as_str(), claims.revision), ("anna", 7), "{method}");
         assert_eq!(jwt.verify(&token, 1060), None, "{method}: expired");
-        for at in 0..token.len() {
+        for index in 0..token.len() {
             // The last bits of a part's last letter may mean nothing.
-            if matches!(token.as_bytes().get(at + 1), Some(b'.') | None) {
+            if matches!(token.as_bytes().get(index + 1), Some(b'.') | None) {
                 continue;
             }
-            let other = if token.as_bytes()[at] == b'A' { 'B' } else { 'A' };
+            let other = if token.as_bytes()[index] == b'A' { 'B' } else { 'A' };
             let mut forged = token.clone();
-            forged.replace_range(at..=at, &other.to_string());
-            assert_eq!(jwt.verify(&forged, 1000), None, "{method}: byte {at}");
+            forged.replace_range(index..=index, &other.to_string());
+            assert_eq!(jwt.verify(&forged, 1000), None, "{method}: byte {index}");
         }
     }
 }
 
 /// Made by real etcd 3.5.1 with `--auth-token jwt,sign-method=ES512` and this pair of keys.
 #[test]
-fn a_token_of_etcd_on_p521_is_accepted_and_a_damaged_one_is_not() {
+fn verifies_es512_token_from_etcd() {
     let token = include_str!("testdata/p521.jwt").trim();
     let jwt = jwt("ES512", None, Some(P521_PUBLIC)).unwrap();
     let claims = jwt.verify(token, 0).unwrap();
@@ -83,17 +83,18 @@ fn a_token_of_etcd_on_p521_is_accepted_and_a_damaged_one_is_not() {
     let (signed, signature) = token.rsplit_once('.').unwrap();
     let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
     assert_eq!(signature.len(), 132);
-    let with = |signature: &[u8]| format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
-    assert!(jwt.verify(&with(&signature), 0).is_some());
+    let with_signature =
+        |signature: &[u8]| format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
+    assert!(jwt.verify(&with_signature(&signature), 0).is_some());
     let swapped = [&signature[66..], &signature[..66]].concat();
     let longer = [&signature[..], &[0]].concat();
-    for wrong in [&[][..], &[0; 132], &[0xff; 132], &signature[1..], &longer, &swapped] {
-        assert_eq!(jwt.verify(&with(wrong), 0), None);
+    for invalid in [&[][..], &[0; 132], &[0xff; 132], &signature[1..], &longer, &swapped] {
+        assert_eq!(jwt.verify(&with_signature(invalid), 0), None);
     }
 }
 
 #[test]
-fn the_token_does_not_choose_its_algorithm() {
+fn rejects_algorithm_confusion() {
     let rsa = jwt("RS256", Some(RSA8), None).unwrap();
     // The classic: a public key used as the secret of an HMAC.
     let forged = jwt("HS256", Some(RSA_PUBLIC), None).unwrap().sign("root", 1, 1000).unwrap();
@@ -102,13 +103,13 @@ fn the_token_does_not_choose_its_algorithm() {
     let claims = part(r#"{"exp":9999999999,"revision":1,"username":"root"}"#);
     let unsigned = format!("{}.{claims}.", part(r#"{"alg":"none","typ":"JWT"}"#));
     assert_eq!(rsa.verify(&unsigned, 1000), None);
-    for rubbish in ["", ".", "..", "a.b.c", "a.b", &format!("{}.{claims}.x", part("{}"))] {
-        assert_eq!(rsa.verify(rubbish, 1000), None, "{rubbish}");
+    for garbage in ["", ".", "..", "a.b.c", "a.b", &format!("{}.{claims}.x", part("{}"))] {
+        assert_eq!(rsa.verify(garbage, 1000), None, "{garbage}");
     }
 }
 
 #[test]
-fn claims_of_another_type_or_none_are_no_claims() {
+fn rejects_missing_or_mistyped_claims() {
     let jwt = jwt("HS256", Some(b"secret"), None).unwrap();
     let sign = |claims: &str| {
         let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256","typ":"JWT"}"#);
@@ -117,7 +118,7 @@ fn claims_of_another_type_or_none_are_no_claims() {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     };
     assert!(jwt.verify(&sign(r#"{"exp":2000,"revision":1,"username":"u"}"#), 1000).is_some());
-    for wrong in [
+    for invalid in [
         r#"{"revision":1,"username":"u"}"#,
         r#"{"exp":"2000","revision":1,"username":"u"}"#,
         r#"{"exp":2000,"username":"u"}"#,
@@ -126,12 +127,12 @@ fn claims_of_another_type_or_none_are_no_claims() {
         "[]",
         "",
     ] {
-        assert_eq!(jwt.verify(&sign(wrong), 1000), None, "{wrong}");
+        assert_eq!(jwt.verify(&sign(invalid), 1000), None, "{invalid}");
     }
 }
 
 #[test]
-fn keys_that_cannot_work_are_refused_at_the_start() {
+fn rejects_invalid_keys_at_startup() {
     assert!(matches!(jwt("ES257", Some(P256), None), Err(KeyError::Method(_))));
     assert!(matches!(jwt("none", None, None), Err(KeyError::Method(_))));
     assert!(matches!(jwt("RS256", None, None), Err(KeyError::Missing)));
@@ -154,7 +155,7 @@ fn keys_that_cannot_work_are_refused_at_the_start() {
 
 /// As etcd: others write parts of seconds, and tokens that begin to count later.
 #[test]
-fn a_token_counts_from_nbf_to_exp() {
+fn token_is_valid_from_nbf_to_exp() {
     let jwt = jwt("HS256", Some(b"secret"), None).unwrap();
     let token = |times: &str| {
         let part = |text: String| URL_SAFE_NO_PAD.encode(text);
@@ -171,7 +172,7 @@ fn a_token_counts_from_nbf_to_exp() {
         (",\"exp\":2000,\"nbf\":1001", false),
         ("", false),
     ];
-    for (times, counts) in cases {
-        assert_eq!(jwt.verify(&token(times), 1000).is_some(), counts, "{times:?}");
+    for (times, is_valid) in cases {
+        assert_eq!(jwt.verify(&token(times), 1000).is_some(), is_valid, "{times:?}");
     }
 }

@@ -5,42 +5,42 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use super::super::plan::{Encryption, TlsFiles};
-use crate::net::tls::{Authority, Error, Subject};
+use super::super::plan::{TlsConnectors, TlsFiles};
+use crate::net::tls::{CertificateAuthority, Error, Subject};
 
 /// Seconds around now in which they are valid.
-const VALID_S: i64 = 7 * 24 * 3600;
+const VALIDITY_SECS: i64 = 7 * 24 * 3600;
 
 /// An authority, and one certificate for members and load alike; gone with its folder.
 #[derive(Debug)]
 pub(crate) struct Certificates {
-    dir: folder::Dir,
+    dir: temp_dir::Dir,
     /// What the load connects with.
-    pub(super) encryption: Encryption,
+    pub(super) encryption: TlsConnectors,
 }
 
 impl Certificates {
     /// Makes them in a folder of their own below `parent`.
-    pub(super) fn make(parent: &Path) -> Result<Self, Error> {
-        let dir = folder::Dir::create(parent.join(format!("tls-{}", std::process::id())))?;
+    pub(super) fn generate(parent: &Path) -> Result<Self, Error> {
+        let dir = temp_dir::Dir::create(parent.join(format!("tls-{}", std::process::id())))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let now = i64::try_from(now).unwrap_or(i64::MAX / 2);
         let subject = Subject {
             common_name: "bench".to_owned(),
             organization: String::new(),
             hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
-            for_servers: true,
-            for_clients: true,
-            not_before: now - VALID_S,
-            not_after: now + VALID_S,
+            server_auth: true,
+            client_auth: true,
+            not_before: now - VALIDITY_SECS,
+            not_after: now + VALIDITY_SECS,
         };
-        let authority = Authority::new(&subject)?;
+        let issuer = CertificateAuthority::new(&subject)?;
         let [ca, ca_key, cert, key] =
             ["ca.pem", "ca-key.pem", "cert.pem", "key.pem"].map(|name| dir.path().join(name));
-        authority.files().write(&ca, &ca_key)?;
-        authority.issue(&subject)?.write(&cert, &key)?;
+        issuer.key_pair().write(&ca, &ca_key)?;
+        issuer.issue(&subject)?.write(&cert, &key)?;
         let files = TlsFiles { cacert: ca, cert, key, skip_verify: false };
-        let encryption = Encryption::new(&files)?;
+        let encryption = TlsConnectors::new(&files)?;
         Ok(Self { dir, encryption })
     }
 
@@ -49,12 +49,12 @@ impl Certificates {
         let file = |name: &str| self.dir.path().join(name).display().to_string();
         ["", "peer-"]
             .into_iter()
-            .flat_map(|port| {
+            .flat_map(|prefix| {
                 [
-                    format!("--{port}cert-file={}", file("cert.pem")),
-                    format!("--{port}key-file={}", file("key.pem")),
-                    format!("--{port}trusted-ca-file={}", file("ca.pem")),
-                    format!("--{port}client-cert-auth"),
+                    format!("--{prefix}cert-file={}", file("cert.pem")),
+                    format!("--{prefix}key-file={}", file("key.pem")),
+                    format!("--{prefix}trusted-ca-file={}", file("ca.pem")),
+                    format!("--{prefix}client-cert-auth"),
                 ]
             })
             .collect()
@@ -62,7 +62,7 @@ impl Certificates {
 }
 
 /// A folder that is removed with its value.
-mod folder {
+mod temp_dir {
     use super::{Error, Path, PathBuf};
 
     #[derive(Debug)]

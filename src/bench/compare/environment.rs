@@ -15,7 +15,7 @@ use super::Side;
 use crate::bench::stats::median;
 
 /// Writes whose sync is timed.
-const SYNCS: usize = 200;
+const SYNC_SAMPLES: usize = 200;
 /// Bytes per such write: a small WAL record's page.
 const SYNC_BYTES: usize = 4096;
 
@@ -53,36 +53,36 @@ impl Environment {
         let unix_time =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let file = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let after = |text: &str, name: &str| {
+        let field = |text: &str, name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name));
             line.map(|rest| rest.trim_start_matches([':', ' ', '\t']).trim().to_owned())
         };
-        let memory_kb = after(&file("/proc/meminfo"), "MemTotal")
+        let memory_kb = field(&file("/proc/meminfo"), "MemTotal")
             .and_then(|text| text.trim_end_matches(" kB").trim().parse::<u64>().ok());
         Self {
             unix_time,
-            date: date_of(unix_time),
+            date: format_date(unix_time),
             cores: thread::available_parallelism().map_or(1, usize::from),
-            cpu: after(&file("/proc/cpuinfo"), "model name").unwrap_or_default(),
+            cpu: field(&file("/proc/cpuinfo"), "model name").unwrap_or_default(),
             memory_bytes: memory_kb.map(|kb| kb * 1024),
             kernel: file("/proc/sys/kernel/osrelease").trim().to_owned(),
             load_average: file("/proc/loadavg").split(' ').next().and_then(|t| t.parse().ok()),
-            disk: disk_of(dir),
+            disk: describe_disk(dir),
             fdatasync_us: fdatasync_us(dir),
-            versions: sides.iter().map(|side| (side.name.into(), version_of(side))).collect(),
+            versions: sides.iter().map(|side| (side.name.into(), query_version(side))).collect(),
             seed,
-            command: std::env::args().map(|word| quoted(&word)).collect::<Vec<_>>().join(" "),
+            command: std::env::args().map(|word| shell_quote(&word)).collect::<Vec<_>>().join(" "),
         }
     }
 
     /// Whether syncing costs nothing on this disk, so that figures say nothing about a real one.
-    pub fn volatile_disk(&self) -> bool {
+    pub fn is_memory_backed(&self) -> bool {
         self.disk.contains("tmpfs") || self.disk.contains("ramfs")
     }
 }
 
-fn version_of(side: &Side) -> String {
-    let output = Command::new(&side.program).arg("--version").output();
+fn query_version(side: &Side) -> String {
+    let output = Command::new(&side.binary).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     let lines: Vec<String> =
         text.unwrap_or_default().lines().take(3).map(|line| line.trim().to_owned()).collect();
@@ -90,27 +90,29 @@ fn version_of(side: &Side) -> String {
 }
 
 /// Device and type of the file system a folder is on.
-fn disk_of(dir: &Path) -> String {
+fn describe_disk(dir: &Path) -> String {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let _ = fs::create_dir_all(dir);
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let mut best: Option<(usize, String)> = None;
     for line in mounts.lines() {
         let mut words = line.split(' ');
-        let (Some(device), Some(point), Some(kind)) = (words.next(), words.next(), words.next())
+        let (Some(device), Some(mount_point), Some(kind)) =
+            (words.next(), words.next(), words.next())
         else {
             continue;
         };
-        if dir.starts_with(point) && best.as_ref().is_none_or(|(length, _)| point.len() >= *length)
+        if dir.starts_with(mount_point)
+            && best.as_ref().is_none_or(|(length, _)| mount_point.len() >= *length)
         {
-            best = Some((point.len(), format!("{device} {kind}")));
+            best = Some((mount_point.len(), format!("{device} {kind}")));
         }
     }
     // A changed root may have no mount of its own: what it lies on still has a type.
-    best.map_or_else(|| type_of(dir.as_path()), |(_, text)| text)
+    best.map_or_else(|| filesystem_type(dir.as_path()), |(_, text)| text)
 }
 
-fn type_of(dir: &Path) -> String {
+fn filesystem_type(dir: &Path) -> String {
     let output = Command::new("stat").args(["-f", "-c", "%T"]).arg(dir).output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     text.ok().filter(|text| !text.is_empty()).unwrap_or_else(|| "unknown".into())
@@ -120,8 +122,8 @@ fn fdatasync_us(dir: &Path) -> Option<f64> {
     let path = dir.join(format!("sync-probe-{}", std::process::id()));
     let probe = || -> std::io::Result<Vec<f64>> {
         let mut file = File::create(&path)?;
-        let mut times = Vec::with_capacity(SYNCS);
-        for _ in 0..SYNCS {
+        let mut times = Vec::with_capacity(SYNC_SAMPLES);
+        for _ in 0..SYNC_SAMPLES {
             file.write_all(&[0x5a; SYNC_BYTES])?;
             let start = Instant::now();
             file.sync_data()?;
@@ -135,9 +137,9 @@ fn fdatasync_us(dir: &Path) -> Option<f64> {
 }
 
 /// A word as a POSIX shell takes it.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+fn shell_quote(word: &str) -> String {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
+    if !word.is_empty() && word.chars().all(is_safe) {
         word.to_owned()
     } else {
         format!("'{}'", word.replace('\'', "'\\''"))
@@ -145,7 +147,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// `YYYY-MM-DD hh:mm UTC` of seconds since 1970 (proleptic Gregorian calendar).
-fn date_of(unix_time: u64) -> String {
+fn format_date(unix_time: u64) -> String {
     let seconds = i64::try_from(unix_time).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);
     time.strftime("%Y-%m-%d %H:%M UTC").to_string()
@@ -156,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_follow_the_calendar() {
+    fn formats_dates() {
         let cases = [
             (0, "1970-01-01 00:00 UTC"),
             (951_782_400, "2000-02-29 00:00 UTC"),
@@ -165,25 +167,25 @@ mod tests {
             (4_102_444_799, "2099-12-31 23:59 UTC"),
         ];
         for (time, want) in cases {
-            assert_eq!(date_of(time), want);
+            assert_eq!(format_date(time), want);
         }
     }
 
     #[test]
-    fn words_are_quoted_only_where_a_shell_needs_it() {
+    fn quotes_only_when_needed() {
         let cases = [("--only", "--only"), ("a b", "'a b'"), ("it's", "'it'\\''s'"), ("", "''")];
         for (word, want) in cases {
-            assert_eq!(quoted(word), want);
+            assert_eq!(shell_quote(word), want);
         }
     }
 
     #[test]
-    fn the_machine_is_described() {
+    fn reads_environment() {
         let dir = tempfile::tempdir().unwrap();
         let environment = Environment::read(dir.path(), &[], 7);
         assert!(environment.cores > 0 && !environment.kernel.is_empty());
         assert!(environment.fdatasync_us.is_some_and(|us| us > 0.0));
         assert_ne!(environment.disk, "unknown");
-        assert_ne!(type_of(dir.path()), "unknown");
+        assert_ne!(filesystem_type(dir.path()), "unknown");
     }
 }

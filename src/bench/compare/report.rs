@@ -6,9 +6,9 @@ use super::{
     Comparison, Environment, Sample,
     rows::{Group, Row, RowOp},
 };
-use crate::bench::{output, output::grouped, stats::median};
+use crate::bench::{output, output::format_thousands, stats::median};
 
-/// Index of etcd's samples in [`Line::sides`].
+/// Index of etcd's samples in [`RowResult::sides`].
 const ETCD: usize = 0;
 /// Index of the candidate's.
 const CANDIDATE: usize = 1;
@@ -25,12 +25,12 @@ pub struct Report {
     /// Seconds measured per load row.
     pub seconds: f64,
     /// One line per row.
-    pub rows: Vec<Line>,
+    pub rows: Vec<RowResult>,
 }
 
 /// One row with all its samples.
 #[derive(Clone, Debug, Serialize)]
-pub struct Line {
+pub struct RowResult {
     /// Which row.
     #[serde(flatten)]
     pub row: Row,
@@ -39,7 +39,7 @@ pub struct Line {
     /// Whether a larger value is better.
     pub more_is_better: bool,
     /// etcd, candidate.
-    pub sides: [SideFigures; 2],
+    pub sides: [SideStats; 2],
     /// Median, smallest and largest of candidate / etcd within rounds.
     pub ratio: Option<[f64; 3]>,
     /// The same of the servers' CPU per request. On a shared machine it says more than
@@ -49,7 +49,7 @@ pub struct Line {
 
 /// One side of a row.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct SideFigures {
+pub struct SideStats {
     /// Median of the values.
     pub median: Option<f64>,
     /// Median of the median latencies, in microseconds.
@@ -68,22 +68,24 @@ pub struct SideFigures {
     pub samples: Vec<Sample>,
 }
 
-impl SideFigures {
+impl SideStats {
     fn add(&mut self, sample: Sample) {
         self.samples.push(sample);
-        let of = |value: &dyn Fn(&Sample) -> Option<f64>| {
+        let median_by = |value: &dyn Fn(&Sample) -> Option<f64>| {
             median(&self.samples.iter().filter_map(value).collect::<Vec<_>>())
         };
-        self.median = of(&|s| Some(s.value));
-        self.p50_us = of(&|s| s.p50_us);
-        self.p99_us = of(&|s| s.p99_us);
-        self.server_cpu_us = of(&|s| s.server_cpu_us);
-        self.client_cpu_us = of(&|s| s.client_cpu_us);
+        self.median = median_by(&|s| Some(s.value));
+        self.p50_us = median_by(&|s| s.p50_us);
+        self.p99_us = median_by(&|s| s.p99_us);
+        self.server_cpu_us = median_by(&|s| s.server_cpu_us);
+        self.client_cpu_us = median_by(&|s| s.client_cpu_us);
         let names: Vec<&'static str> =
             self.samples.first().map(|s| s.more.iter().map(|m| m.0).collect()).unwrap_or_default();
-        let named = |s: &Sample, name| s.more.iter().find(|m| m.0 == name).map(|m| m.1);
-        self.more =
-            names.into_iter().filter_map(|name| Some((name, of(&|s| named(s, name))?))).collect();
+        let find_metric = |s: &Sample, name| s.more.iter().find(|m| m.0 == name).map(|m| m.1);
+        self.more = names
+            .into_iter()
+            .filter_map(|name| Some((name, median_by(&|s| find_metric(s, name))?)))
+            .collect();
         self.faulty = self.samples.iter().filter(|s| !s.faults.is_empty()).count();
     }
 }
@@ -97,7 +99,7 @@ impl Report {
     ) -> Self {
         let line = |row: &Row| {
             let (unit, more_is_better) = row.op.unit();
-            Line {
+            RowResult {
                 row: row.clone(),
                 unit,
                 more_is_better,
@@ -119,9 +121,10 @@ impl Report {
         let Some(line) = self.rows.iter_mut().find(|line| line.row == *row) else { return };
         line.sides[side].add(sample);
         let [etcd, candidate] = &line.sides;
-        let within = |of: fn(&Sample) -> f64| ratio(&etcd.samples, &candidate.samples, of);
+        let per_round =
+            |metric: fn(&Sample) -> f64| ratio(&etcd.samples, &candidate.samples, metric);
         (line.ratio, line.server_cpu_ratio) =
-            (within(|s| s.value), within(|s| s.server_cpu_us.unwrap_or(f64::NAN)));
+            (per_round(|s| s.value), per_round(|s| s.server_cpu_us.unwrap_or(f64::NAN)));
     }
 
     /// Faults of all samples, one line each.
@@ -140,7 +143,7 @@ impl Report {
     }
 
     /// The report as text.
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let environment = &self.environment;
         let mut text = format!(
             "{}: {} cores ({}), kernel {}, {}, fdatasync {} us, load average {}\n",
@@ -149,21 +152,23 @@ impl Report {
             environment.cpu,
             environment.kernel,
             environment.disk,
-            number(environment.fdatasync_us, 0),
-            number(environment.load_average, 2),
+            format_number(environment.fdatasync_us, 0),
+            format_number(environment.load_average, 2),
         );
         for (side, version) in &environment.versions {
             text.push_str(&format!("{side}: {version}\n"));
         }
         text.push_str(&format!(
-            "{} round(s) of {} s, medians; ratio = candidate / etcd, median (smallest-largest)\n\
+            "{} round(s) of {} s, medians; ratio = candidate / etcd, median (min-max)\n\
              command: {}\n",
             self.rounds, self.seconds, environment.command
         ));
-        if environment.volatile_disk() {
+        if environment.is_memory_backed() {
             text.push_str("WARNING: the data is in memory, so that syncing costs nothing\n");
         }
-        for part in [self.loads(), self.memory(), self.watches()].into_iter().flatten() {
+        for part in
+            [self.load_table(), self.memory_table(), self.watch_table()].into_iter().flatten()
+        {
             text.push('\n');
             text.push_str(&part);
             text.push('\n');
@@ -179,17 +184,17 @@ impl Report {
         text
     }
 
-    fn lines(&self, wanted: impl Fn(RowOp) -> bool) -> Vec<&Line> {
-        self.rows.iter().filter(|line| wanted(line.row.op)).collect()
+    fn filter_rows(&self, filter: impl Fn(RowOp) -> bool) -> Vec<&RowResult> {
+        self.rows.iter().filter(|line| filter(line.row.op)).collect()
     }
 
-    fn loads(&self) -> Option<String> {
-        let lines = self.lines(|op| op.load().is_some());
-        let of_reference = |what: &str| format!("{what}{}", self.reference);
+    fn load_table(&self) -> Option<String> {
+        let lines = self.filter_rows(|op| op.load_op().is_some());
+        let reference_header = |label: &str| format!("{label}{}", self.reference);
         let [p50, p99, server, client] =
-            ["p50 ms ", "p99 ms ", "server us ", "client us "].map(of_reference);
+            ["p50 ms ", "p99 ms ", "server us ", "client us "].map(reference_header);
         let rate = format!("{}/s", self.reference);
-        let head = [
+        let header = [
             "members",
             "clients",
             "protocol",
@@ -209,135 +214,149 @@ impl Report {
             "cand.",
             "faults",
         ];
-        let row = |line: &&Line| {
+        let row = |line: &&RowResult| {
             let [etcd, candidate] = &line.sides;
-            let ms = |us: Option<f64>| number(us.map(|us| us / 1e3), 2);
+            let ms = |us: Option<f64>| format_number(us.map(|us| us / 1e3), 2);
             vec![
                 line.row.members.to_string(),
                 line.row.clients.to_string(),
-                word(line.row.protocol),
-                word(line.row.op),
-                etcd.median.map_or("-".into(), grouped),
-                candidate.median.map_or("-".into(), grouped),
-                number(line.ratio.map(|r| r[0]), 2),
-                spread(line.ratio),
+                value_name(line.row.protocol),
+                value_name(line.row.op),
+                etcd.median.map_or("-".into(), format_thousands),
+                candidate.median.map_or("-".into(), format_thousands),
+                format_number(line.ratio.map(|r| r[0]), 2),
+                format_range(line.ratio),
                 ms(etcd.p50_us),
                 ms(candidate.p50_us),
                 ms(etcd.p99_us),
                 ms(candidate.p99_us),
-                number(etcd.server_cpu_us, 1),
-                number(candidate.server_cpu_us, 1),
-                number(line.server_cpu_ratio.map(|r| r[0]), 2),
-                number(etcd.client_cpu_us, 1),
-                number(candidate.client_cpu_us, 1),
+                format_number(etcd.server_cpu_us, 1),
+                format_number(candidate.server_cpu_us, 1),
+                format_number(line.server_cpu_ratio.map(|r| r[0]), 2),
+                format_number(etcd.client_cpu_us, 1),
+                format_number(candidate.client_cpu_us, 1),
                 (etcd.faulty + candidate.faulty).to_string(),
             ]
         };
         (!lines.is_empty())
-            .then(|| output::table(&head, &lines.iter().map(row).collect::<Vec<_>>()))
+            .then(|| output::table(&header, &lines.iter().map(row).collect::<Vec<_>>()))
     }
 
-    fn memory(&self) -> Option<String> {
-        let lines = self.lines(|op| op == RowOp::Memory);
-        let head = ["memory after the writes", self.reference, "candidate", "ratio", ""];
-        let mb = |bytes: Option<f64>| number(bytes.map(|b| b / 1e6), 1);
+    fn memory_table(&self) -> Option<String> {
+        let lines = self.filter_rows(|op| op == RowOp::Memory);
+        let header = ["memory after writes", self.reference, "candidate", "ratio", ""];
+        let mb = |bytes: Option<f64>| format_number(bytes.map(|b| b / 1e6), 1);
         let mut rows = vec![];
         for line in &lines {
             rows.push(vec![
                 "resident MB".into(),
                 mb(line.sides[ETCD].median),
                 mb(line.sides[CANDIDATE].median),
-                number(line.ratio.map(|r| r[0]), 2),
-                spread(line.ratio),
+                format_number(line.ratio.map(|r| r[0]), 2),
+                format_range(line.ratio),
             ]);
-            rows.extend(more_rows(
+            rows.extend(extra_rows(
                 line,
                 &[
-                    ("anonymous_bytes", "of it anonymous MB", 1e6, 1),
+                    ("anonymous_bytes", "anonymous MB", 1e6, 1),
                     ("peak_bytes", "peak MB", 1e6, 1),
                     ("puts_per_second", "puts per second", 1.0, 0),
                 ],
             ));
         }
-        (!lines.is_empty()).then(|| output::table(&head, &rows))
+        (!lines.is_empty()).then(|| output::table(&header, &rows))
     }
 
-    fn watches(&self) -> Option<String> {
-        let lines = self.lines(|op| op == RowOp::Watch);
-        let head = ["watch fan-out", self.reference, "candidate", "ratio", ""];
+    fn watch_table(&self) -> Option<String> {
+        let lines = self.filter_rows(|op| op == RowOp::Watch);
+        let header = ["watch fan-out", self.reference, "candidate", "ratio", ""];
         let mut rows = vec![];
         for line in &lines {
             rows.push(vec![
                 "delivery CPU us per event".into(),
-                number(line.sides[ETCD].median, 2),
-                number(line.sides[CANDIDATE].median, 2),
-                number(line.ratio.map(|r| r[0]), 2),
-                spread(line.ratio),
+                format_number(line.sides[ETCD].median, 2),
+                format_number(line.sides[CANDIDATE].median, 2),
+                format_number(line.ratio.map(|r| r[0]), 2),
+                format_range(line.ratio),
             ]);
-            rows.extend(more_rows(
+            rows.extend(extra_rows(
                 line,
                 &[
                     ("watchers", "watchers", 1.0, 0),
                     ("streams", "streams", 1.0, 0),
-                    ("keys", "keys, one put each second", 1.0, 0),
+                    ("keys", "keys (1 put/s each)", 1.0, 0),
                     ("delivered_per_second", "events per second", 1.0, 0),
                     ("server_cpu_percent", "server CPU % of a core", 1.0, 1),
-                    ("server_cpu_percent_without_watchers", "the same without watchers", 1.0, 1),
+                    (
+                        "server_cpu_percent_without_watchers",
+                        "server CPU % without watchers",
+                        1.0,
+                        1,
+                    ),
                 ],
             ));
-            let ms = |us: Option<f64>| number(us.map(|us| us / 1e3), 2);
-            for (name, of) in [
-                ("delivery p50 ms", (|s| s.p50_us) as fn(&SideFigures) -> Option<f64>),
+            let ms = |us: Option<f64>| format_number(us.map(|us| us / 1e3), 2);
+            for (name, metric) in [
+                ("delivery p50 ms", (|s| s.p50_us) as fn(&SideStats) -> Option<f64>),
                 ("delivery p99 ms", |s| s.p99_us),
             ] {
                 let [etcd, candidate] = &line.sides;
                 rows.push(vec![
                     name.into(),
-                    ms(of(etcd)),
-                    ms(of(candidate)),
+                    ms(metric(etcd)),
+                    ms(metric(candidate)),
                     String::new(),
                     String::new(),
                 ]);
             }
         }
-        (!lines.is_empty()).then(|| output::table(&head, &rows))
+        (!lines.is_empty()).then(|| output::table(&header, &rows))
     }
 }
 
-fn more_rows(line: &Line, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<String>> {
-    let of = |side: usize, name: &str| {
+fn extra_rows(line: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<String>> {
+    let metric = |side: usize, name: &str| {
         line.sides[side].more.iter().find(|more| more.0 == name).map(|more| more.1)
     };
     names
         .iter()
         .map(|&(name, title, scale, digits)| {
-            let shown = |side| number(of(side, name).map(|value| value / scale), digits);
-            vec![title.into(), shown(ETCD), shown(CANDIDATE), String::new(), String::new()]
+            let format_side =
+                |side| format_number(metric(side, name).map(|value| value / scale), digits);
+            vec![
+                title.into(),
+                format_side(ETCD),
+                format_side(CANDIDATE),
+                String::new(),
+                String::new(),
+            ]
         })
         .collect()
 }
 
 /// Ratios within rounds: median, smallest, largest.
-fn ratio(etcd: &[Sample], candidate: &[Sample], of: fn(&Sample) -> f64) -> Option<[f64; 3]> {
+fn ratio(etcd: &[Sample], candidate: &[Sample], metric: fn(&Sample) -> f64) -> Option<[f64; 3]> {
     let ratios: Vec<f64> = etcd
         .iter()
-        .filter_map(|e| candidate.iter().find(|c| c.round == e.round).map(|c| of(c) / of(e)))
+        .filter_map(|e| {
+            candidate.iter().find(|c| c.round == e.round).map(|c| metric(c) / metric(e))
+        })
         .filter(|ratio| ratio.is_finite())
         .collect();
-    let smallest = ratios.iter().copied().reduce(f64::min)?;
-    let largest = ratios.iter().copied().reduce(f64::max)?;
-    Some([median(&ratios)?, smallest, largest])
+    let min = ratios.iter().copied().reduce(f64::min)?;
+    let max = ratios.iter().copied().reduce(f64::max)?;
+    Some([median(&ratios)?, min, max])
 }
 
-fn spread(ratio: Option<[f64; 3]>) -> String {
+fn format_range(ratio: Option<[f64; 3]>) -> String {
     ratio.map_or(String::new(), |[_, low, high]| format!("({low:.2}-{high:.2})"))
 }
 
-fn number(value: Option<f64>, digits: usize) -> String {
+fn format_number(value: Option<f64>, digits: usize) -> String {
     value.filter(|v| v.is_finite()).map_or("-".into(), |v| format!("{v:.digits$}"))
 }
 
-fn word(value: impl clap::ValueEnum) -> String {
+fn value_name(value: impl clap::ValueEnum) -> String {
     value.to_possible_value().map(|v| v.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -346,16 +365,21 @@ fn title(row: &Row) -> String {
         "members={},clients={},op={},protocol={}",
         row.members,
         row.clients,
-        word(row.op),
-        word(row.protocol)
+        value_name(row.op),
+        value_name(row.protocol)
     )
 }
 
 /// A sample as a line of progress.
-pub(super) fn one_line(row: &Row, sample: &Sample) -> String {
+pub(super) fn format_sample(row: &Row, sample: &Sample) -> String {
     let (unit, _) = row.op.unit();
     let fault = sample.faults.first().map(|fault| format!(" FAULT {fault}")).unwrap_or_default();
-    format!("{} {}: {:.1} {unit}{fault}", word(row.protocol), word(row.op), sample.value)
+    format!(
+        "{} {}: {:.1} {unit}{fault}",
+        value_name(row.protocol),
+        value_name(row.op),
+        sample.value
+    )
 }
 
 #[cfg(test)]
@@ -367,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_pair_samples_of_one_round() {
+    fn ratio_pairs_samples_by_round() {
         let etcd = [sample(0, 100.0), sample(1, 50.0), sample(2, 10.0)];
         let candidate = [sample(2, 40.0), sample(0, 200.0), sample(1, 150.0)];
         assert_eq!(ratio(&etcd, &candidate, |s| s.value), Some([3.0, 2.0, 4.0]));
@@ -376,17 +400,14 @@ mod tests {
     }
 
     #[test]
-    fn medians_are_kept_up_and_faults_counted() {
-        let mut figures = SideFigures::default();
+    fn add_updates_medians_and_fault_count() {
+        let mut stats = SideStats::default();
         for (round, value) in [30.0, 10.0, 20.0].into_iter().enumerate() {
             let more = vec![("peak_bytes", value * 2.0)];
             let faults = if round == 1 { vec!["x".to_owned()] } else { vec![] };
-            figures.add(Sample { p50_us: Some(value), more, faults, ..sample(round, value) });
+            stats.add(Sample { p50_us: Some(value), more, faults, ..sample(round, value) });
         }
-        assert_eq!(
-            (figures.median, figures.p50_us, figures.p99_us),
-            (Some(20.0), Some(20.0), None)
-        );
-        assert_eq!((figures.more, figures.faulty), (vec![("peak_bytes", 40.0)], 1));
+        assert_eq!((stats.median, stats.p50_us, stats.p99_us), (Some(20.0), Some(20.0), None));
+        assert_eq!((stats.more, stats.faulty), (vec![("peak_bytes", 40.0)], 1));
     }
 }

@@ -29,7 +29,7 @@ pub enum RowOp {
 
 impl RowOp {
     /// The load of the row, if it is a row of requests per second.
-    pub(super) fn load(self) -> Option<Op> {
+    pub(super) fn load_op(self) -> Option<Op> {
         match self {
             Self::Put => Some(Op::Put),
             Self::Get => Some(Op::Get),
@@ -111,18 +111,18 @@ impl FromStr for Filter {
 
     /// Reads `name=value` pairs separated by commas; a name given twice means either value.
     fn from_str(text: &str) -> Result<Self, FilterError> {
-        let mut named: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut values_by_name: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').ok_or_else(|| FilterError(pair.into()))?;
-            named.entry(name.trim()).or_default().push(value.trim());
+            values_by_name.entry(name.trim()).or_default().push(value.trim());
         }
         let mut filter = Self::default();
-        for (name, values) in named {
+        for (name, values) in values_by_name {
             match name {
-                "members" => filter.members = numbers(name, &values)?,
-                "clients" => filter.clients = numbers(name, &values)?,
-                "op" => filter.ops = words(name, &values)?,
-                "protocol" => filter.protocols = words(name, &values)?,
+                "members" => filter.members = parse_numbers(name, &values)?,
+                "clients" => filter.clients = parse_numbers(name, &values)?,
+                "op" => filter.ops = parse_enums(name, &values)?,
+                "protocol" => filter.protocols = parse_enums(name, &values)?,
                 _ => return Err(FilterError(name.into())),
             }
         }
@@ -130,18 +130,18 @@ impl FromStr for Filter {
     }
 }
 
-fn numbers(name: &str, values: &[&str]) -> Result<Vec<usize>, FilterError> {
+fn parse_numbers(name: &str, values: &[&str]) -> Result<Vec<usize>, FilterError> {
     let number = |value: &&str| {
-        let wrong = || FilterError(format!("{name}={value}"));
-        value.parse().ok().filter(|&n: &usize| n > 0).ok_or_else(wrong)
+        let invalid = || FilterError(format!("{name}={value}"));
+        value.parse().ok().filter(|&n: &usize| n > 0).ok_or_else(invalid)
     };
     values.iter().map(number).collect()
 }
 
-fn words<T: ValueEnum>(name: &str, values: &[&str]) -> Result<Vec<T>, FilterError> {
-    let word =
+fn parse_enums<T: ValueEnum>(name: &str, values: &[&str]) -> Result<Vec<T>, FilterError> {
+    let parse =
         |value: &&str| T::from_str(value, true).map_err(|_| FilterError(format!("{name}={value}")));
-    values.iter().map(word).collect()
+    values.iter().map(parse).collect()
 }
 
 /// The selected rows by start of a cluster: load rows with the same members and clients share one,
@@ -154,7 +154,7 @@ pub(super) fn groups(filter: &Filter) -> Vec<Group> {
                 .protocols
                 .iter()
                 .flat_map(|&protocol| {
-                    let ops = filter.ops.iter().filter(|op| op.load().is_some());
+                    let ops = filter.ops.iter().filter(|op| op.load_op().is_some());
                     ops.map(move |&op| Row { members, clients, protocol, op })
                 })
                 .collect();
@@ -163,9 +163,9 @@ pub(super) fn groups(filter: &Filter) -> Vec<Group> {
             }
         }
     }
-    let special = filter.ops.iter().filter(|op| op.load().is_none());
+    let non_load_ops = filter.ops.iter().filter(|op| op.load_op().is_none());
     if filter.members.contains(&1) && filter.protocols.contains(&Protocol::Grpc) {
-        groups.extend(special.map(|&op| Group {
+        groups.extend(non_load_ops.map(|&op| Group {
             members: 1,
             rows: vec![Row { members: 1, clients: 0, protocol: Protocol::Grpc, op }],
         }));
@@ -178,14 +178,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_forty_eight_load_rows_and_two_more() {
+    fn default_filter_selects_full_matrix() {
         let groups = groups(&Filter::default());
         assert_eq!(groups.len(), 2 * 4 + 2);
         assert_eq!(groups.iter().map(|g| g.rows.len()).sum::<usize>(), 48 + 2);
     }
 
     #[test]
-    fn a_selection_names_single_rows() {
+    fn filter_selects_rows() {
         let filter: Filter = "members=1, clients=256,op=put,protocol=grpc".parse().unwrap();
         let want = Row { members: 1, clients: 256, protocol: Protocol::Grpc, op: RowOp::Put };
         assert_eq!(groups(&filter), [Group { members: 1, rows: vec![want] }]);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selection_that_makes_no_sense_is_refused() {
+    fn rejects_invalid_filter() {
         for text in ["members", "members=0", "members=x", "op=sing", "colour=red", "clients=-1"] {
             assert!(text.parse::<Filter>().is_err(), "{text}");
         }

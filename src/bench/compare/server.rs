@@ -20,14 +20,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    super::{plan::Encryption, wire::Stream},
+    super::{plan::TlsConnectors, wire::Stream},
     certificates::Certificates,
 };
 
 /// Time between looks at a starting server.
-const POLL_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time one health request may take.
-const HEALTH_MAX: Duration = Duration::from_millis(500);
+const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Largest health answer read, in bytes.
 const HEALTH_BYTES_MAX: u64 = 4096;
 /// Lines of a server's log that are shown when it does not start.
@@ -35,7 +35,7 @@ const LOG_LINES: usize = 15;
 /// Exit code after Ctrl-C, as shells have it.
 const EXIT_INTERRUPTED: i32 = 130;
 /// Place of the server's flags in a template.
-const FLAGS: &str = "{flags}";
+const FLAGS_PLACEHOLDER: &str = "{flags}";
 
 /// Why a server did not start.
 #[derive(Debug, thiserror::Error)]
@@ -50,18 +50,18 @@ pub enum StartError {
         source: io::Error,
     },
     /// The process ended or did not get healthy in time.
-    #[error("{side} {why}; its log ends with:\n{log}")]
+    #[error("{side} {reason}; last log lines:\n{log}")]
     Unhealthy {
         /// Which side.
         side: String,
         /// What happened.
-        why: String,
+        reason: String,
         /// Last lines of its log.
         log: String,
     },
     /// A command template without a program.
     #[error("the candidate's command is empty")]
-    NoProgram,
+    EmptyCommand,
 }
 
 fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> StartError {
@@ -75,21 +75,21 @@ pub struct Side {
     /// Name in the report.
     pub name: &'static str,
     /// The program.
-    pub program: PathBuf,
-    /// Its arguments; [`FLAGS`] stands for the server's flags.
+    pub binary: PathBuf,
+    /// Its arguments; [`FLAGS_PLACEHOLDER`] stands for the server's flags.
     arguments: Vec<String>,
 }
 
 impl Side {
     /// The real etcd.
     pub(crate) fn etcd(path: &Path) -> Self {
-        Self { name: "etcd", program: path.to_owned(), arguments: vec![FLAGS.into()] }
+        Self { name: "etcd", binary: path.to_owned(), arguments: vec![FLAGS_PLACEHOLDER.into()] }
     }
 
     /// Another build of this program.
-    pub(crate) fn before(path: &Path) -> Self {
-        let arguments = vec!["serve".into(), FLAGS.into()];
-        Self { name: "before", program: path.to_owned(), arguments }
+    pub(crate) fn baseline(path: &Path) -> Self {
+        let arguments = vec!["serve".into(), FLAGS_PLACEHOLDER.into()];
+        Self { name: "before", binary: path.to_owned(), arguments }
     }
 
     /// A candidate from the words of its command; etcd's flags go where `{flags}` stands, at the end
@@ -97,19 +97,19 @@ impl Side {
     ///
     /// # Errors
     /// An empty command.
-    pub(crate) fn candidate(words: &[String]) -> Result<Self, StartError> {
-        let (program, arguments) = words.split_first().ok_or(StartError::NoProgram)?;
+    pub(crate) fn candidate(args: &[String]) -> Result<Self, StartError> {
+        let (binary, arguments) = args.split_first().ok_or(StartError::EmptyCommand)?;
         let mut arguments = arguments.to_vec();
-        if !arguments.iter().any(|word| word == FLAGS) {
-            arguments.push(FLAGS.into());
+        if !arguments.iter().any(|arg| arg == FLAGS_PLACEHOLDER) {
+            arguments.push(FLAGS_PLACEHOLDER.into());
         }
-        Ok(Self { name: "candidate", program: program.into(), arguments })
+        Ok(Self { name: "candidate", binary: binary.into(), arguments })
     }
 
     fn command(&self, flags: &[String]) -> Command {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         for argument in &self.arguments {
-            if argument == FLAGS {
+            if argument == FLAGS_PLACEHOLDER {
                 command.args(flags);
             } else {
                 command.arg(argument);
@@ -121,13 +121,13 @@ impl Side {
 
 /// Everything that has to be undone.
 #[derive(Debug, Default)]
-struct Running {
+struct Resources {
     children: Vec<Child>,
     dirs: Vec<PathBuf>,
 }
 
-impl Running {
-    fn end_all(&mut self) {
+impl Resources {
+    fn clean_up(&mut self) {
         for child in &mut self.children {
             // It may have ended by itself; then there is nothing to do.
             let _ = child.kill();
@@ -143,14 +143,14 @@ impl Running {
 /// Ends everything when the program is told to end.
 #[derive(Clone, Debug)]
 pub(crate) struct Supervisor {
-    running: Arc<Mutex<Running>>,
+    resources: Arc<Mutex<Resources>>,
 }
 
 impl Supervisor {
     /// Starts to listen for Ctrl-C and SIGTERM.
     pub(crate) fn new() -> Result<Self, StartError> {
-        let running = Arc::new(Mutex::new(Running::default()));
-        let theirs = running.clone();
+        let resources = Arc::new(Mutex::new(Resources::default()));
+        let shared = resources.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -158,51 +158,51 @@ impl Supervisor {
         thread::Builder::new()
             .name("signals".into())
             .spawn(move || {
-                if runtime.block_on(told_to_end()).is_ok() {
-                    theirs.lock().end_all();
+                if runtime.block_on(wait_for_signal()).is_ok() {
+                    shared.lock().clean_up();
                     std::process::exit(EXIT_INTERRUPTED);
                 }
             })
             .map_err(io_error("listen for signals"))?;
-        Ok(Self { running })
+        Ok(Self { resources })
     }
 
     fn spawn(&self, command: &mut Command) -> io::Result<u32> {
         // Under the lock, so that a signal finds either no process or a listed one.
-        let mut running = self.running.lock();
+        let mut resources = self.resources.lock();
         let child = command.process_group(0).spawn()?;
         let pid = child.id();
-        running.children.push(child);
+        resources.children.push(child);
         Ok(pid)
     }
 
     /// The exit status of a process that has ended.
-    fn ended(&self, pid: u32) -> Option<String> {
-        let mut running = self.running.lock();
-        let child = running.children.iter_mut().find(|child| child.id() == pid)?;
+    fn exit_status(&self, pid: u32) -> Option<String> {
+        let mut resources = self.resources.lock();
+        let child = resources.children.iter_mut().find(|child| child.id() == pid)?;
         child.try_wait().ok().flatten().map(|status| status.to_string())
     }
 
-    fn end(&self, pid: u32) {
-        let mut running = self.running.lock();
-        if let Some(at) = running.children.iter().position(|child| child.id() == pid) {
-            let mut child = running.children.swap_remove(at);
+    fn kill(&self, pid: u32) {
+        let mut resources = self.resources.lock();
+        if let Some(index) = resources.children.iter().position(|child| child.id() == pid) {
+            let mut child = resources.children.swap_remove(index);
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
     fn add_dir(&self, dir: &Path) {
-        self.running.lock().dirs.push(dir.to_owned());
+        self.resources.lock().dirs.push(dir.to_owned());
     }
 
     fn remove_dir(&self, dir: &Path) {
-        self.running.lock().dirs.retain(|other| other != dir);
+        self.resources.lock().dirs.retain(|other| other != dir);
         let _ = fs::remove_dir_all(dir);
     }
 }
 
-async fn told_to_end() -> io::Result<()> {
+async fn wait_for_signal() -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -220,7 +220,7 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     pids: Vec<u32>,
     endpoints: Vec<String>,
-    encryption: Option<Encryption>,
+    encryption: Option<TlsConnectors>,
 }
 
 impl Cluster {
@@ -231,7 +231,7 @@ impl Cluster {
         members: usize,
         certificates: Option<&Certificates>,
         parent: &Path,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Self, StartError> {
         let ports = free_ports(members * 2).map_err(io_error("find free ports"))?;
         let (client_ports, peer_ports) = ports.split_at(members);
@@ -252,39 +252,39 @@ impl Cluster {
             let flags = flags(&cluster.dir, member, client_ports, peer_ports, &tls);
             cluster.spawn(side, member, &flags)?;
         }
-        cluster.wait_healthy(side, deadline)?;
+        cluster.wait_healthy(side, timeout)?;
         Ok(cluster)
     }
 
     fn spawn(&mut self, side: &Side, member: usize, flags: &[String]) -> Result<(), StartError> {
         let log = self.log_path(member);
         let file = File::create(&log).map_err(io_error(format!("create {}", log.display())))?;
-        let errors = file.try_clone().map_err(io_error("share a log file"))?;
+        let stderr = file.try_clone().map_err(io_error("share a log file"))?;
         let mut command = side.command(flags);
-        command.stdin(Stdio::null()).stdout(file).stderr(errors);
+        command.stdin(Stdio::null()).stdout(file).stderr(stderr);
         let pid = self
             .supervisor
             .spawn(&mut command)
-            .map_err(io_error(format!("start {}", side.program.display())))?;
+            .map_err(io_error(format!("start {}", side.binary.display())))?;
         self.pids.push(pid);
         Ok(())
     }
 
-    fn wait_healthy(&self, side: &Side, deadline: Duration) -> Result<(), StartError> {
-        let end = Instant::now() + deadline;
+    fn wait_healthy(&self, side: &Side, timeout: Duration) -> Result<(), StartError> {
+        let deadline = Instant::now() + timeout;
         for (member, endpoint) in self.endpoints.iter().enumerate() {
-            while !healthy(endpoint, self.encryption.as_ref()) {
-                let ended = self.supervisor.ended(self.pids[member]);
-                if ended.is_none() && Instant::now() < end {
-                    thread::sleep(POLL_EVERY);
+            while !is_healthy(endpoint, self.encryption.as_ref()) {
+                let exit_status = self.supervisor.exit_status(self.pids[member]);
+                if exit_status.is_none() && Instant::now() < deadline {
+                    thread::sleep(POLL_INTERVAL);
                     continue;
                 }
-                let why = match ended {
+                let reason = match exit_status {
                     Some(status) => format!("ended ({status}) before it was healthy"),
-                    None => format!("was not healthy after {} s", deadline.as_secs()),
+                    None => format!("was not healthy after {} s", timeout.as_secs()),
                 };
-                let log = self.log_end(member);
-                return Err(StartError::Unhealthy { side: side.name.into(), why, log });
+                let log = self.log_tail(member);
+                return Err(StartError::Unhealthy { side: side.name.into(), reason, log });
             }
         }
         Ok(())
@@ -294,7 +294,7 @@ impl Cluster {
         self.dir.join(format!("member-{member}.log"))
     }
 
-    fn log_end(&self, member: usize) -> String {
+    fn log_tail(&self, member: usize) -> String {
         let text = fs::read_to_string(self.log_path(member)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
@@ -319,7 +319,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for &pid in &self.pids {
-            self.supervisor.end(pid);
+            self.supervisor.kill(pid);
         }
         self.supervisor.remove_dir(&self.dir);
     }
@@ -367,26 +367,26 @@ pub(crate) fn free_ports(count: usize) -> io::Result<Vec<u16>> {
 }
 
 /// Whether `/health` says so.
-fn healthy(endpoint: &str, encryption: Option<&Encryption>) -> bool {
-    let ask = async {
+fn is_healthy(endpoint: &str, encryption: Option<&TlsConnectors>) -> bool {
+    let probe = async {
         let mut stream = Stream::connect(endpoint, encryption.map(|tls| &tls.http)).await?;
         let request =
             format!("GET /health HTTP/1.1\r\nhost: {endpoint}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
-        let mut answer = String::new();
+        let mut response = String::new();
         // A server that just closes TCP has answered all the same.
-        match stream.take(HEALTH_BYTES_MAX).read_to_string(&mut answer).await {
+        match stream.take(HEALTH_BYTES_MAX).read_to_string(&mut response).await {
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-            _ => Ok(answer),
+            _ => Ok(response),
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let answer = runtime.and_then(|runtime| {
-        runtime.block_on(async { tokio::time::timeout(HEALTH_MAX, ask).await? })
+    let response = runtime.and_then(|runtime| {
+        runtime.block_on(async { tokio::time::timeout(HEALTH_TIMEOUT, probe).await? })
     });
-    answer.is_ok_and(|answer| {
-        let compact: String = answer.split_whitespace().collect();
+    response.is_ok_and(|response| {
+        let compact: String = response.split_whitespace().collect();
         compact.starts_with("HTTP/1.1200") && compact.contains("\"health\":\"true\"")
     })
 }
@@ -400,17 +400,16 @@ mod tests {
     }
 
     #[test]
-    fn a_template_puts_the_flags_where_it_says() {
+    fn expands_flags_placeholder() {
         let line = |command: &str| {
             let side = candidate(command).unwrap();
             let built = side.command(&["--a".into(), "1".into()]);
-            let words: Vec<_> =
-                built.get_args().map(|a| a.to_string_lossy().into_owned()).collect();
-            format!("{} {}", built.get_program().to_string_lossy(), words.join(" "))
+            let args: Vec<_> = built.get_args().map(|a| a.to_string_lossy().into_owned()).collect();
+            format!("{} {}", built.get_program().to_string_lossy(), args.join(" "))
         };
         assert_eq!(line("tripod serve"), "tripod serve --a 1");
         assert_eq!(line("nice -n 5 etcd {flags} --x"), "nice -n 5 etcd --a 1 --x");
-        assert!(matches!(candidate("  "), Err(StartError::NoProgram)));
+        assert!(matches!(candidate("  "), Err(StartError::EmptyCommand)));
     }
 
     #[test]
@@ -423,9 +422,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_cannot_get_healthy_is_ended_and_says_why() {
+    fn unhealthy_cluster_is_cleaned_up_and_reports_log() {
         let dir = tempfile::tempdir().unwrap();
-        let supervisor = Supervisor { running: Arc::default() };
+        let supervisor = Supervisor { resources: Arc::default() };
         let script = dir.path().join("server.sh");
         fs::write(&script, "echo cannot bind\nexec sleep 600\n").unwrap();
         let side = candidate(&format!("sh {}", script.display())).unwrap();
@@ -433,18 +432,20 @@ mod tests {
             Cluster::start(&supervisor, &side, 2, None, dir.path(), Duration::from_millis(300));
         let Err(StartError::Unhealthy { log, .. }) = started else { panic!("{started:?}") };
         assert_eq!(log, "cannot bind");
-        assert!(supervisor.running.lock().children.is_empty(), "no process is left");
-        assert!(supervisor.running.lock().dirs.is_empty(), "no data is left");
+        assert!(supervisor.resources.lock().children.is_empty(), "no process is left");
+        assert!(supervisor.resources.lock().dirs.is_empty(), "no data is left");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "only the script is left");
     }
 
     #[test]
-    fn a_server_that_ends_at_once_is_noticed() {
+    fn detects_early_exit() {
         let dir = tempfile::tempdir().unwrap();
-        let supervisor = Supervisor { running: Arc::default() };
+        let supervisor = Supervisor { resources: Arc::default() };
         let side = candidate("false").unwrap();
         let started =
             Cluster::start(&supervisor, &side, 1, None, dir.path(), Duration::from_secs(60));
-        assert!(matches!(started, Err(StartError::Unhealthy { why, .. }) if why.contains("ended")));
+        assert!(
+            matches!(started, Err(StartError::Unhealthy { reason, .. }) if reason.contains("exited"))
+        );
     }
 }

@@ -18,21 +18,21 @@ use super::{
 use crate::bench::{
     plan::{Plan, Protocol},
     render::{Action, Rng, Stamp},
-    verify::Witness,
-    wire::{Event, Grpc, Json, Stream, Wire, WireError},
+    verify::AckedWrites,
+    wire::{Codec, Event, Grpc, Json, Stream, WireError},
 };
 
 /// Time a connection and its handshake may take.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before a lost connection is made anew.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A client: what it does next and what it saw acknowledged.
 pub(super) struct Client {
     rng: Rng,
     sequence: u64,
     in_flight: Option<InFlight>,
-    pub(super) witness: Witness,
+    pub(super) acked: AckedWrites,
 }
 
 #[derive(Clone, Copy)]
@@ -51,15 +51,15 @@ impl Client {
             rng,
             sequence: 0,
             in_flight: None,
-            witness: Witness { client, first: None, last: None },
+            acked: AckedWrites { client, first: None, last: None },
         }
     }
 }
 
 /// A socket with its protocol.
-pub(super) struct Link {
+pub(super) struct Connection {
     stream: Stream,
-    wire: Wire,
+    codec: Codec,
     /// How much of the output has been written.
     written: usize,
     endpoint: String,
@@ -67,7 +67,7 @@ pub(super) struct Link {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Broken {
+pub(super) enum ConnectionError {
     #[error("connection closed by the server")]
     Eof,
     #[error("connection failed: {0}")]
@@ -76,64 +76,66 @@ pub(super) enum Broken {
     Wire(#[from] WireError),
 }
 
-impl Link {
+impl Connection {
     /// Connects and waits until requests may be sent.
     pub(super) async fn connect(plan: &Plan, connection: usize) -> Result<Self, LoadError> {
         let endpoint = plan.endpoints[connection % plan.endpoints.len()].clone();
         let attempt = Self::open(plan, &endpoint);
-        let source = match tokio::time::timeout(CONNECT_MAX, attempt).await {
-            Ok(Ok(link)) => return Ok(link),
-            Ok(Err(Broken::Io(error))) => error,
+        let source = match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+            Ok(Ok(conn)) => return Ok(conn),
+            Ok(Err(ConnectionError::Io(error))) => error,
             Ok(Err(other)) => io::Error::other(other.to_string()),
             Err(_) => io::Error::new(io::ErrorKind::TimedOut, "no answer to the handshake"),
         };
         Err(LoadError::Connect { endpoint, source })
     }
 
-    async fn open(plan: &Plan, endpoint: &str) -> Result<Self, Broken> {
-        let tls = plan.tls.as_ref().map(|tls| tls.of(plan.protocol));
+    async fn open(plan: &Plan, endpoint: &str) -> Result<Self, ConnectionError> {
+        let tls = plan.tls.as_ref().map(|tls| tls.for_protocol(plan.protocol));
         let stream = Stream::connect(endpoint, tls).await?;
-        let wire = match plan.protocol {
-            Protocol::Grpc => Wire::Grpc(Box::new(Grpc::new(endpoint))),
-            Protocol::Http => Wire::Json(Box::new(Json::new(endpoint))),
+        let codec = match plan.protocol {
+            Protocol::Grpc => Codec::Grpc(Box::new(Grpc::new(endpoint))),
+            Protocol::Http => Codec::Json(Box::new(Json::new(endpoint))),
         };
-        let mut link = Self { stream, wire, written: 0, endpoint: endpoint.to_owned() };
+        let mut conn = Self { stream, codec, written: 0, endpoint: endpoint.to_owned() };
         let mut input = vec![0; 4096];
-        while !link.wire.ready() {
-            let count = link.exchange(&mut input).await?;
-            link.wire.feed(&input[..count], &mut vec![])?;
+        while !conn.codec.ready() {
+            let count = conn.exchange(&mut input).await?;
+            conn.codec.feed(&input[..count], &mut vec![])?;
         }
-        Ok(link)
+        Ok(conn)
     }
 
     /// Whether the server allows so many requests at a time.
     pub(super) fn check_slots(&self, needed: usize) -> Result<(), LoadError> {
-        let allowed = self.wire.slots_max();
+        let allowed = self.codec.slots_max();
         if needed <= allowed {
             return Ok(());
         }
-        Err(LoadError::Streams { endpoint: self.endpoint.clone(), allowed, needed })
+        Err(LoadError::TooManyStreams { endpoint: self.endpoint.clone(), allowed, needed })
     }
 
     /// Writes what there is to write, and returns with the next bytes read.
-    async fn exchange(&mut self, input: &mut [u8]) -> Result<usize, Broken> {
+    async fn exchange(&mut self, input: &mut [u8]) -> Result<usize, ConnectionError> {
         poll_fn(|context| {
             self.poll_write(context)?;
             let mut buffer = ReadBuf::new(input);
             match Pin::new(&mut self.stream).poll_read(context, &mut buffer)? {
                 Poll::Pending => Poll::Pending,
-                Poll::Ready(()) if buffer.filled().is_empty() => Poll::Ready(Err(Broken::Eof)),
+                Poll::Ready(()) if buffer.filled().is_empty() => {
+                    Poll::Ready(Err(ConnectionError::Eof))
+                }
                 Poll::Ready(()) => Poll::Ready(Ok(buffer.filled().len())),
             }
         })
         .await
     }
 
-    fn poll_write(&mut self, context: &mut std::task::Context<'_>) -> Result<(), Broken> {
-        let output = self.wire.output();
+    fn poll_write(&mut self, context: &mut std::task::Context<'_>) -> Result<(), ConnectionError> {
+        let output = self.codec.output();
         while self.written < output.len() {
             match Pin::new(&mut self.stream).poll_write(context, &output[self.written..])? {
-                Poll::Ready(0) => return Err(Broken::Eof),
+                Poll::Ready(0) => return Err(ConnectionError::Eof),
                 Poll::Ready(count) => self.written += count,
                 Poll::Pending => return Ok(()),
             }
@@ -148,12 +150,12 @@ impl Link {
 }
 
 /// When requests of one connection become due.
-struct Pace {
+struct Pacer {
     interval: Duration,
     due: Instant,
 }
 
-impl Pace {
+impl Pacer {
     fn new(plan: &Plan, now: Instant, connection: usize) -> Option<Self> {
         let connections = u32::try_from(plan.connection_count()).unwrap_or(u32::MAX);
         let interval = Duration::from_secs_f64(f64::from(connections) / plan.rate?);
@@ -164,25 +166,25 @@ impl Pace {
 }
 
 /// Drives a connection to the end of the run, making it anew when it breaks.
-pub(super) async fn run(shared: Rc<Shared>, link: Link, group: Group) -> Vec<Client> {
+pub(super) async fn run(shared: Rc<Shared>, conn: Connection, group: Group) -> Vec<Client> {
     let Group { connection, mut clients } = group;
-    let mut pace = Pace::new(&shared.plan, Instant::now(), connection);
-    let mut link = Some(link);
+    let mut pacer = Pacer::new(&shared.plan, Instant::now(), connection);
+    let mut conn = Some(conn);
     loop {
-        if let Some(link) = &mut link {
-            let Err(broken) = drive(&shared, link, &mut clients, &mut pace).await else {
+        if let Some(conn) = &mut conn {
+            let Err(error) = drive(&shared, conn, &mut clients, &mut pacer).await else {
                 return clients;
             };
-            lose(&shared, &mut clients, &broken);
+            fail_in_flight(&shared, &mut clients, &error);
         }
-        if shared.stopping(Instant::now()) {
+        if shared.should_stop(Instant::now()) {
             return clients;
         }
-        tokio::time::sleep(RECONNECT_PAUSE).await;
-        link = match Link::connect(&shared.plan, connection).await {
-            Ok(link) => Some(link),
+        tokio::time::sleep(RECONNECT_BACKOFF).await;
+        conn = match Connection::connect(&shared.plan, connection).await {
+            Ok(conn) => Some(conn),
             Err(error) => {
-                shared.tally.borrow_mut().fail("reconnect".into(), 1, &error);
+                shared.stats.borrow_mut().record_failure("reconnect".into(), 1, &error);
                 None
             }
         };
@@ -190,42 +192,44 @@ pub(super) async fn run(shared: Rc<Shared>, link: Link, group: Group) -> Vec<Cli
 }
 
 /// Counts the requests of a broken connection as failed.
-fn lose(shared: &Shared, clients: &mut [Client], broken: &Broken) {
+fn fail_in_flight(shared: &Shared, clients: &mut [Client], error: &ConnectionError) {
     let lost = clients.iter_mut().filter_map(|client| client.in_flight.take()).count();
     let lost = u64::try_from(lost).unwrap_or(u64::MAX);
     shared.in_flight.set(shared.in_flight.get() - lost);
-    let mut tally = shared.tally.borrow_mut();
-    tally.connections_lost += 1;
+    let mut stats = shared.stats.borrow_mut();
+    stats.connections_lost += 1;
     if lost > 0 {
-        tally.fail("connection lost".into(), lost, broken);
+        stats.record_failure("connection lost".into(), lost, error);
     }
 }
 
 async fn drive(
     shared: &Shared,
-    link: &mut Link,
+    conn: &mut Connection,
     clients: &mut [Client],
-    pace: &mut Option<Pace>,
-) -> Result<(), Broken> {
+    pacer: &mut Option<Pacer>,
+) -> Result<(), ConnectionError> {
     let mut idle: Vec<usize> = (0..clients.len()).rev().collect();
     let mut events = vec![];
     let mut now = Instant::now();
     loop {
-        let stopping = shared.stopping(now);
+        let stopping = shared.should_stop(now);
         if !stopping {
-            issue(shared, link, clients, &mut idle, pace, now);
+            send_requests(shared, conn, clients, &mut idle, pacer, now);
         } else if idle.len() == clients.len() {
             return Ok(());
         }
-        let wake = if stopping || idle.is_empty() {
+        let deadline = if stopping || idle.is_empty() {
             None
         } else {
-            pace.as_ref().map(|pace| shared.stop_at().map_or(pace.due, |stop| pace.due.min(stop)))
+            pacer
+                .as_ref()
+                .map(|pacer| shared.stop_at().map_or(pacer.due, |stop| pacer.due.min(stop)))
         };
-        let received = receive(shared, link, wake, &mut events).await;
+        let received = receive(shared, conn, deadline, &mut events).await;
         now = Instant::now();
         // Answers that arrived before the connection broke count.
-        finish(shared, clients, &mut idle, &mut events, now);
+        record_completions(shared, clients, &mut idle, &mut events, now);
         received?;
     }
 }
@@ -233,63 +237,65 @@ async fn drive(
 /// Waits for input, at most until `wake`, and parses it.
 async fn receive(
     shared: &Shared,
-    link: &mut Link,
-    wake: Option<Instant>,
+    conn: &mut Connection,
+    deadline: Option<Instant>,
     events: &mut Vec<Event>,
-) -> Result<(), Broken> {
+) -> Result<(), ConnectionError> {
     // The scratch buffer is shared by all connections, so it is borrowed only while polling.
     let exchange = poll_fn(|context| {
-        link.poll_write(context)?;
+        conn.poll_write(context)?;
         let mut input = shared.input.borrow_mut();
         let mut buffer = ReadBuf::new(&mut input);
-        match Pin::new(&mut link.stream).poll_read(context, &mut buffer)? {
+        match Pin::new(&mut conn.stream).poll_read(context, &mut buffer)? {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(()) if buffer.filled().is_empty() => Poll::Ready(Err(Broken::Eof)),
+            Poll::Ready(()) if buffer.filled().is_empty() => Poll::Ready(Err(ConnectionError::Eof)),
             Poll::Ready(()) => {
-                Poll::Ready(link.wire.feed(buffer.filled(), events).map_err(Broken::from))
+                Poll::Ready(conn.codec.feed(buffer.filled(), events).map_err(ConnectionError::from))
             }
         }
     });
-    match wake {
+    match deadline {
         None => exchange.await,
-        Some(wake) => tokio::time::timeout_at(wake.into(), exchange).await.unwrap_or(Ok(())),
+        Some(deadline) => {
+            tokio::time::timeout_at(deadline.into(), exchange).await.unwrap_or(Ok(()))
+        }
     }
 }
 
 /// Sends a request for every client that may send one.
-fn issue(
+fn send_requests(
     shared: &Shared,
-    link: &mut Link,
+    conn: &mut Connection,
     clients: &mut [Client],
     idle: &mut Vec<usize>,
-    pace: &mut Option<Pace>,
+    pacer: &mut Option<Pacer>,
     now: Instant,
 ) {
     let mut body = shared.body.borrow_mut();
     while !idle.is_empty() {
         let mut started = now;
-        if let Some(pace) = pace {
-            if pace.due > now {
+        if let Some(pacer) = pacer {
+            if pacer.due > now {
                 return;
             }
-            started = pace.due;
-            pace.due += pace.interval;
+            started = pacer.due;
+            pacer.due += pacer.interval;
         }
         let Some(slot) = idle.pop() else { return };
         let client = &mut clients[slot];
-        let action = shared.renderer.action(&mut client.rng);
+        let action = shared.renderer.next_action(&mut client.rng);
         let key = shared.next_key().unwrap_or_else(|| client.rng.below(shared.plan.key_space));
         client.sequence += 1;
-        let stamp = shared.renderer.stamp(key, client.sequence, client.witness.client);
-        shared.renderer.body(&mut body, action, stamp);
-        link.wire.request(u32::try_from(slot).unwrap_or(u32::MAX), action.method(), &body);
+        let stamp = shared.renderer.stamp(key, client.sequence, client.acked.client);
+        shared.renderer.write_body(&mut body, action, stamp);
+        conn.codec.request(u32::try_from(slot).unwrap_or(u32::MAX), action.method(), &body);
         client.in_flight = Some(InFlight { started, action, stamp });
         shared.in_flight.set(shared.in_flight.get() + 1);
     }
 }
 
 /// Counts what has ended.
-fn finish(
+fn record_completions(
     shared: &Shared,
     clients: &mut [Client],
     idle: &mut Vec<usize>,
@@ -306,7 +312,7 @@ fn finish(
         // A read that found nothing answers with a header only, shorter than any value.
         let short = ok && !request.action.writes() && received < shared.plan.value_bytes.max(1);
         if ok && request.action.writes() {
-            client.witness.acknowledged(request.stamp);
+            client.acked.record(request.stamp);
         }
         let latency = now.saturating_duration_since(request.started);
         shared.complete(now, latency, &outcome, short);

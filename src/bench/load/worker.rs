@@ -16,22 +16,22 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::{
     LoadError, Message, ThreadResult,
-    connection::{self, Client, Link},
+    connection::{self, Client, Connection},
 };
 use crate::bench::{
     plan::{Plan, Stop},
     process,
     render::Renderer,
-    stats::Tally,
+    stats::ThreadStats,
     wire::Outcome,
 };
 
 /// How long requests in flight are awaited after the window.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A run in which nothing completes for so long is given up.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between looks at both.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(200);
 /// Bytes taken from a socket at a time.
 const READ_BYTES: usize = 64 * 1024;
 
@@ -42,10 +42,10 @@ pub(super) struct Shared {
     open_at: Instant,
     stop_at: Option<Instant>,
     /// Measured requests still to complete; only with [`Stop::Total`].
-    budget: Cell<u64>,
+    remaining: Cell<u64>,
     opened: Cell<Option<(Instant, Option<Duration>)>>,
     closed: Cell<Option<(Instant, Option<Duration>)>>,
-    pub(super) tally: RefCell<Tally>,
+    pub(super) stats: RefCell<ThreadStats>,
     pub(super) in_flight: Cell<u64>,
     /// Next key if keys come in turn: threads take every other one, so that a total of the key
     /// space writes each key once, whichever client is quick.
@@ -60,12 +60,12 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Whether no further request is to be sent. Opens and closes the window by time.
-    pub(super) fn stopping(&self, now: Instant) -> bool {
+    pub(super) fn should_stop(&self, now: Instant) -> bool {
         if self.opened.get().is_none() && now >= self.open_at {
-            self.opened.set(Some((now, process::cpu_of_this_thread())));
+            self.opened.set(Some((now, process::thread_cpu_time())));
         }
         if self.closed.get().is_none() && self.stop_at.is_some_and(|stop| now >= stop) {
-            self.close(now);
+            self.close_window(now);
         }
         self.closed.get().is_some()
     }
@@ -82,31 +82,31 @@ impl Shared {
         self.plan.sequential.then_some(number % self.plan.key_space)
     }
 
-    fn close(&self, now: Instant) {
-        self.closed.set(Some((now, process::cpu_of_this_thread())));
+    fn close_window(&self, now: Instant) {
+        self.closed.set(Some((now, process::thread_cpu_time())));
         // The calling thread is gone only if the whole run was given up.
-        let _ = self.sender.send(Message::Closed);
+        let _ = self.sender.send(Message::WindowClosed);
     }
 
     /// Counts the end of a request.
     pub(super) fn complete(&self, now: Instant, latency: Duration, outcome: &Outcome, short: bool) {
         self.in_flight.set(self.in_flight.get() - 1);
-        let mut tally = self.tally.borrow_mut();
-        tally.outcome(outcome);
-        tally.short_reads += u64::from(short);
+        let mut stats = self.stats.borrow_mut();
+        stats.record_outcome(outcome);
+        stats.short_reads += u64::from(short);
         let measured = self.opened.get().is_some_and(|(opened, _)| now >= opened)
             && self.closed.get().is_none();
         if !measured {
             return;
         }
         if outcome.is_ok() {
-            tally.succeed(latency);
+            stats.record_success(latency);
         }
         // Failures use up the total too, so that a refusing server ends the run.
-        self.budget.set(self.budget.get() - 1);
-        if self.budget.get() == 0 {
-            drop(tally);
-            self.close(now);
+        self.remaining.set(self.remaining.get() - 1);
+        if self.remaining.get() == 0 {
+            drop(stats);
+            self.close_window(now);
         }
     }
 
@@ -146,30 +146,31 @@ async fn drive(
     sender: &mpsc::Sender<Message>,
     completed: Arc<AtomicU64>,
 ) -> Result<ThreadResult, LoadError> {
-    let groups = groups(plan, index);
-    let links =
-        try_join_all(groups.iter().map(|group| Link::connect(plan, group.connection))).await?;
-    for (link, group) in links.iter().zip(&groups) {
-        link.check_slots(group.clients.len())?;
+    let groups = assign_clients(plan, index);
+    let conns =
+        try_join_all(groups.iter().map(|group| Connection::connect(plan, group.connection)))
+            .await?;
+    for (conn, group) in conns.iter().zip(&groups) {
+        conn.check_slots(group.clients.len())?;
     }
     let _ = sender.send(Message::Connected);
     // Nothing else runs on this thread yet, so blocking is fine.
-    let Ok(start_at) = start.recv() else { return Err(LoadError::Died) };
-    let shared = Rc::new(shared(plan, index, start_at, sender.clone(), completed));
+    let Ok(start_at) = start.recv() else { return Err(LoadError::ThreadExited) };
+    let shared = Rc::new(new_shared(plan, index, start_at, sender.clone(), completed));
     tokio::time::sleep_until(start_at.into()).await;
     let mut tasks = JoinSet::new();
-    for (link, group) in links.into_iter().zip(groups) {
-        tasks.spawn_local(connection::run(shared.clone(), link, group));
+    for (conn, group) in conns.into_iter().zip(groups) {
+        tasks.spawn_local(connection::run(shared.clone(), conn, group));
     }
     let mut clients: Vec<Client> = vec![];
     let mut watchdog = Watchdog { completed: 0, since: Instant::now() };
     loop {
-        match tokio::time::timeout(LOOK_EVERY, tasks.join_next()).await {
+        match tokio::time::timeout(WATCHDOG_INTERVAL, tasks.join_next()).await {
             Ok(Some(Ok(done))) => clients.extend(done),
             // A task that panicked: its requests stay in flight and count as unanswered.
             Ok(Some(Err(_))) => {}
             Ok(None) => break,
-            Err(_) if watchdog.gives_up(&shared) => {
+            Err(_) if watchdog.should_abort(&shared) => {
                 tasks.shutdown().await;
                 break;
             }
@@ -182,21 +183,21 @@ async fn drive(
 fn finish(shared: &Shared, clients: Vec<Client>) -> ThreadResult {
     let now = Instant::now();
     if shared.closed.get().is_none() {
-        shared.close(now);
+        shared.close_window(now);
     }
-    let mut tally = shared.tally.take();
+    let mut stats = shared.stats.take();
     if shared.in_flight.get() > 0 {
         let text = "no answer before the end of the run";
-        tally.fail("unanswered".into(), shared.in_flight.get(), &text);
+        stats.record_failure("unanswered".into(), shared.in_flight.get(), &text);
     }
     let (closed, cpu_after) = shared.closed.get().unwrap_or((now, None));
     let (opened, cpu_before) = shared.opened.get().unwrap_or((closed, None));
     let cpu = cpu_after.zip(cpu_before).and_then(|(after, before)| after.checked_sub(before));
-    let witnesses = clients.into_iter().map(|client| client.witness).collect();
-    ThreadResult { tally, opened, closed, cpu, witnesses }
+    let acked_writes = clients.into_iter().map(|client| client.acked).collect();
+    ThreadResult { stats, opened, closed, cpu, acked_writes }
 }
 
-fn shared(
+fn new_shared(
     plan: &Plan,
     index: usize,
     start: Instant,
@@ -205,7 +206,7 @@ fn shared(
 ) -> Shared {
     let open_at = start + plan.warmup;
     let threads = u64::try_from(plan.thread_count()).unwrap_or(1);
-    let (stop_at, budget) = match plan.stop {
+    let (stop_at, remaining) = match plan.stop {
         Stop::After(time) => (Some(open_at + time), u64::MAX),
         // The first thread takes what does not divide.
         Stop::Total(total) => {
@@ -217,10 +218,10 @@ fn shared(
         plan: plan.clone(),
         open_at,
         stop_at,
-        budget: Cell::new(budget.max(1)),
+        remaining: Cell::new(remaining.max(1)),
         opened: Cell::new(None),
         closed: Cell::new(None),
-        tally: RefCell::default(),
+        stats: RefCell::default(),
         in_flight: Cell::new(0),
         next_key: Cell::new(u64::try_from(index).unwrap_or(0)),
         input: RefCell::new(vec![0; READ_BYTES]),
@@ -239,7 +240,7 @@ pub(super) struct Group {
 }
 
 /// The connections of one thread with their clients: both are dealt out in turn.
-fn groups(plan: &Plan, thread: usize) -> Vec<Group> {
+fn assign_clients(plan: &Plan, thread: usize) -> Vec<Group> {
     let connections = plan.connection_count();
     (thread..connections)
         .step_by(plan.thread_count())
@@ -260,10 +261,10 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    fn gives_up(&mut self, shared: &Shared) -> bool {
+    fn should_abort(&mut self, shared: &Shared) -> bool {
         let now = Instant::now();
-        if shared.stopping(now)
-            && shared.closed.get().is_some_and(|(closed, _)| now > closed + DRAIN_MAX)
+        if shared.should_stop(now)
+            && shared.closed.get().is_some_and(|(closed, _)| now > closed + DRAIN_TIMEOUT)
         {
             return true;
         }
@@ -271,7 +272,7 @@ impl Watchdog {
         if completed != self.completed {
             *self = Self { completed, since: now };
         }
-        now > self.since + STALL_MAX
+        now > self.since + STALL_TIMEOUT
     }
 }
 
@@ -280,13 +281,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_client_has_one_connection_and_one_thread() {
+    fn assigns_each_client_exactly_once() {
         for (clients, connections, threads) in [(1, None, 2), (64, None, 2), (1000, Some(7), 1)] {
             let plan = Plan { clients, connections, threads, ..Plan::default() };
             let mut numbers: Vec<u32> = (0..plan.thread_count())
-                .flat_map(|thread| groups(&plan, thread))
+                .flat_map(|thread| assign_clients(&plan, thread))
                 .flat_map(|group| group.clients)
-                .map(|client| client.witness.client)
+                .map(|client| client.acked.client)
                 .collect();
             numbers.sort_unstable();
             let want: Vec<u32> = (0..u32::try_from(clients).unwrap()).collect();

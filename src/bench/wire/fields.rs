@@ -9,9 +9,9 @@ use super::WireError;
 use crate::net::transport::h2::hpack::{Decoder, Field};
 
 /// Blocks remembered with their meaning; a unary call needs two (headers, trailers).
-const KNOWN_BLOCKS_MAX: usize = 4;
+const CACHED_BLOCKS_MAX: usize = 4;
 /// Longest block worth remembering, in bytes: indexed fields take one byte each.
-const KNOWN_BLOCK_BYTES_MAX: usize = 16;
+const CACHED_BLOCK_BYTES_MAX: usize = 16;
 
 /// What a header block said about the call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    fn note(&mut self, field: &Field) {
+    fn record(&mut self, field: &Field) {
         match field.name() {
             b":status" => self.status = field.value_text().parse().ok(),
             // A status that cannot be read is an error, never "ok".
@@ -40,7 +40,7 @@ impl Fields {
     }
 
     /// Adds what a later block said.
-    fn add(&mut self, later: &Self) {
+    fn merge(&mut self, later: &Self) {
         self.status = later.status.or(self.status);
         self.grpc_status = later.grpc_status.or(self.grpc_status);
         if !later.message.is_empty() {
@@ -55,34 +55,34 @@ pub(super) struct Reader {
     decoder: Decoder,
     /// The decoder's table when `known` was read.
     generation: u64,
-    known: Vec<(Vec<u8>, Fields)>,
+    cached: Vec<(Vec<u8>, Fields)>,
     /// Fields of the last block, kept for their place.
-    read: Vec<Rc<Field>>,
+    scratch: Vec<Rc<Field>>,
 }
 
 impl Reader {
     pub(super) fn new() -> Self {
-        Self { decoder: Decoder::new(), generation: 0, known: vec![], read: vec![] }
+        Self { decoder: Decoder::new(), generation: 0, cached: vec![], scratch: vec![] }
     }
 
     /// Reads one whole block into `fields`, adding to what is there.
     pub(super) fn read(&mut self, block: &[u8], fields: &mut Fields) -> Result<(), WireError> {
-        if let Some((_, known)) = self.known.iter().find(|(bytes, _)| bytes == block) {
-            fields.add(known);
+        if let Some((_, cached)) = self.cached.iter().find(|(bytes, _)| bytes == block) {
+            fields.merge(cached);
             return Ok(());
         }
-        self.read.clear();
+        self.scratch.clear();
         self.decoder
-            .decode(block, usize::MAX, &mut self.read)
+            .decode(block, usize::MAX, &mut self.scratch)
             .map_err(|_| WireError::Protocol("malformed header block"))?;
-        let mut fresh = Fields::default();
-        self.read.iter().for_each(|field| fresh.note(field));
-        fields.add(&fresh);
+        let mut decoded = Fields::default();
+        self.scratch.iter().for_each(|field| decoded.record(field));
+        fields.merge(&decoded);
         if self.decoder.generation() != self.generation {
             self.generation = self.decoder.generation();
-            self.known.clear();
-        } else if block.len() <= KNOWN_BLOCK_BYTES_MAX && self.known.len() < KNOWN_BLOCKS_MAX {
-            self.known.push((block.to_vec(), fresh));
+            self.cached.clear();
+        } else if block.len() <= CACHED_BLOCK_BYTES_MAX && self.cached.len() < CACHED_BLOCKS_MAX {
+            self.cached.push((block.to_vec(), decoded));
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     /// Puts `grpc-status` into the table.
-    fn inserting(status: &str) -> Vec<u8> {
+    fn insert_status_block(status: &str) -> Vec<u8> {
         let length = u8::try_from(status.len()).unwrap();
         [&[0x40, 11], &b"grpc-status"[..], &[length], status.as_bytes()].concat()
     }
@@ -105,21 +105,24 @@ mod tests {
     }
 
     #[test]
-    fn a_remembered_block_means_what_the_table_says_now() {
+    fn table_change_invalidates_cache() {
         let mut reader = Reader::new();
-        assert_eq!(read(&mut reader, &inserting("0")).grpc_status, Some(0));
+        assert_eq!(read(&mut reader, &insert_status_block("0")).grpc_status, Some(0));
         for _ in 0..3 {
             assert_eq!(read(&mut reader, &[0xbe]).grpc_status, Some(0));
         }
         // A later insertion moves the entry: the same byte now means the new field.
-        read(&mut reader, &inserting("14"));
+        read(&mut reader, &insert_status_block("14"));
         assert_eq!(read(&mut reader, &[0xbe]).grpc_status, Some(14));
         let both = read(&mut reader, &[0x88, 0xbf]);
         assert_eq!((both.status, both.grpc_status), (Some(200), Some(0)));
     }
 
     #[test]
-    fn a_status_that_is_no_number_is_not_ok() {
-        assert_eq!(read(&mut Reader::new(), &inserting("zero")).grpc_status, Some(u32::MAX));
+    fn non_numeric_status_is_an_error() {
+        assert_eq!(
+            read(&mut Reader::new(), &insert_status_block("zero")).grpc_status,
+            Some(u32::MAX)
+        );
     }
 }

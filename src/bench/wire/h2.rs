@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 
 use super::{
-    Event, Failure, METHODS, Method, Outcome, WireError,
+    Event, Failure, METHOD_COUNT, Method, Outcome, WireError,
     fields::{Fields, Reader},
 };
 use crate::net::transport::h2::hpack::{RequestEncoder, TABLE_BYTES};
@@ -72,7 +72,7 @@ struct Stream {
 
 /// A request body, or the rest of one, that waits for window.
 #[derive(Debug)]
-struct Waiting {
+struct PendingData {
     id: u32,
     data: Vec<u8>,
     end: bool,
@@ -84,13 +84,13 @@ pub(crate) struct Grpc {
     /// Bytes to be written to the server.
     pub(crate) output: Vec<u8>,
     /// The start of a frame that has not arrived whole.
-    rest: Vec<u8>,
+    partial: Vec<u8>,
     encoder: RequestEncoder,
     authority: String,
-    blocks: [Option<Vec<u8>>; METHODS],
-    answers: Reader,
+    blocks: [Option<Vec<u8>>; METHOD_COUNT],
+    header_reader: Reader,
     /// A header block that goes on in CONTINUATION frames: stream, flags, bytes.
-    unfinished_block: Option<(u32, u8, Vec<u8>)>,
+    partial_block: Option<(u32, u8, Vec<u8>)>,
     /// Open streams by (id - oldest) / 2; the front is always open.
     streams: VecDeque<Option<Stream>>,
     oldest_id: u32,
@@ -99,7 +99,7 @@ pub(crate) struct Grpc {
     streams_max: usize,
     stream_window: i64,
     send_window: i64,
-    waiting: VecDeque<Waiting>,
+    pending: VecDeque<PendingData>,
     /// Bytes received since the connection's window was last refilled.
     unacknowledged: u32,
     /// Bodies by slot, kept only when capturing.
@@ -119,12 +119,12 @@ impl Grpc {
         frame(&mut output, WINDOW_UPDATE, 0, 0, &CONNECTION_WINDOW_BYTES.to_be_bytes());
         Self {
             output,
-            rest: vec![],
+            partial: vec![],
             encoder: RequestEncoder::new(authority, TABLE_BYTES),
             authority: authority.to_owned(),
             blocks: Default::default(),
-            answers: Reader::new(),
-            unfinished_block: None,
+            header_reader: Reader::new(),
+            partial_block: None,
             streams: VecDeque::new(),
             oldest_id: 1,
             next_id: 1,
@@ -132,14 +132,14 @@ impl Grpc {
             streams_max: STREAMS_MAX,
             stream_window: DEFAULT_WINDOW_BYTES,
             send_window: DEFAULT_WINDOW_BYTES,
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             unacknowledged: 0,
             captured: None,
         }
     }
 
     /// Keeps the bodies of `slots` slots and reports [`Event::Data`].
-    pub(crate) fn capturing(mut self, slots: usize) -> Self {
+    pub(crate) fn with_capture(mut self, slots: usize) -> Self {
         self.captured = Some(vec![vec![]; slots]);
         self
     }
@@ -196,51 +196,51 @@ impl Grpc {
         let total = message.len() + MESSAGE_PREFIX_BYTES;
         let window = self.stream(id).map_or(0, |stream| stream.send_window).min(self.send_window);
         let mut prefix = [0; MESSAGE_PREFIX_BYTES];
-        prefix[1..].copy_from_slice(&u32_of(message.len()).to_be_bytes());
-        if self.waiting.is_empty() && total <= FRAME_BYTES_MAX && i64_of(total) <= window {
+        prefix[1..].copy_from_slice(&to_u32(message.len()).to_be_bytes());
+        if self.pending.is_empty() && total <= FRAME_BYTES_MAX && to_i64(total) <= window {
             frame_header(&mut self.output, total, DATA, if end { END_STREAM } else { 0 }, id);
             self.output.extend_from_slice(&prefix);
             self.output.extend_from_slice(message);
-            self.spend(id, total);
+            self.consume_window(id, total);
             return;
         }
         let mut data = prefix.to_vec();
         data.extend_from_slice(message);
-        self.waiting.push_back(Waiting { id, data, end });
-        self.send_waiting();
+        self.pending.push_back(PendingData { id, data, end });
+        self.send_pending();
     }
 
     /// Sends what the windows now allow. A stream without window does not hold up the others.
-    fn send_waiting(&mut self) {
-        let mut kept = VecDeque::new();
-        while let Some(mut item) = self.waiting.pop_front() {
+    fn send_pending(&mut self) {
+        let mut blocked = VecDeque::new();
+        while let Some(mut item) = self.pending.pop_front() {
             // A stream that ended meanwhile needs nothing more.
             while let Some(window) = self.stream(item.id).map(|stream| stream.send_window) {
-                let room = usize::try_from(window.min(self.send_window)).unwrap_or(0);
-                let length = room.min(FRAME_BYTES_MAX).min(item.data.len());
+                let capacity = usize::try_from(window.min(self.send_window)).unwrap_or(0);
+                let length = capacity.min(FRAME_BYTES_MAX).min(item.data.len());
                 if length == 0 {
                     break;
                 }
                 let last = length == item.data.len();
                 let flags = if last && item.end { END_STREAM } else { 0 };
                 frame(&mut self.output, DATA, flags, item.id, &item.data[..length]);
-                self.spend(item.id, length);
+                self.consume_window(item.id, length);
                 item.data.drain(..length);
                 if last {
                     break;
                 }
             }
             if !item.data.is_empty() && self.stream(item.id).is_some() {
-                kept.push_back(item);
+                blocked.push_back(item);
             }
         }
-        self.waiting = kept;
+        self.pending = blocked;
     }
 
-    fn spend(&mut self, id: u32, bytes: usize) {
-        self.send_window -= i64_of(bytes);
+    fn consume_window(&mut self, id: u32, bytes: usize) {
+        self.send_window -= to_i64(bytes);
         if let Some(stream) = self.stream(id) {
-            stream.send_window -= i64_of(bytes);
+            stream.send_window -= to_i64(bytes);
         }
     }
 
@@ -251,23 +251,23 @@ impl Grpc {
 
     /// Takes bytes from the server.
     pub(crate) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
-        if self.rest.is_empty() {
-            let used = self.frames(input, events)?;
-            self.rest.extend_from_slice(&input[used..]);
+        if self.partial.is_empty() {
+            let consumed = self.handle_frames(input, events)?;
+            self.partial.extend_from_slice(&input[consumed..]);
         } else {
-            let mut whole = std::mem::take(&mut self.rest);
-            whole.extend_from_slice(input);
-            let used = self.frames(&whole, events)?;
-            whole.drain(..used);
-            self.rest = whole;
+            let mut buffer = std::mem::take(&mut self.partial);
+            buffer.extend_from_slice(input);
+            let consumed = self.handle_frames(&buffer, events)?;
+            buffer.drain(..consumed);
+            self.partial = buffer;
         }
         Ok(())
     }
 
     /// Handles all whole frames; returns the bytes used.
-    fn frames(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<usize, WireError> {
-        let mut used = 0;
-        while let Some((header, after)) = input[used..].split_at_checked(FRAME_HEADER_BYTES) {
+    fn handle_frames(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<usize, WireError> {
+        let mut consumed = 0;
+        while let Some((header, after)) = input[consumed..].split_at_checked(FRAME_HEADER_BYTES) {
             let length =
                 usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
             if length > FRAME_BYTES_MAX {
@@ -275,13 +275,13 @@ impl Grpc {
             }
             let Some(payload) = after.get(..length) else { break };
             let id = u32_at(header, 5) & 0x7fff_ffff;
-            self.frame(header[3], header[4], id, payload, events)?;
-            used += FRAME_HEADER_BYTES + length;
+            self.handle_frame(header[3], header[4], id, payload, events)?;
+            consumed += FRAME_HEADER_BYTES + length;
         }
-        Ok(used)
+        Ok(consumed)
     }
 
-    fn frame(
+    fn handle_frame(
         &mut self,
         kind: u8,
         flags: u8,
@@ -289,7 +289,7 @@ impl Grpc {
         payload: &[u8],
         events: &mut Vec<Event>,
     ) -> Result<(), WireError> {
-        if self.unfinished_block.is_some() && kind != CONTINUATION {
+        if self.partial_block.is_some() && kind != CONTINUATION {
             return Err(WireError::Protocol("header block interrupted"));
         }
         match kind {
@@ -303,7 +303,7 @@ impl Grpc {
             }
             CONTINUATION => {
                 let (start_id, start_flags, mut block) = self
-                    .unfinished_block
+                    .partial_block
                     .take()
                     .filter(|(start_id, ..)| *start_id == id)
                     .ok_or(WireError::Protocol("CONTINUATION without a start"))?;
@@ -322,7 +322,9 @@ impl Grpc {
                 if payload.len() != 4 {
                     return Err(WireError::Protocol("RST_STREAM of a wrong length"));
                 }
-                self.end(id, events, |_| Err(Box::new(Failure::Reset(u32_at(payload, 0)))));
+                self.close_stream(id, events, |_| {
+                    Err(Box::new(Failure::Reset(u32_at(payload, 0))))
+                });
                 Ok(())
             }
             SETTINGS => self.on_settings(flags, payload),
@@ -352,19 +354,19 @@ impl Grpc {
         events: &mut Vec<Event>,
     ) -> Result<(), WireError> {
         let data = unpad(flags, payload)?;
-        self.unacknowledged += u32_of(payload.len());
+        self.unacknowledged += to_u32(payload.len());
         if self.unacknowledged >= CONNECTION_WINDOW_BYTES / 2 {
-            let refill = std::mem::take(&mut self.unacknowledged);
-            frame(&mut self.output, WINDOW_UPDATE, 0, 0, &refill.to_be_bytes());
+            let increment = std::mem::take(&mut self.unacknowledged);
+            frame(&mut self.output, WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
         }
         let Some(stream) = self.stream(id) else { return Ok(()) };
         stream.received += data.len();
-        stream.unacknowledged += u32_of(payload.len());
+        stream.unacknowledged += to_u32(payload.len());
         let slot = stream.slot;
-        let refill = (stream.unacknowledged >= STREAM_WINDOW_BYTES / 2)
+        let increment = (stream.unacknowledged >= STREAM_WINDOW_BYTES / 2)
             .then(|| std::mem::take(&mut stream.unacknowledged));
-        if let Some(refill) = refill {
-            frame(&mut self.output, WINDOW_UPDATE, 0, id, &refill.to_be_bytes());
+        if let Some(increment) = increment {
+            frame(&mut self.output, WINDOW_UPDATE, 0, id, &increment.to_be_bytes());
         }
         if !data.is_empty()
             && let Some(body) = self.captured(slot)
@@ -374,7 +376,7 @@ impl Grpc {
         }
         if flags & END_STREAM != 0 {
             // gRPC ends in trailers; an end without them carries no status.
-            self.end(id, events, verdict);
+            self.close_stream(id, events, call_outcome);
         }
         Ok(())
     }
@@ -387,21 +389,26 @@ impl Grpc {
         events: &mut Vec<Event>,
     ) -> Result<(), WireError> {
         if flags & END_HEADERS == 0 {
-            self.unfinished_block = Some((id, flags, block.to_vec()));
+            self.partial_block = Some((id, flags, block.to_vec()));
             return Ok(());
         }
         let mut fields = self.stream(id).map(|s| std::mem::take(&mut s.fields)).unwrap_or_default();
-        self.answers.read(block, &mut fields)?;
+        self.header_reader.read(block, &mut fields)?;
         if let Some(stream) = self.stream(id) {
             stream.fields = fields;
         }
         if flags & END_STREAM != 0 {
-            self.end(id, events, verdict);
+            self.close_stream(id, events, call_outcome);
         }
         Ok(())
     }
 
-    fn end(&mut self, id: u32, events: &mut Vec<Event>, outcome: impl Fn(&Stream) -> Outcome) {
+    fn close_stream(
+        &mut self,
+        id: u32,
+        events: &mut Vec<Event>,
+        outcome: impl Fn(&Stream) -> Outcome,
+    ) {
         let Some(index) = id.checked_sub(self.oldest_id).and_then(|d| usize::try_from(d / 2).ok())
         else {
             return;
@@ -436,10 +443,10 @@ impl Grpc {
                         usize::try_from(value).map_or(STREAMS_MAX, |v| v.min(STREAMS_MAX));
                 }
                 SETTING_WINDOW => {
-                    let change = i64::from(value) - self.stream_window;
-                    self.stream_window += change;
+                    let delta = i64::from(value) - self.stream_window;
+                    self.stream_window += delta;
                     for stream in self.streams.iter_mut().flatten() {
-                        stream.send_window += change;
+                        stream.send_window += delta;
                     }
                 }
                 _ => {}
@@ -447,7 +454,7 @@ impl Grpc {
         }
         self.settings_seen = true;
         frame(&mut self.output, SETTINGS, ACK, 0, &[]);
-        self.send_waiting();
+        self.send_pending();
         Ok(())
     }
 
@@ -461,22 +468,22 @@ impl Grpc {
         } else if let Some(stream) = self.stream(id) {
             stream.send_window += granted;
         }
-        if !self.waiting.is_empty() {
-            self.send_waiting();
+        if !self.pending.is_empty() {
+            self.send_pending();
         }
         Ok(())
     }
 }
 
 /// How the server says a call ended.
-fn verdict(stream: &Stream) -> Outcome {
+fn call_outcome(stream: &Stream) -> Outcome {
     let fields = &stream.fields;
     match (fields.status, fields.grpc_status) {
         (Some(200), Some(0)) => Ok(()),
         (Some(200) | None, Some(code)) => {
             Err(Box::new(Failure::Grpc(code, fields.message.clone())))
         }
-        (Some(200) | None, None) => Err(Box::new(Failure::Unfinished)),
+        (Some(200) | None, None) => Err(Box::new(Failure::MissingStatus)),
         (Some(status), _) => Err(Box::new(Failure::Http(status, fields.message.clone()))),
     }
 }
@@ -500,22 +507,22 @@ fn frame(output: &mut Vec<u8>, kind: u8, flags: u8, id: u32, payload: &[u8]) {
 
 fn frame_header(output: &mut Vec<u8>, length: usize, kind: u8, flags: u8, id: u32) {
     let mut header = [0; FRAME_HEADER_BYTES];
-    header[..3].copy_from_slice(&u32_of(length).to_be_bytes()[1..]);
+    header[..3].copy_from_slice(&to_u32(length).to_be_bytes()[1..]);
     header[3] = kind;
     header[4] = flags;
     header[5..].copy_from_slice(&id.to_be_bytes());
     output.extend_from_slice(&header);
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_be_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
 }
 
-fn u32_of(length: usize) -> u32 {
+fn to_u32(length: usize) -> u32 {
     u32::try_from(length).expect("frames and messages are far below 4 GiB")
 }
 
-fn i64_of(length: usize) -> i64 {
+fn to_i64(length: usize) -> i64 {
     i64::try_from(length).expect("frames and messages are far below 2^63")
 }
 

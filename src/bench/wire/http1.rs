@@ -6,12 +6,12 @@
 //!
 //! Source: RFC 9112.
 
-use super::{Event, Failure, METHODS, Method, WireError};
+use super::{Event, Failure, METHOD_COUNT, Method, WireError};
 
 /// Largest head we accept, in bytes.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// What is kept of the body of a refusal, in bytes.
-const REFUSAL_BYTES_MAX: usize = 300;
+const ERROR_BODY_BYTES_MAX: usize = 300;
 /// Longest line of a chunk size or trailer, in bytes.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 
@@ -36,14 +36,14 @@ pub(crate) struct Json {
     /// Bytes to be written to the server.
     pub(super) output: Vec<u8>,
     /// A head or line that has not arrived whole.
-    rest: Vec<u8>,
+    partial: Vec<u8>,
     /// Everything of a request's head up to the value of `content-length`.
-    heads: [Vec<u8>; METHODS],
+    heads: [Vec<u8>; METHOD_COUNT],
     state: State,
     slot: u32,
     status: u16,
     received: usize,
-    refusal: Vec<u8>,
+    error_body: Vec<u8>,
     close: bool,
 }
 
@@ -59,14 +59,14 @@ impl Json {
         };
         Self {
             output: vec![],
-            rest: vec![],
+            partial: vec![],
             heads: [Method::Put, Method::Range, Method::Txn, Method::Watch, Method::Status]
                 .map(head),
             state: State::Idle,
             slot: 0,
             status: 0,
             received: 0,
-            refusal: vec![],
+            error_body: vec![],
             close: false,
         }
     }
@@ -81,61 +81,61 @@ impl Json {
         self.state = State::Head;
         self.slot = slot;
         self.received = 0;
-        self.refusal.clear();
+        self.error_body.clear();
     }
 
     /// Takes bytes from the server.
     pub(super) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
-        if self.rest.is_empty() {
-            let used = self.advance(input, events)?;
-            self.rest.extend_from_slice(&input[used..]);
+        if self.partial.is_empty() {
+            let consumed = self.advance(input, events)?;
+            self.partial.extend_from_slice(&input[consumed..]);
         } else {
-            let mut whole = std::mem::take(&mut self.rest);
-            whole.extend_from_slice(input);
-            let used = self.advance(&whole, events)?;
-            whole.drain(..used);
-            self.rest = whole;
+            let mut buffer = std::mem::take(&mut self.partial);
+            buffer.extend_from_slice(input);
+            let consumed = self.advance(&buffer, events)?;
+            buffer.drain(..consumed);
+            self.partial = buffer;
         }
         Ok(())
     }
 
     /// Goes as far as the input allows; returns the bytes used.
     fn advance(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<usize, WireError> {
-        let mut used = 0;
+        let mut consumed = 0;
         loop {
-            let rest = &input[used..];
+            let rest = &input[consumed..];
             match self.state {
-                State::Idle if rest.is_empty() => return Ok(used),
+                State::Idle if rest.is_empty() => return Ok(consumed),
                 State::Idle => return Err(WireError::Protocol("bytes nobody asked for")),
                 State::Head => {
                     let Some(length) = end_of_head(rest) else {
-                        return limited(rest, HEAD_BYTES_MAX, used);
+                        return check_limit(rest, HEAD_BYTES_MAX, consumed);
                     };
-                    used += length;
+                    consumed += length;
                     self.on_head(&rest[..length])?;
                     if self.state == State::Body(0) {
                         self.finish(events)?;
                     }
                 }
-                State::Body(left) | State::Chunk(left) => {
+                State::Body(remaining) | State::Chunk(remaining) => {
                     if rest.is_empty() {
-                        return Ok(used);
+                        return Ok(consumed);
                     }
-                    let now = left.min(rest.len());
-                    self.on_body(&rest[..now]);
-                    used += now;
+                    let len = remaining.min(rest.len());
+                    self.on_body(&rest[..len]);
+                    consumed += len;
                     match self.state {
-                        State::Body(_) if now == left => self.finish(events)?,
-                        State::Body(_) => self.state = State::Body(left - now),
-                        _ if now == left => self.state = State::ChunkEnd,
-                        _ => self.state = State::Chunk(left - now),
+                        State::Body(_) if len == remaining => self.finish(events)?,
+                        State::Body(_) => self.state = State::Body(remaining - len),
+                        _ if len == remaining => self.state = State::ChunkEnd,
+                        _ => self.state = State::Chunk(remaining - len),
                     }
                 }
                 State::ChunkSize | State::ChunkEnd | State::Trailers => {
                     let Some(end) = rest.iter().position(|&b| b == b'\n') else {
-                        return limited(rest, LINE_BYTES_MAX, used);
+                        return check_limit(rest, LINE_BYTES_MAX, consumed);
                     };
-                    used += end + 1;
+                    consumed += end + 1;
                     self.on_line(rest[..end].trim_ascii(), events)?;
                 }
             }
@@ -157,17 +157,17 @@ impl Json {
             // The first byte decides cheaply: few fields matter.
             match line.first().map(u8::to_ascii_lowercase) {
                 Some(b'c') => {
-                    if let Some(value) = value_of(line, b"content-length:") {
+                    if let Some(value) = header_value(line, b"content-length:") {
                         let length = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok());
                         body = Some(State::Body(
                             length.ok_or(WireError::Protocol("content-length is no number"))?,
                         ));
-                    } else if let Some(value) = value_of(line, b"connection:") {
+                    } else if let Some(value) = header_value(line, b"connection:") {
                         self.close = value.eq_ignore_ascii_case(b"close");
                     }
                 }
                 Some(b't')
-                    if value_of(line, b"transfer-encoding:")
+                    if header_value(line, b"transfer-encoding:")
                         .is_some_and(|v| v.eq_ignore_ascii_case(b"chunked")) =>
                 {
                     body = Some(State::ChunkSize);
@@ -182,8 +182,8 @@ impl Json {
     fn on_body(&mut self, bytes: &[u8]) {
         self.received += bytes.len();
         if self.status != 200 {
-            let room = REFUSAL_BYTES_MAX.saturating_sub(self.refusal.len());
-            self.refusal.extend_from_slice(&bytes[..bytes.len().min(room)]);
+            let capacity = ERROR_BODY_BYTES_MAX.saturating_sub(self.error_body.len());
+            self.error_body.extend_from_slice(&bytes[..bytes.len().min(capacity)]);
         }
     }
 
@@ -211,7 +211,7 @@ impl Json {
         let outcome = if self.status == 200 {
             Ok(())
         } else {
-            let text = String::from_utf8_lossy(&self.refusal).into_owned();
+            let text = String::from_utf8_lossy(&self.error_body).into_owned();
             Err(Box::new(Failure::Http(self.status, text)))
         };
         events.push(Event::Done { slot, received, outcome });
@@ -222,23 +222,27 @@ impl Json {
 /// Length of the head with its empty line, if it is all there.
 fn end_of_head(bytes: &[u8]) -> Option<usize> {
     let mut from = 0;
-    while let Some(at) = bytes[from..].iter().position(|&b| b == b'\r') {
-        let at = from + at;
-        match bytes.get(at..at + 4) {
-            Some(b"\r\n\r\n") => return Some(at + 4),
-            Some(_) => from = at + 2,
+    while let Some(offset) = bytes[from..].iter().position(|&b| b == b'\r') {
+        let offset = from + offset;
+        match bytes.get(offset..offset + 4) {
+            Some(b"\r\n\r\n") => return Some(offset + 4),
+            Some(_) => from = offset + 2,
             None => return None,
         }
     }
     None
 }
 
-fn limited(rest: &[u8], limit: usize, used: usize) -> Result<usize, WireError> {
-    if rest.len() > limit { Err(WireError::Protocol("head or line too long")) } else { Ok(used) }
+fn check_limit(rest: &[u8], limit: usize, consumed: usize) -> Result<usize, WireError> {
+    if rest.len() > limit {
+        Err(WireError::Protocol("head or line too long"))
+    } else {
+        Ok(consumed)
+    }
 }
 
 /// The value of a header line if its name (lower case, with colon) is this one.
-fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
 }
@@ -261,18 +265,20 @@ fn push_decimal(output: &mut Vec<u8>, mut value: usize) {
 mod tests {
     use super::*;
 
-    fn check(answer: &[u8], want: &[Event], end: &Result<(), WireError>) {
-        for at in 0..=answer.len() {
-            for chunks in [vec![&answer[..at], &answer[at..]], answer.chunks(1).collect()] {
-                let mut wire = Json::new("h:1");
-                wire.request(5, Method::Put, b"{}");
+    fn check(response: &[u8], want: &[Event], want_result: &Result<(), WireError>) {
+        for offset in 0..=response.len() {
+            for chunks in
+                [vec![&response[..offset], &response[offset..]], response.chunks(1).collect()]
+            {
+                let mut codec = Json::new("h:1");
+                codec.request(5, Method::Put, b"{}");
                 let mut events = vec![];
                 let mut result = Ok(());
                 for chunk in chunks {
-                    result = result.and_then(|()| wire.feed(chunk, &mut events));
+                    result = result.and_then(|()| codec.feed(chunk, &mut events));
                 }
-                assert_eq!(events, want, "split at {at}");
-                assert_eq!(result, *end, "split at {at}");
+                assert_eq!(events, want, "split at {offset}");
+                assert_eq!(result, *want_result, "split at {offset}");
             }
         }
     }
@@ -282,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_split_at_any_point_mean_the_same() {
+    fn parses_input_split_at_any_offset() {
         check(
             b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 7\r\n\r\n{\"a\":1}",
             &[done(7, Ok(()))],
@@ -307,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_answer_ends_the_connection() {
+    fn malformed_response_fails_connection() {
         let cases: [&[u8]; 6] = [
             b"HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n",
             b"HTTP/1.1 200 OK\r\n\r\n",
@@ -317,17 +323,17 @@ mod tests {
             b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\nmore",
         ];
         for bytes in cases {
-            let mut wire = Json::new("h:1");
-            wire.request(0, Method::Put, b"{}");
-            assert!(wire.feed(bytes, &mut vec![]).is_err(), "{}", String::from_utf8_lossy(bytes));
+            let mut codec = Json::new("h:1");
+            codec.request(0, Method::Put, b"{}");
+            assert!(codec.feed(bytes, &mut vec![]).is_err(), "{}", String::from_utf8_lossy(bytes));
         }
     }
 
     #[test]
-    fn a_request_carries_its_length() {
-        let mut wire = Json::new("h:1");
-        wire.request(0, Method::Range, b"{\"key\":\"YQ==\"}");
-        let text = String::from_utf8(wire.output.clone()).unwrap();
+    fn request_has_content_length() {
+        let mut codec = Json::new("h:1");
+        codec.request(0, Method::Range, b"{\"key\":\"YQ==\"}");
+        let text = String::from_utf8(codec.output.clone()).unwrap();
         assert!(text.starts_with("POST /v3/kv/range HTTP/1.1\r\nhost: h:1\r\n"), "{text}");
         assert!(text.ends_with("content-length: 14\r\n\r\n{\"key\":\"YQ==\"}"), "{text}");
     }

@@ -11,9 +11,9 @@ use tripod::bench::{
     Observer, Op, Plan, Progress, Protocol, Stop, Summary, compare,
     compare::{Comparison, Filter},
     load, orchestrator, output,
-    output::grouped,
+    output::format_thousands,
     plan,
-    plan::{Encryption, TlsFiles},
+    plan::{TlsConnectors, TlsFiles},
     verify,
     watch::WatchPlan,
 };
@@ -49,7 +49,7 @@ pub(crate) struct OrchestratorArgs {
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=1000))]
     templates: u16,
     /// Folder for the member's data
-    #[arg(long, value_name = "FOLDER", default_value_os_t = std::env::temp_dir())]
+    #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
     /// Seconds after which it gives up
     #[arg(long, default_value_t = 120.0, value_name = "SECONDS")]
@@ -65,14 +65,14 @@ fn run_orchestrator(args: &OrchestratorArgs) -> anyhow::Result<()> {
         pods: usize::try_from(args.pods)?,
         templates: args.templates.into(),
         dir: args.dir.clone(),
-        deadline: seconds("deadline", args.deadline)?,
+        timeout: seconds("deadline", args.deadline)?,
     };
     let mut progress = Progress::new(u64::from(args.pods));
     let report = orchestrator::run(&plan, &std::env::current_exe()?, &mut progress)?;
-    output::line(&report.text());
+    output::print_line(&report.to_text());
     let (slowest, p99_ms) = report.slowest();
-    if let Some(most) = args.p99_max.filter(|most| p99_ms > *most) {
-        anyhow::bail!("{slowest}: 99 % were answered within {p99_ms:.1} ms, not {most} ms");
+    if let Some(limit) = args.p99_max.filter(|limit| p99_ms > *limit) {
+        anyhow::bail!("{slowest}: 99 % were answered within {p99_ms:.1} ms, not {limit} ms");
     }
     Ok(())
 }
@@ -84,8 +84,8 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
     /// Another build of this program instead of etcd, run as `PATH serve`: what a change costs
-    #[arg(long, value_name = "PATH", conflicts_with = "etcd")]
-    before: Option<PathBuf>,
+    #[arg(long, alias = "before", value_name = "PATH", conflicts_with = "etcd")]
+    baseline: Option<PathBuf>,
     /// The program compared with it, run as `PATH serve` [default: this program]
     #[arg(long, value_name = "PATH")]
     tripod: Option<PathBuf>,
@@ -130,7 +130,7 @@ pub(crate) struct CompareArgs {
     #[arg(long, default_value_t = 5)]
     watch_seconds: u32,
     /// Folder for data directories; choose the disk you mean to measure
-    #[arg(long, value_name = "FOLDER", default_value_os_t = compare::default_dir())]
+    #[arg(long, value_name = "DIR", default_value_os_t = compare::default_dir())]
     dir: PathBuf,
     /// Seconds a cluster may take to get healthy
     #[arg(long, default_value_t = 30.0, value_name = "SECONDS")]
@@ -163,7 +163,7 @@ impl CompareArgs {
             || !(1..=WATCH_SECONDS_MAX).contains(&self.watch_seconds)
         {
             bail!(
-                "the watch row takes 1-{WATCHERS_MAX} watchers, 1-{WATCH_KEYS_MAX} keys, 1-{WATCH_SECONDS_MAX} s"
+                "the watch benchmark requires 1-{WATCHERS_MAX} watchers, 1-{WATCH_KEYS_MAX} keys, 1-{WATCH_SECONDS_MAX} s"
             );
         }
         let serve = |path: &Path| vec![path.display().to_string(), "serve".into()];
@@ -173,11 +173,11 @@ impl CompareArgs {
             (None, None) => serve(&std::env::current_exe()?),
         };
         Ok(Comparison {
-            etcd: match self.before {
+            etcd: match self.baseline {
                 Some(_) => PathBuf::new(),
                 None => compare::find_etcd(self.etcd.as_deref())?,
             },
-            before: self.before.clone(),
+            baseline: self.baseline.clone(),
             candidate,
             rounds: self.rounds,
             filter: self.only.join(",").parse::<Filter>()?,
@@ -197,7 +197,7 @@ impl CompareArgs {
                 ..WatchPlan::default()
             },
             dir: self.dir.clone(),
-            start_deadline: seconds("start-deadline", self.start_deadline)?,
+            start_timeout: seconds("start-deadline", self.start_deadline)?,
             tls: self.tls,
         })
     }
@@ -214,7 +214,7 @@ fn run_compare(args: &CompareArgs) -> anyhow::Result<()> {
     if let Some(path) = &args.out {
         fs::write(path, &json).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    output::line(&if args.json { json } else { report.text() });
+    output::print_line(&if args.json { json } else { report.to_text() });
     let faults = report.faults();
     if faults.is_empty() { Ok(()) } else { bail!("{} figures are not clean", faults.len()) }
 }
@@ -238,7 +238,7 @@ pub(crate) struct TlsArgs {
 
 impl TlsArgs {
     /// How to encrypt connections to `endpoints`.
-    fn encryption(&self, endpoints: &[String]) -> anyhow::Result<Option<Encryption>> {
+    fn connectors(&self, endpoints: &[String]) -> anyhow::Result<Option<TlsConnectors>> {
         let secure = endpoints.iter().filter(|url| url.starts_with("https://")).count();
         if secure == 0 {
             return Ok(None);
@@ -252,7 +252,7 @@ impl TlsArgs {
             key: self.key.clone().unwrap_or_default(),
             skip_verify: self.insecure_skip_tls_verify,
         };
-        Ok(Some(Encryption::new(&files)?))
+        Ok(Some(TlsConnectors::new(&files)?))
     }
 }
 
@@ -328,9 +328,9 @@ pub(crate) struct LoadArgs {
 impl LoadArgs {
     fn plan(&self) -> anyhow::Result<Plan> {
         let endpoints =
-            self.endpoints.iter().map(|e| plan::authority(e)).collect::<Result<_, _>>()?;
+            self.endpoints.iter().map(|e| plan::parse_authority(e)).collect::<Result<_, _>>()?;
         let plan = Plan {
-            tls: self.tls.encryption(&self.endpoints)?,
+            tls: self.tls.connectors(&self.endpoints)?,
             endpoints,
             clients: self.clients,
             connections: self.conns,
@@ -374,55 +374,60 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
 fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
     let mut plan = args.plan()?;
     if args.target_leader {
-        let leader = verify::leader(&plan)?;
+        let leader = verify::find_leader(&plan)?;
         plan.endpoints = vec![leader.context("no endpoint says that it leads")?];
     }
     if plan.op.reads() && !args.no_fill {
-        let mut shown = Shown::new(&plan, Stop::Total(plan.key_space), "writing keys");
-        let filled = load::fill(&plan, &mut shown)?.summary;
-        shown.progress.finish();
-        if !filled.clean() {
-            bail!("writing the keys failed: {}", filled.reasons().join("; "));
+        let mut observer =
+            ProgressObserver::new(&plan, Stop::Total(plan.key_space), "writing keys");
+        let filled = load::fill(&plan, &mut observer)?.summary;
+        observer.progress.finish();
+        if !filled.is_clean() {
+            bail!("failed to preload keys: {}", filled.faults().join("; "));
         }
     }
-    let mut shown = Shown::new(&plan, plan.stop, "requests");
-    let finished = tripod::bench::run(&plan, &mut shown)?;
-    shown.progress.finish();
+    let mut observer = ProgressObserver::new(&plan, plan.stop, "requests");
+    let finished = tripod::bench::run(&plan, &mut observer)?;
+    observer.progress.finish();
     let mut summary = finished.summary;
     if plan.op.writes() && !args.no_verify {
-        summary.verification = Some(verify::run(&plan, &finished.witnesses)?);
+        summary.verification = Some(verify::run(&plan, &finished.acked_writes)?);
     }
     if args.json {
-        output::line(&serde_json::to_string_pretty(&summary)?);
+        output::print_line(&serde_json::to_string_pretty(&summary)?);
     } else {
-        output::line(&table(&summary));
+        output::print_line(&table(&summary));
     }
-    if summary.clean() { Ok(()) } else { bail!("not clean: {}", summary.reasons().join("; ")) }
+    if summary.is_clean() {
+        Ok(())
+    } else {
+        bail!("run finished with faults: {}", summary.faults().join("; "))
+    }
 }
 
 /// Shows the course of a run on standard error.
-struct Shown {
+struct ProgressObserver {
     progress: Progress,
     stop: Stop,
     warmup: Duration,
-    what: &'static str,
+    label: &'static str,
 }
 
-impl Shown {
-    fn new(plan: &Plan, stop: Stop, what: &'static str) -> Self {
+impl ProgressObserver {
+    fn new(plan: &Plan, stop: Stop, label: &'static str) -> Self {
         let progress = Progress::new(1);
-        progress.note(&format!(
-            "{what}: {} clients, {} connections, {}",
+        progress.println(&format!(
+            "{label}: {} clients, {} connections, {}",
             plan.clients,
             plan.connection_count(),
             plan.endpoints.join(" ")
         ));
-        Self { progress, stop, warmup: plan.warmup, what }
+        Self { progress, stop, warmup: plan.warmup, label }
     }
 }
 
-impl Observer for Shown {
-    fn tick(&mut self, completed: u64, elapsed: Duration) {
+impl Observer for ProgressObserver {
+    fn on_progress(&mut self, completed: u64, elapsed: Duration) {
         let (position, length) = match self.stop {
             Stop::Total(total) => (completed.min(total), total),
             Stop::After(time) => {
@@ -432,8 +437,8 @@ impl Observer for Shown {
         };
         #[expect(clippy::cast_precision_loss, reason = "shown to a person")]
         let rate = completed as f64 / elapsed.as_secs_f64().max(0.001);
-        let what = self.what;
-        self.progress.set(position, length, || format!("{what}, {}/s", grouped(rate)));
+        let label = self.label;
+        self.progress.set(position, length, || format!("{label}, {}/s", format_thousands(rate)));
     }
 }
 
@@ -453,7 +458,7 @@ fn table(summary: &Summary) -> String {
             "measured".into(),
             format!("{} requests in {:.2} s", summary.requests, summary.seconds),
         ],
-        vec!["requests per second".into(), grouped(summary.per_second)],
+        vec!["requests per second".into(), format_thousands(summary.per_second)],
         vec![
             "latency ms p50 p90 p99 p99.9 max".into(),
             [latency.p50, latency.p90, latency.p99, latency.p99_9, latency.max].map(ms).join("  "),
@@ -493,19 +498,19 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct Cli {
         #[command(flatten)]
         bench: BenchArgs,
     }
 
-    fn plan_of(line: &str) -> anyhow::Result<Plan> {
-        let words = std::iter::once("bench").chain(line.split_whitespace());
-        Line::try_parse_from(words)?.bench.load.plan()
+    fn parse_plan(line: &str) -> anyhow::Result<Plan> {
+        let args = std::iter::once("bench").chain(line.split_whitespace());
+        Cli::try_parse_from(args)?.bench.load.plan()
     }
 
     #[test]
-    fn flags_become_a_plan() {
-        let plan = plan_of(
+    fn builds_plan_from_flags() {
+        let plan = parse_plan(
             "--endpoints http://127.0.0.1:1,127.0.0.1:2 --clients 1000 --op serializable \
              --protocol http --total 5 --key-space 7 --value-size 100 --seed 9 --rate 50",
         )
@@ -518,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_make_no_sense_are_refused() {
+    fn rejects_invalid_flags() {
         for line in [
             "--clients 0",
             "--clients 4 --conns 5",
@@ -531,7 +536,7 @@ mod tests {
             "--threads 3",
             "--rate 0",
         ] {
-            assert!(plan_of(line).is_err(), "{line}");
+            assert!(parse_plan(line).is_err(), "{line}");
         }
     }
 }

@@ -4,7 +4,7 @@
 
 mod control;
 mod drill;
-mod lab;
+mod local_cluster;
 mod render;
 mod status;
 mod wan;
@@ -75,11 +75,11 @@ pub(crate) enum CenterCommand {
 
 /// Runs a subcommand.
 pub(crate) fn run(command: CenterCommand) -> ExitCode {
-    let done = match command {
+    let result = match command {
         CenterCommand::Plan { file, json, html } => plan(&file, json, html.as_deref()),
         CenterCommand::Render { file, out, joining } => render(&file, &out, &joining),
         CenterCommand::Up { file, dir } => {
-            runtime().and_then(|runtime| runtime.block_on(lab::run(&file, &dir)))
+            runtime().and_then(|runtime| runtime.block_on(local_cluster::run(&file, &dir)))
         }
         CenterCommand::Status { dir } => {
             runtime().and_then(|runtime| runtime.block_on(status::show(&dir)))
@@ -88,11 +88,11 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))
         }
         CenterCommand::Schema => {
-            output::line(&Manifest::schema());
+            output::print_line(&Manifest::schema());
             Ok(())
         }
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");
@@ -102,7 +102,7 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
 }
 
 /// Reads a manifest; also its text.
-fn read(file: &Path) -> anyhow::Result<(Manifest, String)> {
+fn read_manifest(file: &Path) -> anyhow::Result<(Manifest, String)> {
     let context = || format!("cannot read {}", file.display());
     let bytes = fs::metadata(file).with_context(context)?.len();
     if bytes > MANIFEST_BYTES_MAX {
@@ -114,20 +114,20 @@ fn read(file: &Path) -> anyhow::Result<(Manifest, String)> {
 }
 
 fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
-    let (manifest, _) = read(file)?;
-    let plan = Plan::of(&manifest);
+    let (manifest, _) = read_manifest(file)?;
+    let plan = Plan::new(&manifest);
     if let Some(html) = html {
-        fs::write(html, plan.page(&manifest))
+        fs::write(html, plan.to_html(&manifest))
             .with_context(|| format!("cannot write {}", html.display()))?;
-        output::line(&format!("{}: open it in a browser", html.display()));
+        output::print_line(&format!("{}: open it in a browser", html.display()));
         return Ok(());
     }
     if json {
-        output::line(&serde_json::to_string_pretty(&plan)?);
+        output::print_line(&serde_json::to_string_pretty(&plan)?);
         return Ok(());
     }
-    output::line(plan.to_string().trim_end());
-    output::line(
+    output::print_line(plan.to_string().trim_end());
+    output::print_line(
         "\nA write also takes the time that the members' disks need. The loss of a center with most of the votes \
          stops all writes:\nwhat is left of the data can be read there, and a new cluster begun with it \
          (docs/three-center.md).",
@@ -136,8 +136,8 @@ fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
 }
 
 fn render(file: &Path, out: &Path, joining: &[String]) -> anyhow::Result<()> {
-    let (manifest, text) = read(file)?;
+    let (manifest, text) = read_manifest(file)?;
     render::write(&manifest, &text, out, joining)?;
-    output::line(&render::instructions(&manifest, out));
+    output::print_line(&render::instructions(&manifest, out));
     Ok(())
 }

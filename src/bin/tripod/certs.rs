@@ -13,14 +13,14 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
-use tripod::net::tls::{Authority, Facts, Subject, read_facts, revoked_serials};
+use tripod::net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials};
 
 use super::EXIT_FAILURE;
 
 /// Seconds of a day.
-const DAY_S: i64 = 24 * 3600;
+const DAY_SECS: i64 = 24 * 3600;
 /// Clocks of machines differ: certificates are valid from a little before they were made.
-const BACKDATE_S: i64 = 300;
+const BACKDATE_SECS: i64 = 300;
 /// Longest life, in days: a hundred years.
 const DAYS_MAX: i64 = 36_500;
 /// Hosts of the member that is made if none is named.
@@ -30,7 +30,8 @@ const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CertsCommand {
     /// Make certificates, and an authority if the folder has none
-    Make(MakeArgs),
+    #[command(alias = "make")]
+    Create(CreateArgs),
     /// Show subject, names and expiry of the certificates in files
     Show {
         /// PEM files
@@ -49,7 +50,7 @@ pub(crate) enum CertsCommand {
 
 /// Arguments of `certs make`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct MakeArgs {
+pub(crate) struct CreateArgs {
     /// Folder of all files
     #[arg(long, default_value = "certs")]
     dir: PathBuf,
@@ -88,17 +89,17 @@ pub(crate) struct RevokeArgs {
 
 /// Runs a subcommand.
 pub(crate) fn run(command: &CertsCommand) -> ExitCode {
-    let done = match command {
-        CertsCommand::Make(args) => make(args, now()),
+    let result = match command {
+        CertsCommand::Create(args) => create(args, now()),
         CertsCommand::Show { files } => {
             files.iter().try_fold(String::new(), |text, file| Ok(text + &describe(file, now())?))
         }
         CertsCommand::List { dir } => list(dir, now()),
         CertsCommand::Revoke(args) => revoke(args, now()),
     };
-    match done {
+    match result {
         Ok(text) => {
-            tripod::bench::output::line(text.trim_end());
+            tripod::bench::output::print_line(text.trim_end());
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -114,24 +115,24 @@ fn now() -> i64 {
 }
 
 /// What a new certificate is for.
-struct Wanted {
+struct CertRequest {
     /// Name of its files, without an ending.
     file: String,
     subject: Subject,
 }
 
 /// The certificates asked for. Names become file names, so they are checked.
-fn wanted(args: &MakeArgs, now: i64) -> anyhow::Result<Vec<Wanted>> {
+fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>> {
     let subject = |name: &str, hosts: Vec<String>, for_servers| Subject {
         common_name: name.to_owned(),
         organization: String::new(),
         hosts,
-        for_servers,
-        for_clients: true,
-        not_before: now - BACKDATE_S,
-        not_after: now + args.days * DAY_S,
+        server_auth: for_servers,
+        client_auth: true,
+        not_before: now - BACKDATE_SECS,
+        not_after: now + args.days * DAY_SECS,
     };
-    let mut wanted = Vec::new();
+    let mut requests = Vec::new();
     for member in &args.members {
         let (name, hosts) = member
             .split_once('=')
@@ -142,72 +143,72 @@ fn wanted(args: &MakeArgs, now: i64) -> anyhow::Result<Vec<Wanted>> {
             bail!("--member {member}: a member needs at least one host");
         }
         let file = format!("member-{}", file_name(name)?);
-        wanted.push(Wanted { file, subject: subject(name, hosts, true) });
+        requests.push(CertRequest { file, subject: subject(name, hosts, true) });
     }
     if args.members.is_empty() && args.clients.is_empty() {
         let hosts = LOCAL_HOSTS.map(str::to_owned).to_vec();
         let file = "member-local".to_owned();
-        wanted.push(Wanted { file, subject: subject("local", hosts, true) });
+        requests.push(CertRequest { file, subject: subject("local", hosts, true) });
     }
     for user in &args.clients {
         let file = format!("client-{}", file_name(user)?);
-        wanted.push(Wanted { file, subject: subject(user, Vec::new(), false) });
+        requests.push(CertRequest { file, subject: subject(user, Vec::new(), false) });
     }
-    Ok(wanted)
+    Ok(requests)
 }
 
 fn file_name(name: &str) -> anyhow::Result<&str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
-    if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
+    if name.is_empty() || name.starts_with('.') || !name.chars().all(is_allowed) {
         bail!("{name:?} is no name: use letters, digits, '-', '_', '.' and '@'");
     }
     Ok(name)
 }
 
-fn pair(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+fn cert_and_key_paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")))
 }
 
 /// Makes the certificates; what was made, for people.
-fn make(args: &MakeArgs, now: i64) -> anyhow::Result<String> {
-    let wanted = wanted(args, now)?;
+fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
+    let requests = cert_requests(args, now)?;
     // Before anything is written, so that a refusal leaves nothing half done.
-    for Wanted { file, .. } in &wanted {
-        let (cert, key) = pair(&args.dir, file);
-        if let Some(taken) = [cert, key].iter().find(|path| path.exists()) {
-            bail!("{} exists; remove it or choose another --dir", taken.display());
+    for CertRequest { file, .. } in &requests {
+        let (cert, key) = cert_and_key_paths(&args.dir, file);
+        if let Some(existing) = [cert, key].iter().find(|path| path.exists()) {
+            bail!("{} exists; remove it or choose another --dir", existing.display());
         }
     }
     fs::create_dir_all(&args.dir)
         .with_context(|| format!("cannot create {}", args.dir.display()))?;
-    let (ca, ca_key) = pair(&args.dir, "ca");
-    let authority = if ca.exists() {
-        Authority::read(&ca, &ca_key)?
+    let (ca, ca_key) = cert_and_key_paths(&args.dir, "ca");
+    let issuer = if ca.exists() {
+        CertificateAuthority::read(&ca, &ca_key)?
     } else {
-        let authority = Authority::new(&Subject {
+        let issuer = CertificateAuthority::new(&Subject {
             common_name: "Tripod certificate authority".to_owned(),
-            not_before: now - BACKDATE_S,
-            not_after: now + args.ca_days * DAY_S,
+            not_before: now - BACKDATE_SECS,
+            not_after: now + args.ca_days * DAY_SECS,
             ..Subject::default()
         })?;
-        authority.files().write(&ca, &ca_key)?;
-        authority
+        issuer.key_pair().write(&ca, &ca_key)?;
+        issuer
     };
     let mut text = describe(&ca, now)?;
-    for Wanted { file, subject } in &wanted {
-        let (cert, key) = pair(&args.dir, file);
-        authority.issue(subject)?.write(&cert, &key)?;
+    for CertRequest { file, subject } in &requests {
+        let (cert, key) = cert_and_key_paths(&args.dir, file);
+        issuer.issue(subject)?.write(&cert, &key)?;
         text += &describe(&cert, now)?;
     }
-    if let Some(Wanted { file, .. }) = wanted.first() {
-        let (cert, key) = pair(&args.dir, file);
+    if let Some(CertRequest { file, .. }) = requests.first() {
+        let (cert, key) = cert_and_key_paths(&args.dir, file);
         let (cert, key, ca) = (cert.display(), key.display(), ca.display());
         text += &if file.starts_with("client-") {
-            format!("\nAs a client: --cert {cert} --key {key} --cacert {ca}\n")
+            format!("\nClient flags: --cert {cert} --key {key} --cacert {ca}\n")
         } else {
             format!(
-                "\nAs a member: --cert-file {cert} --key-file {key} --trusted-ca-file {ca} \
-                 --client-cert-auth, and the same with --peer- in front\n"
+                "\nMember flags: --cert-file {cert} --key-file {key} --trusted-ca-file {ca} \
+                 --client-cert-auth, and their --peer-* equivalents\n"
             )
         };
     }
@@ -217,28 +218,28 @@ fn make(args: &MakeArgs, now: i64) -> anyhow::Result<String> {
 
 /// Writes a CRL with the serial numbers of the files' certificates.
 fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
-    let (ca, ca_key) = pair(&args.dir, "ca");
-    let authority = Authority::read(&ca, &ca_key)?;
+    let (ca, ca_key) = cert_and_key_paths(&args.dir, "ca");
+    let issuer = CertificateAuthority::read(&ca, &ca_key)?;
     let out = args.out.clone().unwrap_or_else(|| args.dir.join("crl.pem"));
     let mut serials = if out.exists() { revoked_serials(&out)? } else { BTreeSet::new() };
     for file in &args.files {
-        serials.extend(read_facts(file)?.iter().map(|facts| without_zeros(&facts.serial)));
+        serials.extend(read_cert_info(file)?.iter().map(|info| trim_leading_zeros(&info.serial)));
     }
     let serials: Vec<String> = serials.into_iter().collect();
-    let list = authority.revoke(&serials, now, now + args.days * DAY_S)?;
-    let temporary = out.with_extension("tmp");
-    fs::write(&temporary, list)
-        .and_then(|()| fs::rename(&temporary, &out))
+    let crl = issuer.revoke(&serials, now, now + args.days * DAY_SECS)?;
+    let temp_path = out.with_extension("tmp");
+    fs::write(&temp_path, crl)
+        .and_then(|()| fs::rename(&temp_path, &out))
         .with_context(|| format!("cannot write {}", out.display()))?;
     let serials = serials.join(" ");
     Ok(format!(
-        "{0}: revokes {serials}\nGive it to the members: --client-crl-file {0}",
+        "{0}: revokes {serials}\nPass it to each member with --client-crl-file {0}",
         out.display()
     ))
 }
 
 /// A serial number in hexadecimal without the zeros that only keep it positive.
-fn without_zeros(serial: &str) -> String {
+fn trim_leading_zeros(serial: &str) -> String {
     let mut serial = serial;
     while let Some(rest) = serial.strip_prefix("00").filter(|rest| !rest.is_empty()) {
         serial = rest;
@@ -251,7 +252,7 @@ fn list(dir: &Path, now: i64) -> anyhow::Result<String> {
     let mut files = entries
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<std::io::Result<Vec<_>>>()?;
-    files.retain(|path| path.extension().is_some_and(|one| one == "pem" || one == "crt"));
+    files.retain(|path| path.extension().is_some_and(|ext| ext == "pem" || ext == "crt"));
     files.sort();
     // Files of keys and lists hold no certificate and are passed over.
     let texts: Vec<String> = files.iter().filter_map(|path| describe(path, now).ok()).collect();
@@ -263,38 +264,40 @@ fn list(dir: &Path, now: i64) -> anyhow::Result<String> {
 
 /// Lines about the certificates of one file.
 fn describe(path: &Path, now: i64) -> anyhow::Result<String> {
-    let lines = read_facts(path)?;
-    Ok(lines.iter().map(|facts| format!("{}: {}\n", path.display(), line(facts, now))).collect())
+    let certs = read_cert_info(path)?;
+    Ok(certs
+        .iter()
+        .map(|info| format!("{}: {}\n", path.display(), format_cert(info, now)))
+        .collect())
 }
 
-fn line(facts: &Facts, now: i64) -> String {
-    let ips = facts.ips.iter().map(ToString::to_string);
-    let names: Vec<String> = facts.dns.iter().cloned().chain(ips).collect();
+fn format_cert(info: &CertInfo, now: i64) -> String {
+    let ips = info.ips.iter().map(ToString::to_string);
+    let names: Vec<String> = info.dns.iter().cloned().chain(ips).collect();
     let names = if names.is_empty() { String::new() } else { format!(", for {}", names.join(" ")) };
-    let uses =
-        [(facts.is_ca, "authority"), (facts.for_servers, "server"), (facts.for_clients, "client")];
-    let uses: Vec<&str> = uses.iter().filter(|(has, _)| *has).map(|(_, name)| *name).collect();
+    let usages = [(info.is_ca, "CA"), (info.server_auth, "server"), (info.client_auth, "client")];
+    let usages: Vec<&str> = usages.iter().filter(|(has, _)| *has).map(|(_, name)| *name).collect();
     format!(
         "{} ({}{names}), serial {}, {}",
-        facts.subject,
-        uses.join(", "),
-        facts.serial,
-        expiry(facts, now)
+        info.subject,
+        usages.join(", "),
+        info.serial,
+        expiry(info, now)
     )
 }
 
-fn expiry(facts: &Facts, now: i64) -> String {
+fn expiry(info: &CertInfo, now: i64) -> String {
     let date = |seconds| {
         OffsetDateTime::from_unix_timestamp(seconds)
             .map_or_else(|_| "?".to_owned(), |time| time.date().to_string())
     };
-    let days = (facts.not_after - now) / DAY_S;
-    if now < facts.not_before {
-        format!("not valid before {}", date(facts.not_before))
-    } else if now > facts.not_after {
-        format!("EXPIRED {}", date(facts.not_after))
+    let days = (info.not_after - now) / DAY_SECS;
+    if now < info.not_before {
+        format!("not valid before {}", date(info.not_before))
+    } else if now > info.not_after {
+        format!("EXPIRED {}", date(info.not_after))
     } else {
-        format!("expires {} (in {days} days)", date(facts.not_after))
+        format!("expires {} (in {days} days)", date(info.not_after))
     }
 }
 
@@ -304,9 +307,9 @@ mod tests {
 
     use super::*;
 
-    fn args(dir: &Path, members: &[&str], clients: &[&str]) -> MakeArgs {
+    fn args(dir: &Path, members: &[&str], clients: &[&str]) -> CreateArgs {
         let strings = |list: &[&str]| list.iter().map(|&text| text.to_owned()).collect();
-        MakeArgs {
+        CreateArgs {
             dir: dir.to_owned(),
             members: strings(members),
             clients: strings(clients),
@@ -316,15 +319,15 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_gets_an_authority_members_and_users() {
+    fn creates_ca_member_and_client_certificates() {
         let dir = tempfile::tempdir().unwrap();
         let now = now();
-        let text = make(&args(dir.path(), &["m1=10.0.0.1,m1.example"], &["root"]), now).unwrap();
-        assert!(text.contains("authority") && text.contains("in 20 days"), "{text}");
+        let text = create(&args(dir.path(), &["m1=10.0.0.1,m1.example"], &["root"]), now).unwrap();
+        assert!(text.contains("(CA") && text.contains("in 20 days"), "{text}");
         assert!(text.contains("m1.example 10.0.0.1") && text.contains("in 10 days"), "{text}");
-        let user = read_facts(&dir.path().join("client-root.pem")).unwrap().remove(0);
+        let user = read_cert_info(&dir.path().join("client-root.pem")).unwrap().remove(0);
         assert_eq!(user.common_name.as_deref(), Some("root"));
-        assert!(user.for_clients && !user.for_servers);
+        assert!(user.client_auth && !user.server_auth);
         for entry in fs::read_dir(dir.path()).unwrap() {
             let path = entry.unwrap().path();
             if path.to_string_lossy().ends_with("-key.pem") {
@@ -332,29 +335,29 @@ mod tests {
             }
         }
         assert_eq!(list(dir.path(), now).unwrap().lines().count(), 3);
-        assert!(list(dir.path(), now + 11 * DAY_S).unwrap().contains("EXPIRED"));
+        assert!(list(dir.path(), now + 11 * DAY_SECS).unwrap().contains("EXPIRED"));
     }
 
     #[test]
-    fn nothing_is_overwritten_and_the_authority_signs_on() {
+    fn reuses_ca_and_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
-        make(&args(dir.path(), &[], &["a"]), now()).unwrap();
+        create(&args(dir.path(), &[], &["a"]), now()).unwrap();
         let ca = fs::read(dir.path().join("ca.pem")).unwrap();
-        let error = make(&args(dir.path(), &[], &["b", "a"]), now()).unwrap_err();
+        let error = create(&args(dir.path(), &[], &["b", "a"]), now()).unwrap_err();
         assert!(error.to_string().contains("exists"), "{error}");
         assert!(!dir.path().join("client-b.pem").exists(), "nothing was begun");
-        make(&args(dir.path(), &[], &["b"]), now()).unwrap();
+        create(&args(dir.path(), &[], &["b"]), now()).unwrap();
         assert_eq!(fs::read(dir.path().join("ca.pem")).unwrap(), ca);
     }
 
     #[test]
-    fn what_is_revoked_stays_revoked() {
+    fn revoke_keeps_existing_entries() {
         let dir = tempfile::tempdir().unwrap();
-        make(&args(dir.path(), &[], &["a", "b"]), now()).unwrap();
+        create(&args(dir.path(), &[], &["a", "b"]), now()).unwrap();
         let mut revoked = BTreeSet::new();
         for user in ["a", "b"] {
             let file = dir.path().join(format!("client-{user}.pem"));
-            revoked.insert(without_zeros(&read_facts(&file).unwrap()[0].serial));
+            revoked.insert(trim_leading_zeros(&read_cert_info(&file).unwrap()[0].serial));
             let args =
                 RevokeArgs { dir: dir.path().to_owned(), out: None, days: 9, files: vec![file] };
             revoke(&args, now()).unwrap();
@@ -364,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_leave_the_folder_are_refused() {
+    fn rejects_invalid_names() {
         let dir = tempfile::tempdir().unwrap();
         for (members, clients) in [
             (&[][..], &["../x"][..]),
@@ -374,7 +377,7 @@ mod tests {
             (&["/=a"], &[]),
         ] {
             assert!(
-                make(&args(dir.path(), members, clients), now()).is_err(),
+                create(&args(dir.path(), members, clients), now()).is_err(),
                 "{members:?} {clients:?}"
             );
         }

@@ -35,7 +35,7 @@ use self::{
     args::{Command, Ctl, Format, SnapshotCommand},
     client::Client,
     exit::{BAD_FEATURE, Exit, FAILED},
-    print::{Answer, Style},
+    print::{Output, Style},
 };
 use super::{runtime, version};
 
@@ -47,8 +47,8 @@ struct Session {
 
 impl Session {
     /// Prints an answer.
-    fn show(&self, answer: &Answer<'_>) -> Result<(), Exit> {
-        write(&self.style.print(answer)?)
+    fn print(&self, response: &Output<'_>) -> Result<(), Exit> {
+        write(&self.style.print(response)?)
     }
 }
 
@@ -59,9 +59,9 @@ fn write(bytes: &[u8]) -> Result<(), Exit> {
 }
 
 /// Runs a command. `program` is how help calls it, `args` are the arguments behind it.
-pub(super) fn run(program: &'static str, args: &[OsString]) -> ExitCode {
-    let separator_last = args.last().is_some_and(|arg| arg == "--");
-    let ctl = match args::parse(program, args, std::env::vars_os()) {
+pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
+    let trailing_separator = args.last().is_some_and(|arg| arg == "--");
+    let ctl = match args::parse(bin_name, args, std::env::vars_os()) {
         Ok(ctl) => ctl,
         // A command without its subcommand is a question.
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -74,14 +74,14 @@ pub(super) fn run(program: &'static str, args: &[OsString]) -> ExitCode {
         }
     };
     if let Command::Completion { shell } = ctl.command {
-        return write(&completion(program, shell))
+        return write(&completion(bin_name, shell))
             .map_or(ExitCode::from(FAILED), |()| ExitCode::SUCCESS);
     }
-    let done = match runtime() {
-        Ok(runtime) => runtime.block_on(dispatch(ctl, separator_last)),
+    let result = match runtime() {
+        Ok(runtime) => runtime.block_on(dispatch(ctl, trailing_separator)),
         Err(error) => Err(Exit::new(FAILED, error.to_string())),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if !message.is_empty() {
@@ -93,12 +93,12 @@ pub(super) fn run(program: &'static str, args: &[OsString]) -> ExitCode {
 }
 
 /// A script that completes `program`, which may be a command of another one.
-fn completion(program: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
-    let mut command = match program.split_once(' ') {
+fn completion(bin_name: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
+    let mut command = match bin_name.split_once(' ') {
         Some((outer, inner)) => {
-            clap::Command::new(outer).subcommand(args::command(inner).bin_name(program))
+            clap::Command::new(outer).subcommand(args::command(inner).bin_name(bin_name))
         }
-        None => args::command(program),
+        None => args::command(bin_name),
     };
     let name = command.get_name().to_owned();
     let mut script = Vec::new();
@@ -106,7 +106,7 @@ fn completion(program: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
     script
 }
 
-async fn dispatch(ctl: Ctl, separator_last: bool) -> Result<(), Exit> {
+async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
     let Ctl { mut global, command } = ctl;
     if matches!(command, Command::Version) {
         let text = format!("etcdctl version: {}\nAPI version: 3.6\n", version::ETCD_VERSION);
@@ -116,12 +116,12 @@ async fn dispatch(ctl: Ctl, separator_last: bool) -> Result<(), Exit> {
         .map_err(|_| Exit::new(BAD_FEATURE, "unsupported output format"))?;
     let style = Style { format, hex: global.hex, value_only: false };
     if let Command::Snapshot(command) = &command
-        && let Some(done) = snapshot::run_offline(style, command)
+        && let Some(result) = snapshot::run_offline(style, command)
     {
-        return done;
+        return result;
     }
-    global.tidy_endpoints();
-    global.ask_password()?;
+    global.normalize_endpoints();
+    global.prompt_for_password()?;
     Box::pin(discover::endpoints(&mut global)).await?;
     let session = Session { client: Client::new(&global)?, style };
     match command {
@@ -129,10 +129,10 @@ async fn dispatch(ctl: Ctl, separator_last: bool) -> Result<(), Exit> {
         Command::Get(args) => kv::get(&session, args).await,
         Command::Del(args) => kv::del(&session, args).await,
         Command::Txn(args) => txn::run(&session, args).await,
-        Command::Watch(args) => watch::run(&session, args, separator_last).await,
+        Command::Watch(args) => watch::run(&session, args, trailing_separator).await,
         Command::Lease(command) => lease::run(&session, command).await,
         Command::Member(command) => member::run(&session, command).await,
-        Command::Auth(command) => auth::switch(&session, command).await,
+        Command::Auth(command) => auth::run(&session, command).await,
         Command::User(command) => auth::user(&session, command).await,
         Command::Role(command) => auth::role(&session, command).await,
         Command::Endpoint(args) => endpoint::run(&session, &global, args).await,
@@ -158,12 +158,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shell_has_a_script_that_knows_the_commands() {
+    fn generates_completions_for_all_shells() {
         for shell in clap_complete::Shell::value_variants() {
-            for program in ["tripod ctl", "etcdctl"] {
-                let script = String::from_utf8(completion(program, *shell)).unwrap();
-                for word in [program.split(' ').next().unwrap(), "keep-alive", "write-out"] {
-                    assert!(script.contains(word), "{program}, {shell}: {word}");
+            for bin_name in ["tripod ctl", "etcdctl"] {
+                let script = String::from_utf8(completion(bin_name, *shell)).unwrap();
+                for word in [bin_name.split(' ').next().unwrap(), "keep-alive", "write-out"] {
+                    assert!(script.contains(word), "{bin_name}, {shell}: {word}");
                 }
             }
         }

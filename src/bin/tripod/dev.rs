@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use tripod::{
     config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
-    server::{Member, kubeconfig_of},
+    server::{Member, kubeconfig_path},
 };
 
 use super::{EXIT_FAILURE, EXIT_USAGE, logging, runtime, signals::StopSignals};
@@ -22,11 +22,11 @@ use super::{EXIT_FAILURE, EXIT_USAGE, logging, runtime, signals::StopSignals};
 const MEMBERS: u16 = 3;
 /// Distance of one member's ports from the next one's: 2379, 22379, 32379 are etcd's customary
 /// ports for a local cluster.
-const PORT_STEPS: [u16; MEMBERS as usize] = [0, 20_000, 30_000];
+const PORT_OFFSETS: [u16; MEMBERS as usize] = [0, 20_000, 30_000];
 /// Client port of the first member; its peer port is the next one.
 const DEFAULT_BASE_PORT: u16 = 2379;
 /// Largest base port whose last member's peer port still exists.
-const BASE_PORT_MAX: u16 = u16::MAX - PORT_STEPS[2] - 1;
+const BASE_PORT_MAX: u16 = u16::MAX - PORT_OFFSETS[2] - 1;
 /// What to try where a port is taken. Of all its members the ports lie below those that systems hand out
 /// to outgoing connections.
 const SUGGESTED_BASE_PORTS: [u16; 2] = [2479, 2579];
@@ -37,7 +37,7 @@ const KUBECONFIG: &str = "kubeconfig";
 /// Says with which ports the data was made: the members know each other by them.
 const PORT_FILE: &str = "base-port";
 /// A start that takes longer says where to look.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SLOW_START_THRESHOLD: Duration = Duration::from_secs(10);
 /// Log files of the members go beside their data.
 const LOG_FILE: &str = "tripod.log";
 
@@ -60,7 +60,7 @@ pub(crate) struct DevArgs {
 pub(crate) fn run(args: DevArgs) -> ExitCode {
     match runtime().and_then(|runtime| runtime.block_on(serve(&args))) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<PortTaken>() => {
+        Err(error) if error.is::<PortInUse>() => {
             eprintln!("{error}");
             ExitCode::from(EXIT_USAGE)
         }
@@ -77,7 +77,7 @@ pub(crate) fn run(args: DevArgs) -> ExitCode {
     "port {port} on 127.0.0.1 is taken ({reason}): is another cluster or etcd running? \
      Choose other ports, which takes a cluster of its own: --base-port {suggestion} --data-dir tripod-{suggestion}"
 )]
-struct PortTaken {
+struct PortInUse {
     port: u16,
     reason: std::io::Error,
     suggestion: u16,
@@ -85,7 +85,7 @@ struct PortTaken {
 
 async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
-    check_data(args)?;
+    check_saved_port(args)?;
     check_ports(args.base_port)?;
     std::fs::create_dir_all(&args.data_dir)
         .and_then(|()| std::fs::write(args.data_dir.join(PORT_FILE), args.base_port.to_string()))
@@ -100,7 +100,7 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     let starting = configs(args)?.into_iter().map(Member::start);
     let starting = futures::future::try_join_all(starting);
     let hint = async {
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(SLOW_START_THRESHOLD).await;
         if !args.verbose {
             let log = args.data_dir.join(LOG_FILE);
             eprintln!("still starting; {} says what it waits for", log.display());
@@ -117,18 +117,18 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     if kubernetes {
         let first =
             running.iter().position(|member| member.kubernetes_addr().is_some()).unwrap_or(0);
-        let own = kubeconfig_of(&args.data_dir.join(format!("tripod{}", first + 1)));
-        let own = own.strip_prefix(&args.data_dir).unwrap_or(&own);
-        lead_to(&kubeconfig, own)
+        let target = kubeconfig_path(&args.data_dir.join(format!("tripod{}", first + 1)));
+        let target = target.strip_prefix(&args.data_dir).unwrap_or(&target);
+        ensure_symlink(&kubeconfig, target)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     }
-    say(&banner(args, kubernetes.then_some(&kubeconfig)));
+    print(&banner(args, kubernetes.then_some(&kubeconfig)));
     let failures = running.iter().map(|member| Box::pin(member.failed()));
     let failed = tokio::select! {
         _ = signals.wait() => None,
         (error, ..) = futures::future::select_all(failures) => Some(anyhow::Error::msg(error)),
     };
-    say("stopping\n");
+    print("stopping\n");
     let all = futures::future::join_all(running.into_iter().map(Member::shutdown));
     signals.abortable(async { drop(all.await) }).await;
     match failed {
@@ -138,8 +138,8 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
 }
 
 /// Makes `path` a link to `target`, so that what its user changes stays.
-fn lead_to(path: &Path, target: &Path) -> std::io::Result<()> {
-    if std::fs::read_link(path).is_ok_and(|known| known == target) {
+fn ensure_symlink(path: &Path, target: &Path) -> std::io::Result<()> {
+    if std::fs::read_link(path).is_ok_and(|existing| existing == target) {
         return Ok(());
     }
     if path.symlink_metadata().is_ok() {
@@ -149,34 +149,34 @@ fn lead_to(path: &Path, target: &Path) -> std::io::Result<()> {
 }
 
 /// The members' data goes with their ports.
-fn check_data(args: &DevArgs) -> anyhow::Result<()> {
-    let Ok(made_with) = std::fs::read_to_string(args.data_dir.join(PORT_FILE)) else {
+fn check_saved_port(args: &DevArgs) -> anyhow::Result<()> {
+    let Ok(saved_port) = std::fs::read_to_string(args.data_dir.join(PORT_FILE)) else {
         return Ok(());
     };
-    let (made_with, dir) = (made_with.trim(), args.data_dir.display());
-    if made_with != args.base_port.to_string() {
+    let (saved_port, dir) = (saved_port.trim(), args.data_dir.display());
+    if saved_port != args.base_port.to_string() {
         bail!(
-            "the cluster in {dir} was made with --base-port {made_with}: start it with that, or another one with \
+            "the cluster in {dir} was made with --base-port {saved_port}: start it with that, or another one with \
              --data-dir"
         );
     }
     Ok(())
 }
 
-fn say(text: &str) {
+fn print(text: &str) {
     // Without a reader there is nobody to tell.
     let mut out = std::io::stdout();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 /// Finds a taken port before any member starts, to name it together with the way out.
-fn check_ports(base_port: u16) -> Result<(), PortTaken> {
-    for step in PORT_STEPS {
-        for port in [base_port + step, base_port + step + 1] {
+fn check_ports(base_port: u16) -> Result<(), PortInUse> {
+    for offset in PORT_OFFSETS {
+        for port in [base_port + offset, base_port + offset + 1] {
             if let Err(reason) = TcpListener::bind(("127.0.0.1", port)) {
                 let [first, second] = SUGGESTED_BASE_PORTS;
                 let suggestion = if base_port == first { second } else { first };
-                return Err(PortTaken { port, reason, suggestion });
+                return Err(PortInUse { port, reason, suggestion });
             }
         }
     }
@@ -185,37 +185,37 @@ fn check_ports(base_port: u16) -> Result<(), PortTaken> {
 
 /// The port of a member's Kubernetes API, from the one that it has by default.
 fn kubernetes_port(base_port: u16, default: u16) -> u16 {
-    let moved = i32::from(default) + i32::from(base_port) - i32::from(DEFAULT_BASE_PORT);
+    let shifted = i32::from(default) + i32::from(base_port) - i32::from(DEFAULT_BASE_PORT);
     // Beyond the last port there is none, and the store serves without it.
-    u16::try_from(moved).unwrap_or(u16::MAX)
+    u16::try_from(shifted).unwrap_or(u16::MAX)
 }
 
-fn client_url(args: &DevArgs, step: u16) -> String {
-    format!("http://127.0.0.1:{}", args.base_port + step)
+fn client_url(args: &DevArgs, offset: u16) -> String {
+    format!("http://127.0.0.1:{}", args.base_port + offset)
 }
 
 /// The members' configurations: `tripod1` to `tripod3`.
 fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
-    let peer_url = |step: u16| format!("http://127.0.0.1:{}", args.base_port + step + 1);
-    let members = || (1..).zip(PORT_STEPS);
+    let peer_url = |offset: u16| format!("http://127.0.0.1:{}", args.base_port + offset + 1);
+    let members = || (1..).zip(PORT_OFFSETS);
     let cluster: Vec<String> =
-        members().map(|(n, step)| format!("tripod{n}={}", peer_url(step))).collect();
+        members().map(|(n, offset)| format!("tripod{n}={}", peer_url(offset))).collect();
     let cluster = cluster.join(",").parse()?;
     members()
         .zip(KUBERNETES_PORTS)
-        .map(|((n, step), kubernetes)| {
+        .map(|((n, offset), kubernetes)| {
             let mut config = Config {
                 name: format!("tripod{n}"),
                 data_dir: args.data_dir.join(format!("tripod{n}")),
-                listen_client_urls: client_url(args, step).parse()?,
-                advertise_client_urls: client_url(args, step).parse()?,
-                listen_peer_urls: peer_url(step).parse()?,
-                initial_advertise_peer_urls: peer_url(step).parse()?,
+                listen_client_urls: client_url(args, offset).parse()?,
+                advertise_client_urls: client_url(args, offset).parse()?,
+                listen_peer_urls: peer_url(offset).parse()?,
+                initial_advertise_peer_urls: peer_url(offset).parse()?,
                 initial_cluster: std::clone::Clone::clone(&cluster),
                 initial_cluster_token: "tripod-dev".to_owned(),
                 orchestrator: Orchestrator {
                     listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, kubernetes)),
-                    is_demonstration: true,
+                    is_demo: true,
                     ..Orchestrator::default()
                 },
                 ..Config::default()
@@ -229,14 +229,14 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
 
 /// What to know and paste.
 fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
-    let urls: Vec<String> = PORT_STEPS.iter().map(|step| client_url(args, *step)).collect();
+    let urls: Vec<String> = PORT_OFFSETS.iter().map(|offset| client_url(args, *offset)).collect();
     let (first, all) = (&urls[0], urls.join(","));
     let data = args.data_dir.display();
     let list = urls.join("\n  ");
     // Zm9v is foo, YmFy is bar: keys and values are base64 in etcd's JSON.
     let kubernetes = match kubeconfig {
         Some(path) => format!(
-            "Kubernetes' API, with simulated nodes ('tripod node' adds this machine as a real one):\n  \
+            "Kubernetes API with simulated nodes (run 'tripod node' to add this machine):\n  \
              export KUBECONFIG={}\n  kubectl get nodes\n  \
              kubectl create deployment web --image=nginx --replicas=3\n\n",
             std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display()
@@ -248,7 +248,7 @@ fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
         "Three members are ready, data in {data}:\n  {list}\n\nTry:\n  \
          curl {first}/v3/kv/put -d '{{\"key\":\"Zm9v\",\"value\":\"YmFy\"}}'\n  \
          curl {first}/v3/kv/range -d '{{\"key\":\"Zm9v\"}}'\n  \
-         etcdctl --endpoints={all} get foo\n\n{kubernetes}Ctrl-C stops them; the data stays.\n"
+         etcdctl --endpoints={all} get foo\n\n{kubernetes}Press Ctrl-C to stop. Data is kept.\n"
     )
 }
 
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_three_members_know_each_other_and_are_valid() {
+    fn builds_valid_three_member_config() {
         let configs = configs(&args(2379)).unwrap();
         let clients: Vec<String> =
             configs.iter().map(|config| config.listen_client_urls.to_string()).collect();
@@ -279,23 +279,23 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named_with_the_way_out() {
+    fn port_conflict_error_suggests_base_port() {
         let holder = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = holder.local_addr().unwrap().port();
         // A base port whose later ports would pass the end has no cluster to check.
         let Some(base_port) = [0, 20_000, 30_000]
             .into_iter()
-            .filter_map(|step| port.checked_sub(step))
+            .filter_map(|offset| port.checked_sub(offset))
             .find(|base| (1..=BASE_PORT_MAX).contains(base))
         else {
             return;
         };
         let error = check_ports(base_port).unwrap_err().to_string();
-        assert!(error.contains("is taken") && error.contains("--base-port"), "{error}");
+        assert!(error.contains("is in use") && error.contains("--base-port"), "{error}");
     }
 
     #[test]
-    fn the_banner_has_all_endpoints_and_lines_to_paste() {
+    fn banner_lists_endpoints_and_examples() {
         let text = banner(&args(2379), Some(Path::new("data/kubeconfig")));
         for part in [
             "http://127.0.0.1:32379",

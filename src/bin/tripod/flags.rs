@@ -40,13 +40,13 @@ enum Kind {
 
 /// What happens to a flag.
 #[derive(Clone, Copy, Debug)]
-enum Treatment {
+enum Action {
     /// Goes to this key of the configuration; a dot separates a nested key.
     Set(&'static str),
     /// Has no meaning here; said once in the log.
-    Noted(&'static str),
+    Ignored(&'static str),
     /// Stops the start, unless the value is one of `harmless`.
-    Refused { harmless: &'static [&'static str], why: &'static str },
+    Unsupported { allowed: &'static [&'static str], reason: &'static str },
 }
 
 /// One row of the table.
@@ -58,7 +58,7 @@ struct Flag {
     /// Default as the help text shows it.
     default: &'static str,
     help: &'static str,
-    treatment: Treatment,
+    action: Action,
 }
 
 /// A remark for the log, once logging is set up.
@@ -76,26 +76,26 @@ pub(crate) enum FlagError {
     NeedsArgument(String),
     #[error("invalid boolean value {value:?} for -{name}: parse error")]
     Bool { name: String, value: String },
-    #[error("invalid value {value:?} for {origin}: {why}")]
-    Value { value: String, origin: String, why: String },
+    #[error("invalid value {value:?} for {origin}: {reason}")]
+    Value { value: String, origin: String, reason: String },
     #[error("'{0}' is not a valid flag")]
     Positional(String),
-    #[error("{first} and {second} are the same setting; give one of them")]
-    Contradiction { first: String, second: String },
+    #[error("{first} and {second} are the same setting; specify only one")]
+    Conflict { first: String, second: String },
     #[error(
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
     )]
     Bootstrap,
-    #[error("{origin} is refused: {why}")]
-    Refused { origin: String, why: String },
+    #[error("{origin} is not supported: {reason}")]
+    Unsupported { origin: String, reason: String },
     #[error("cannot read the configuration file {path}")]
     ReadFile {
         path: String,
         #[source]
         source: std::io::Error,
     },
-    #[error("{path} is no configuration: {why}")]
-    File { path: String, why: String },
+    #[error("{path} is no configuration: {reason}")]
+    File { path: String, reason: String },
     #[error("unknown setting {key:?} in {path}{hint}")]
     UnknownKey { key: String, path: String, hint: Hint },
     #[error(transparent)]
@@ -131,13 +131,13 @@ const HINT_DISTANCE_MAX: usize = 3;
 ///
 /// # Errors
 /// [`FlagError`].
-pub(crate) fn parse_on(
+pub(crate) fn parse_with_host(
     args: &[String],
     env: impl IntoIterator<Item = (String, String)>,
     host: impl FnOnce() -> Option<IpAddr>,
 ) -> Result<Parsed, FlagError> {
     let mut notices = Vec::new();
-    let (line, file) = match scan(args)? {
+    let (cli_settings, file) = match scan(args)? {
         Scanned::Help => return Ok(Parsed::Help),
         Scanned::Version => return Ok(Parsed::Version),
         Scanned::Settings { settings, config_file } => (settings, config_file),
@@ -149,15 +149,15 @@ pub(crate) fn parse_on(
     let env_file =
         env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path.clone());
     let layer = if let Some(path) = file.or(env_file) {
-        if !line.is_empty() {
+        if !cli_settings.is_empty() {
             notices.push(Notice(format!(
                 "command line flags and environment variables are ignored: {path} is the configuration"
             )));
         }
         file::read(&path, &mut notices)?
     } else {
-        let settings = with_environment(line, env, &mut notices)?;
-        let mut layer = layer_of(&settings, &mut notices)?;
+        let settings = with_environment(cli_settings, env, &mut notices)?;
+        let mut layer = build_layer(&settings, &mut notices)?;
         // etcd's rule: whoever chooses where to listen must say what to advertise.
         let has = |key| settings.iter().any(|s| s.flag.key() == Some(key));
         if has("listen-client-urls") && !has("advertise-client-urls") {
@@ -166,7 +166,7 @@ pub(crate) fn parse_on(
         layer
     };
     let mut config: Config = serde_json::from_value(Value::Object(layer)).map_err(|error| {
-        FlagError::File { path: "the configuration".to_owned(), why: error.to_string() }
+        FlagError::File { path: "the configuration".to_owned(), reason: error.to_string() }
     })?;
     config.advertise_host(host);
     config.complete();
@@ -190,8 +190,8 @@ struct Setting {
 impl Flag {
     /// Key of the configuration it sets.
     fn key(&self) -> Option<&'static str> {
-        match self.treatment {
-            Treatment::Set(key) => Some(key),
+        match self.action {
+            Action::Set(key) => Some(key),
             _ => None,
         }
     }
@@ -204,22 +204,22 @@ fn all_flags() -> impl Iterator<Item = &'static Flag> {
 /// The row and spelling of a flag name.
 fn find(name: &str) -> Option<(&'static Flag, &'static str)> {
     all_flags().find_map(|flag| {
-        let spelling = flag.names.iter().find(|known| **known == name)?;
-        Some((flag, *spelling))
+        let alias = flag.names.iter().find(|candidate| **candidate == name)?;
+        Some((flag, *alias))
     })
 }
 
 fn hint(name: &str) -> Hint {
-    let close = all_flags()
+    let closest = all_flags()
         .flat_map(|flag| flag.names)
-        .map(|known| (distance(name, known), *known))
+        .map(|candidate| (edit_distance(name, candidate), *candidate))
         .filter(|(distance, _)| *distance <= HINT_DISTANCE_MAX.min(name.len() / 2))
         .min();
-    Hint(close.map(|(_, known)| known))
+    Hint(closest.map(|(_, candidate)| candidate))
 }
 
 /// Edit distance, for names of a few dozen bytes.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
         let mut diagonal = row[0];
@@ -299,7 +299,7 @@ fn take_value<'a>(
 
 /// Puts variables before the command line's settings; the command line wins.
 fn with_environment(
-    line: Vec<Setting>,
+    cli_settings: Vec<Setting>,
     env: Vec<(String, String)>,
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<Setting>, FlagError> {
@@ -313,7 +313,7 @@ fn with_environment(
             notices.push(Notice(format!("unrecognized environment variable {variable}")));
             continue;
         };
-        if line.iter().any(|given| std::ptr::eq(given.flag, flag)) {
+        if cli_settings.iter().any(|setting| std::ptr::eq(setting.flag, flag)) {
             notices.push(Notice(format!(
                 "environment variable {variable} is shadowed by the command line flag --{name}"
             )));
@@ -321,44 +321,47 @@ fn with_environment(
         }
         settings.push(Setting { flag, name, value, origin: variable });
     }
-    settings.extend(line);
+    settings.extend(cli_settings);
     Ok(settings)
 }
 
 /// The layer that settings make. Later ones win over earlier ones of the same spelling.
-fn layer_of(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
-    check_spellings(settings.iter().map(|given| (given.name, given.value.as_str())))?;
+fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
+    check_alias_conflicts(settings.iter().map(|setting| (setting.name, setting.value.as_str())))?;
     let bootstrap = ["initial-cluster", "discovery", "discovery-endpoints", "discovery-srv"];
-    let given = |name: &&str| settings.iter().any(|s| s.name == *name && !s.value.is_empty());
-    if bootstrap.iter().filter(|name| given(name)).count() > 1 {
+    let is_set = |name: &&str| settings.iter().any(|s| s.name == *name && !s.value.is_empty());
+    if bootstrap.iter().filter(|name| is_set(name)).count() > 1 {
         return Err(FlagError::Bootstrap);
     }
     let mut layer = Layer::new();
     for Setting { flag, name, value, origin } in settings {
-        let parsed = value::parse(flag.kind, value).map_err(|why| match flag.kind {
+        let parsed = value::parse(flag.kind, value).map_err(|reason| match flag.kind {
             Kind::Bool => FlagError::Bool { name: (*name).to_owned(), value: value.clone() },
-            _ => FlagError::Value { value: value.clone(), origin: origin.clone(), why },
+            _ => FlagError::Value { value: value.clone(), origin: origin.clone(), reason },
         })?;
-        let wrong = |why| FlagError::Value { value: value.clone(), origin: origin.clone(), why };
-        match flag.treatment {
-            Treatment::Noted(why) => notices.push(Notice(format!("--{name} has no effect: {why}"))),
-            Treatment::Refused { harmless, why } => {
-                if !harmless.contains(&value.as_str()) {
+        let invalid =
+            |reason| FlagError::Value { value: value.clone(), origin: origin.clone(), reason };
+        match flag.action {
+            Action::Ignored(reason) => {
+                notices.push(Notice(format!("--{name} has no effect: {reason}")))
+            }
+            Action::Unsupported { allowed, reason } => {
+                if !allowed.contains(&value.as_str()) {
                     let origin = format!("--{name}");
-                    return Err(FlagError::Refused { origin, why: why.to_owned() });
+                    return Err(FlagError::Unsupported { origin, reason: reason.to_owned() });
                 }
             }
-            Treatment::Set("feature-gates") => {
-                gates::parse(value, &mut layer, notices).map_err(wrong)?;
+            Action::Set("feature-gates") => {
+                gates::parse(value, &mut layer, notices).map_err(invalid)?;
             }
             // An empty text unsets what has no default.
-            Treatment::Set(key) if flag.default.is_empty() && value.is_empty() => {
+            Action::Set(key) if flag.default.is_empty() && value.is_empty() => {
                 remove(&mut layer, key);
             }
-            Treatment::Set(key) => {
+            Action::Set(key) => {
                 let mut single = Layer::new();
                 insert(&mut single, key, parsed.clone());
-                check(single).map_err(wrong)?;
+                check(single).map_err(invalid)?;
                 insert(&mut layer, key, parsed);
             }
         }
@@ -367,13 +370,13 @@ fn layer_of(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer, Fl
 }
 
 /// Refuses a setting under two names: with different values, and where etcd 3.6 takes no two at all.
-fn check_spellings<'a>(
-    given: impl Iterator<Item = (&'a str, &'a str)> + Clone,
+fn check_alias_conflicts<'a>(
+    settings: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> Result<(), FlagError> {
-    for (at, (first, value)) in given.clone().enumerate() {
-        for (second, other_value) in given.clone().skip(at + 1) {
+    for (index, (first, value)) in settings.clone().enumerate() {
+        for (second, other_value) in settings.clone().skip(index + 1) {
             let is_gate = |gates: &str, gates_value, flag| {
-                gates == "feature-gates" && gates::replace(gates_value, flag)
+                gates == "feature-gates" && gates::supersedes(gates_value, flag)
             };
             let is_exclusive = [first, second].contains(&"warning-unary-request-duration");
             let same_flag = || match (find(first), find(second)) {
@@ -385,7 +388,7 @@ fn check_spellings<'a>(
                 || (first != second && (value != other_value || is_exclusive) && same_flag())
             {
                 let (first, second) = (format!("--{first}"), format!("--{second}"));
-                return Err(FlagError::Contradiction { first, second });
+                return Err(FlagError::Conflict { first, second });
             }
         }
     }

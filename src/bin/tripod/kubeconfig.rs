@@ -17,7 +17,7 @@ pub(crate) struct KubeconfigArgs {
 
 /// Prints it.
 pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
-    let path = tripod::server::kubeconfig_of(&args.data_dir);
+    let path = tripod::server::kubeconfig_path(&args.data_dir);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {

@@ -30,18 +30,19 @@ use tripod::config::{LogFormat, LogLevel, LogOutput, LogOutputs};
 /// A file that cannot be opened, with its path.
 pub(crate) fn init(level: LogLevel, format: LogFormat, outputs: &LogOutputs) -> io::Result<()> {
     let targets = outputs.0.iter().map(Target::open).collect::<io::Result<Vec<_>>>()?;
-    let lines = tracing_subscriber::fmt::layer()
+    let layer = tracing_subscriber::fmt::layer()
         .event_format(ZapFormat(format))
         .with_writer(Outputs(Arc::new(targets)));
     // The consensus library tells each step at `info` and each failed heartbeat of a dead peer at
     // `error`, many times a second; our own lines say what an operator needs of it.
-    let filter =
-        Targets::new().with_default(filter_of(level)).with_target("openraft", only_at_debug(level));
-    let _ = tracing_subscriber::registry().with(filter).with(lines).try_init();
+    let filter = Targets::new()
+        .with_default(level_filter(level))
+        .with_target("openraft", only_at_debug(level));
+    let _ = tracing_subscriber::registry().with(filter).with(layer).try_init();
     Ok(())
 }
 
-fn filter_of(level: LogLevel) -> LevelFilter {
+fn level_filter(level: LogLevel) -> LevelFilter {
     match level {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
@@ -136,21 +137,21 @@ where
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let ts = timestamp(now.as_secs(), now.subsec_millis());
         let caller = caller(metadata.file().unwrap_or(metadata.target()), metadata.line());
-        let Fields { message, rest } = fields;
+        let Fields { message, extra } = fields;
         match self.0 {
             LogFormat::Json => {
                 let (caller, message) = (json(&caller), json(&message));
-                let comma = if rest.is_empty() { "" } else { "," };
+                let comma = if extra.is_empty() { "" } else { "," };
                 writeln!(
                     writer,
-                    r#"{{"level":"{level}","ts":"{ts}","caller":{caller},"msg":{message}{comma}{rest}}}"#
+                    r#"{{"level":"{level}","ts":"{ts}","caller":{caller},"msg":{message}{comma}{extra}}}"#
                 )
             }
-            LogFormat::Console if rest.is_empty() => {
+            LogFormat::Console if extra.is_empty() => {
                 writeln!(writer, "{ts}\t{level}\t{caller}\t{message}")
             }
             LogFormat::Console => {
-                writeln!(writer, "{ts}\t{level}\t{caller}\t{message}\t{{{rest}}}")
+                writeln!(writer, "{ts}\t{level}\t{caller}\t{message}\t{{{extra}}}")
             }
         }
     }
@@ -160,13 +161,13 @@ where
 #[derive(Default)]
 struct Fields {
     message: String,
-    rest: String,
+    extra: String,
 }
 
 impl Fields {
     fn push(&mut self, field: &Field, json_value: &str) {
-        let comma = if self.rest.is_empty() { "" } else { "," };
-        let _ = write!(self.rest, "{comma}{}:{json_value}", json(&field.name().replace('_', "-")));
+        let comma = if self.extra.is_empty() { "" } else { "," };
+        let _ = write!(self.extra, "{comma}{}:{json_value}", json(&field.name().replace('_', "-")));
     }
 }
 
@@ -218,8 +219,8 @@ fn json(text: &str) -> String {
 fn caller(file: &str, line: Option<u32>) -> String {
     let mut parts = file.rsplit('/').filter(|part| *part != "src");
     let name = parts.next().unwrap_or(file);
-    let place = parts.next().map_or(name.to_owned(), |dir| format!("{dir}/{name}"));
-    line.map_or(place.clone(), |line| format!("{place}:{line}"))
+    let path = parts.next().map_or(name.to_owned(), |dir| format!("{dir}/{name}"));
+    line.map_or(path.clone(), |line| format!("{path}:{line}"))
 }
 
 /// ISO 8601 in UTC with milliseconds.
@@ -236,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_utc_dates() {
+    fn formats_utc_timestamps() {
         let cases = [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399, "2000-02-28T23:59:59.000Z"),
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_directory_and_file() {
+    fn shortens_caller_path() {
         let cases = [
             ("src/cli/serve.rs", "cli/serve.rs:7"),
             ("raft/src/consensus.rs", "raft/consensus.rs:7"),
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_has_zaps_fields_in_zaps_order() {
+    fn json_format_matches_zap() {
         let line = line(LogFormat::Json);
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["msg"], "became \"leader\"");
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_console_line_has_columns() {
+    fn console_format_is_tab_separated() {
         let line = line(LogFormat::Console);
         let columns: Vec<&str> = line.trim_end().split('\t').collect();
         assert_eq!(columns[1], "info");

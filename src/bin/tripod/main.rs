@@ -85,15 +85,15 @@ enum Command {
 static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
 
 fn main() -> ExitCode {
-    tripod_allocator::return_late();
+    tripod_allocator::set_purge_delay();
     run(&std::env::args_os().collect::<Vec<_>>())
 }
 
 /// Runs the program with its arguments, the first being its name.
 fn run(args: &[OsString]) -> ExitCode {
-    let called_as = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
+    let bin_name = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
     // Before anything else: its keys and values are any bytes.
-    match (called_as, args.get(1).and_then(|arg| arg.to_str())) {
+    match (bin_name, args.get(1).and_then(|arg| arg.to_str())) {
         (Some("etcdutl"), _) => return ctl::run("etcdutl", &args[1..]),
         (Some("etcdctl"), _) => return ctl::run("etcdctl", &args[1..]),
         (Some("etcd"), _) => {}
@@ -101,23 +101,23 @@ fn run(args: &[OsString]) -> ExitCode {
         (_, Some("snapshot")) => return ctl::run("tripod", &args[1..]),
         _ => {}
     }
-    let mut texts = Vec::new();
+    let mut utf8_args = Vec::new();
     for arg in args.iter().cloned() {
         match arg.into_string() {
-            Ok(text) => texts.push(text),
+            Ok(text) => utf8_args.push(text),
             Err(arg) => {
                 eprintln!("argument {} is not UTF-8", arg.display());
                 return ExitCode::from(EXIT_USAGE);
             }
         }
     }
-    match (called_as, texts.get(1).map(String::as_str)) {
-        (Some("etcd"), _) => return serve::run("etcd", &texts[1..]),
+    match (bin_name, utf8_args.get(1).map(String::as_str)) {
+        (Some("etcd"), _) => return serve::run("etcd", &utf8_args[1..]),
         // Before clap, which would read Go's single-dash flags as bundles of letters.
-        (_, Some("serve")) => return serve::run("tripod serve", &texts[2..]),
+        (_, Some("serve")) => return serve::run("tripod serve", &utf8_args[2..]),
         _ => {}
     }
-    let cli = match Cli::try_parse_from(&texts) {
+    let cli = match Cli::try_parse_from(&utf8_args) {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();

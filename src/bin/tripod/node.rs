@@ -9,15 +9,15 @@ use tripod::{
     config::{LogFormat, LogLevel, LogOutputs, duration},
     net::tls::{Connector, Settings, Trust},
 };
-use tripod_agent::{Access, Options, Request, Security, Stream};
-use tripod_control_plane::authority;
+use tripod_agent::{CertificateRequest, ClientConfig, Options, Stream, TlsProvider};
+use tripod_control_plane::ca;
 
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
 
 /// Threads of the agent: one may wait for a disk.
 const THREADS: usize = 2;
 /// How simulated nodes are called.
-const SIMULATED: &str = "simulated-";
+const SIMULATED_PREFIX: &str = "simulated-";
 
 /// Arguments of `node`.
 #[derive(Clone, Debug, clap::Args)]
@@ -88,7 +88,7 @@ fn start(args: NodeArgs) -> anyhow::Result<()> {
     runtime.block_on(async {
         let mut signals = StopSignals::new()?;
         tokio::select! {
-            ended = tripod_agent::run(options, Arc::new(ThisMachine)) => ended.map_err(Into::into),
+            result = tripod_agent::run(options, Arc::new(TlsSecurity)) => result.map_err(Into::into),
             signal = signals.wait() => {
                 tracing::info!(signal, "the agent ends; its pods go on");
                 Ok(())
@@ -101,12 +101,14 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
     let name = args.name.unwrap_or_else(|| {
         rustix::system::uname().nodename().to_string_lossy().to_lowercase().replace('_', "-")
     });
-    if name.starts_with(SIMULATED) {
-        bail!("--name {name}: names that begin with {SIMULATED} are those of simulated nodes");
+    if name.starts_with(SIMULATED_PREFIX) {
+        bail!(
+            "--name {name}: names that begin with {SIMULATED_PREFIX} are those of simulated nodes"
+        );
     }
     let access = if args.server.is_empty() {
-        let development = || std::path::Path::new("tripod-data").join("kubeconfig");
-        let file = args.kubeconfig.unwrap_or_else(development);
+        let dev_kubeconfig = || std::path::Path::new("tripod-data").join("kubeconfig");
+        let file = args.kubeconfig.unwrap_or_else(dev_kubeconfig);
         if !file.exists() {
             bail!(
                 "{} is not there: start this where 'tripod' runs, or give --kubeconfig FILE ('tripod kubeconfig' at a \
@@ -114,13 +116,13 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
                 file.display()
             );
         }
-        Access::of_kubeconfig(&file, &args.data_dir)?
+        ClientConfig::from_kubeconfig(&file, &args.data_dir)?
     } else {
-        let plain =
+        let to_host_port =
             |server: String| server.trim_start_matches("https://").trim_end_matches('/').to_owned();
-        Access {
-            servers: args.server.into_iter().map(plain).collect(),
-            authority: args.ca.unwrap_or_default(),
+        ClientConfig {
+            servers: args.server.into_iter().map(to_host_port).collect(),
+            ca_file: args.ca.unwrap_or_default(),
             certificate: None,
             token: args.token,
         }
@@ -132,21 +134,21 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         registries: args.registries,
         address: args.node_ip,
         labels: args.labels,
-        full_percent: args.image_gc_high_threshold,
-        unused_images_kept: args.minimum_image_ttl_duration,
-        access,
+        image_gc_threshold_percent: args.image_gc_high_threshold,
+        image_gc_min_age: args.minimum_image_ttl_duration,
+        client_config: access,
     })
 }
 
 /// Keys and encrypted connections, as the store has them.
 #[derive(Debug)]
-struct ThisMachine;
+struct TlsSecurity;
 
-impl Security for ThisMachine {
+impl TlsProvider for TlsSecurity {
     fn dial(
         &self,
         server: &str,
-        access: &Access,
+        access: &ClientConfig,
         http2: bool,
     ) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let (cert, key) = access.certificate.clone().unwrap_or_default();
@@ -156,17 +158,17 @@ impl Security for ThisMachine {
             protocols: if http2 { &[b"h2"] } else { &[b"http/1.1"] },
             ..Settings::default()
         };
-        Box::pin(dial(server.to_owned(), settings, Trust::File(access.authority.clone())))
+        Box::pin(dial(server.to_owned(), settings, Trust::File(access.ca_file.clone())))
     }
 
-    fn dial_anyone(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
+    fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
         let settings = Settings { protocols: &[b"http/1.1"], ..Settings::default() };
-        Box::pin(dial(server.to_owned(), settings, Trust::Anyone))
+        Box::pin(dial(server.to_owned(), settings, Trust::Insecure))
     }
 
-    fn request(&self, user: &str, group: &str) -> io::Result<Request> {
-        let issued = authority::request(user, &[group.to_owned()]).map_err(io::Error::other)?;
-        Ok(Request { request: issued.certificate, key: issued.key })
+    fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest> {
+        let issued = ca::generate_csr(user, &[group.to_owned()]).map_err(io::Error::other)?;
+        Ok(CertificateRequest { csr: issued.certificate, key: issued.key })
     }
 }
 

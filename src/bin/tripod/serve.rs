@@ -21,22 +21,22 @@ use super::{
 };
 
 /// Runs `serve` with `args`, the arguments behind the command. `program` is how help calls it.
-pub(crate) fn run(program: &str, args: &[String]) -> ExitCode {
-    match flags::parse_on(args, std::env::vars_os().filter_map(utf8), default_host) {
+pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
+    match flags::parse_with_host(args, std::env::vars_os().filter_map(utf8), default_host) {
         Ok(Parsed::Run(mut config, notices)) => match dns::resolver() {
             Ok(resolver) => {
                 config.dns_resolver = resolver;
                 run_member(*config, &notices)
             }
-            Err(why) => {
-                eprintln!("{why}");
+            Err(reason) => {
+                eprintln!("{reason}");
                 ExitCode::from(EXIT_USAGE)
             }
         },
-        Ok(Parsed::Help) => print(&flags::usage(program)),
+        Ok(Parsed::Help) => print(&flags::usage(bin_name)),
         Ok(Parsed::Version) => print(&version::etcd_text()),
         Err(error) => {
-            eprintln!("{:#}\nRun '{program} --help' for the flags.", anyhow::Error::from(error));
+            eprintln!("{:#}\nRun '{bin_name} --help' for usage.", anyhow::Error::from(error));
             ExitCode::from(EXIT_USAGE)
         }
     }
@@ -141,7 +141,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         error = member.failed() => anyhow::bail!(error),
     }
     let stop = async {
-        member.hand_over().await;
+        member.transfer_leadership().await;
         member.shutdown().await;
     };
     signals.abortable(stop).await;

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nohup_is_noticed() {
+    fn detects_nohup() {
         assert!(ignores_hangup("Name:\ttripod\nSigIgn:\t0000000000001001\n"));
         assert!(!ignores_hangup("Name:\ttripod\nSigIgn:\t0000000000001000\n"));
     }

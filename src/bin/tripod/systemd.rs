@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_with_a_path_and_an_abstract_one_hear_of_it() {
+    fn notifies_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("@tripod-test-{}", std::process::id());
@@ -48,9 +48,9 @@ mod tests {
         ];
         for (name, socket) in sockets {
             notify(&name, b"READY=1").unwrap();
-            let mut heard = [0; 16];
-            let length = socket.recv(&mut heard).unwrap();
-            assert_eq!(&heard[..length], b"READY=1", "{}", name.display());
+            let mut buffer = [0; 16];
+            let length = socket.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], b"READY=1", "{}", name.display());
         }
     }
 }

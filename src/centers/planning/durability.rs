@@ -10,7 +10,7 @@
 
 /// A member as the membership has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing<'a> {
+pub struct MemberLocation<'a> {
     /// Its id.
     pub id: u64,
     /// Its center; empty where it has not said yet.
@@ -22,53 +22,62 @@ pub struct Standing<'a> {
 /// The members outside the home site, learners included. Whoever has not said where he stands is none of them: he may be
 /// at home. Empty where all stand in one site, or nobody knows which one is home.
 #[must_use]
-pub fn remote_members(order: &[String], members: &[Standing<'_>]) -> Vec<u64> {
-    let Some(home) = home_site(order, members) else { return Vec::new() };
-    let is_remote = |member: &&Standing<'_>| !member.site.is_empty() && member.site != home;
+pub fn remote_members(order: &[String], members: &[MemberLocation<'_>]) -> Vec<u64> {
+    let Some(primary) = primary_site(order, members) else { return Vec::new() };
+    let is_remote =
+        |member: &&MemberLocation<'_>| !member.site.is_empty() && member.site != primary;
     members.iter().filter(is_remote).map(|member| member.id).collect()
 }
 
 /// The site of the first center of `order` that has members: those of the others may have left, or not said it yet.
-fn home_site<'a>(order: &[String], members: &[Standing<'a>]) -> Option<&'a str> {
-    let is_placed = |center: &&String, member: &&Standing<'_>| {
+fn primary_site<'a>(order: &[String], members: &[MemberLocation<'a>]) -> Option<&'a str> {
+    let is_in_center = |center: &&String, member: &&MemberLocation<'_>| {
         member.center == *center && !member.site.is_empty()
     };
-    let site_of = |center| members.iter().find(|member| is_placed(&center, member));
-    order.iter().find_map(site_of).map(|member| member.site)
+    let find_member = |center| members.iter().find(|member| is_in_center(&center, member));
+    order.iter().find_map(find_member).map(|member| member.site)
 }
 
 /// The members outside the site of one of them; nobody while it has not said where it stands.
 #[must_use]
-pub fn elsewhere(own: u64, members: &[Standing<'_>]) -> Vec<u64> {
-    let site = members.iter().find(|member| member.id == own).map_or("", |member| member.site);
-    let is_elsewhere =
-        |member: &&Standing<'_>| !site.is_empty() && !member.site.is_empty() && member.site != site;
-    members.iter().filter(is_elsewhere).map(|member| member.id).collect()
+pub fn members_in_other_sites(member_id: u64, members: &[MemberLocation<'_>]) -> Vec<u64> {
+    let site =
+        members.iter().find(|member| member.id == member_id).map_or("", |member| member.site);
+    let is_in_other_site = |member: &&MemberLocation<'_>| {
+        !site.is_empty() && !member.site.is_empty() && member.site != site
+    };
+    members.iter().filter(is_in_other_site).map(|member| member.id).collect()
 }
 
 /// How many of `members` must have a write.
 #[must_use]
-pub fn needed(members: usize) -> usize {
+pub fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
 /// The next list of members that confirm writes, where `list` is not as it should be and may change now. `remote` are
 /// the members outside the home site; `has_all` says who has everything that was committed when both became what they are.
 #[must_use]
-pub fn next_list(list: &[u64], remote: &[u64], has_all: impl Fn(u64) -> bool) -> Option<Vec<u64>> {
-    let left = list.iter().filter(|id| remote.contains(id)).count();
-    if left < needed(list.len()) {
+pub fn next_ack_set(
+    current: &[u64],
+    remote: &[u64],
+    is_caught_up: impl Fn(u64) -> bool,
+) -> Option<Vec<u64>> {
+    let remaining = current.iter().filter(|id| remote.contains(id)).count();
+    if remaining < majority(current.len()) {
         // It can confirm nothing any more, so nothing can be lost by beginning anew.
-        let anew: Vec<u64> = remote.iter().copied().filter(|id| has_all(*id)).collect();
-        return (!anew.is_empty()).then_some(anew);
+        let replacement: Vec<u64> = remote.iter().copied().filter(|id| is_caught_up(*id)).collect();
+        return (!replacement.is_empty()).then_some(replacement);
     }
-    let gone = list.iter().find(|id| !remote.contains(id));
-    let without = gone.map(|gone| list.iter().copied().filter(|id| id != gone).collect());
-    let new = remote.iter().find(|id| !list.contains(id) && has_all(**id));
-    let with = new.map(|new| [list, &[*new]].concat());
-    let is_safe =
-        |next: &Vec<u64>| next.iter().filter(|id| has_all(**id)).count() >= needed(next.len());
-    without.into_iter().chain(with).find(is_safe)
+    let departed = current.iter().find(|id| !remote.contains(id));
+    let shrunk =
+        departed.map(|departed| current.iter().copied().filter(|id| id != departed).collect());
+    let new = remote.iter().find(|id| !current.contains(id) && is_caught_up(**id));
+    let grown = new.map(|new| [current, &[*new]].concat());
+    let is_safe = |next: &Vec<u64>| {
+        next.iter().filter(|id| is_caught_up(**id)).count() >= majority(next.len())
+    };
+    shrunk.into_iter().chain(grown).find(is_safe)
 }
 
 #[cfg(test)]
@@ -78,9 +87,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_is_who_says_that_he_is_not_at_home() {
+    fn remote_members_exclude_primary_site_and_unknown_locations() {
         let order = ["production", "recovery"].map(str::to_owned);
-        let member = |id, center, site| Standing { id, center, site };
+        let member = |id, center, site| MemberLocation { id, center, site };
         let all = [
             member(1, "production", "east"),
             member(2, "recovery", "east"),
@@ -97,17 +106,23 @@ mod tests {
             "whoever has not said it may be at home"
         );
         assert!(remote_members(&[], &all).is_empty());
-        let silent = [all[0], all[2], member(5, "", "")];
-        assert_eq!(remote_members(&order, &silent), [3]);
-        assert_eq!([1, 2, 3, 5].map(needed), [1, 2, 2, 3]);
-        assert_eq!((elsewhere(1, &all), elsewhere(4, &all)), (vec![3, 4], vec![1, 2]));
-        assert_eq!((elsewhere(1, &silent), elsewhere(5, &silent)), (vec![3], vec![]));
+        let unpublished = [all[0], all[2], member(5, "", "")];
+        assert_eq!(remote_members(&order, &unpublished), [3]);
+        assert_eq!([1, 2, 3, 5].map(majority), [1, 2, 2, 3]);
+        assert_eq!(
+            (members_in_other_sites(1, &all), members_in_other_sites(4, &all)),
+            (vec![3, 4], vec![1, 2])
+        );
+        assert_eq!(
+            (members_in_other_sites(1, &unpublished), members_in_other_sites(5, &unpublished)),
+            (vec![3], vec![])
+        );
     }
 
     #[test]
-    fn the_list_changes_by_one_who_has_everything() {
-        let next = |list: &[u64], remote: &[u64], complete: &[u64]| {
-            next_list(list, remote, |id| complete.contains(&id))
+    fn ack_set_changes_by_one_caught_up_member() {
+        let next = |current: &[u64], remote: &[u64], caught_up: &[u64]| {
+            next_ack_set(current, remote, |id| caught_up.contains(&id))
         };
         assert_eq!(next(&[], &[1, 2, 3], &[]), None, "nobody is ready");
         assert_eq!(next(&[], &[1, 2, 3], &[1, 3]), Some(vec![1, 3]), "nothing was promised yet");
@@ -125,40 +140,40 @@ mod tests {
         /// Members fail, catch up, come and go, and now and then a write is confirmed. Whatever group of more than half of
         /// the list goes on alone, one of it has every confirmed write.
         #[test]
-        fn what_one_list_confirmed_stays_with_the_next(steps in vec((0..4_u8, 0..6_u64), 1..200)) {
-            let (mut list, mut remote) = (Vec::new(), vec![0, 1, 2]);
+        fn acknowledged_writes_survive_ack_set_changes(steps in vec((0..4_u8, 0..6_u64), 1..200)) {
+            let (mut ack_set, mut remote) = (Vec::new(), vec![0, 1, 2]);
             // What each member has, the last write, the last confirmed one, and where the list began.
-            let (mut has, mut last, mut confirmed, mut began) = ([0_u64; 6], 0, 0, 0);
-            for (what, id) in steps {
-                match what {
+            let (mut matched, mut last, mut confirmed, mut changed_at) = ([0_u64; 6], 0, 0, 0);
+            for (action, id) in steps {
+                match action {
                     0 => last += 1,
-                    1 => has[usize::try_from(id).unwrap()] = last,
+                    1 => matched[usize::try_from(id).unwrap()] = last,
                     // Ids never come back in truth; here a member that does has what it had.
                     2 => {
                         if remote.contains(&id) {
-                            remote.retain(|one| *one != id);
+                            remote.retain(|other| *other != id);
                         } else {
                             remote.push(id);
                         }
-                        began = last;
+                        changed_at = last;
                     }
                     _ => {
-                        let complete = |id: u64| has[usize::try_from(id).unwrap()] >= began;
-                        if let Some(next) = next_list(&list, &remote, complete) {
-                            (list, began) = (next, last);
+                        let is_caught_up = |id: u64| matched[usize::try_from(id).unwrap()] >= changed_at;
+                        if let Some(next) = next_ack_set(&ack_set, &remote, is_caught_up) {
+                            (ack_set, changed_at) = (next, last);
                         }
                     }
                 }
-                let with = |list: &[u64], index| {
-                    list.iter().filter(|id| has[usize::try_from(**id).unwrap()] >= index).count()
+                let replicas = |ack_set: &[u64], index| {
+                    ack_set.iter().filter(|id| matched[usize::try_from(**id).unwrap()] >= index).count()
                 };
                 // Whoever has left acknowledges nothing.
-                let there: Vec<u64> = list.iter().copied().filter(|id| remote.contains(id)).collect();
-                if !list.is_empty() && with(&there, last) >= needed(list.len()) {
+                let present: Vec<u64> = ack_set.iter().copied().filter(|id| remote.contains(id)).collect();
+                if !ack_set.is_empty() && replicas(&present, last) >= majority(ack_set.len()) {
                     confirmed = last;
                 }
-                let without = list.len() - with(&list, confirmed);
-                prop_assert!(list.is_empty() || without < needed(list.len()), "{list:?} {has:?} {confirmed}");
+                let missing = ack_set.len() - replicas(&ack_set, confirmed);
+                prop_assert!(ack_set.is_empty() || missing < majority(ack_set.len()), "{ack_set:?} {matched:?} {confirmed}");
             }
         }
     }

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
 use crate::{
-    centers::planning::durability::needed,
+    centers::planning::durability::majority,
     durability::{Durability, WhenSiteLost},
 };
 
 /// The cluster's authority, in its folder: whoever has it can join the cluster.
-pub const AUTHORITY_DIR: &str = "authority";
+pub const CA_DIR: &str = "authority";
 /// A certificate for clients, and the variables that `etcdctl` and `tripod ctl` read.
 pub const CLIENT_DIR: &str = "client";
 /// One for browsers and curl, without a name: with authentication on a name is refused there, as in etcd.
@@ -59,11 +59,11 @@ pub struct Manifest {
     #[serde(default)]
     pub kubernetes: bool,
     /// Certificates everywhere, for members and clients. Without them whoever reaches the ports may do everything.
-    #[serde(default = "yes")]
+    #[serde(default = "default_tls")]
     pub tls: bool,
 }
 
-fn yes() -> bool {
+fn default_tls() -> bool {
     true
 }
 
@@ -123,12 +123,12 @@ pub struct RoundTrips {
 
 /// Why a manifest is refused, and where.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {what}")]
-pub struct Refused {
+#[error("line {line}: {message}")]
+pub struct ManifestError {
     /// Counted from 1; 0 where it is not known.
     pub line: u64,
     /// What is wrong, and what to do.
-    pub what: String,
+    pub message: String,
 }
 
 impl fmt::Display for Role {
@@ -141,22 +141,22 @@ impl fmt::Display for Role {
     }
 }
 
-fn refuse<T>(at: Location, what: impl Into<String>) -> Result<T, Refused> {
-    Err(Refused { line: at.line(), what: what.into() })
+fn invalid<T>(location: Location, message: impl Into<String>) -> Result<T, ManifestError> {
+    Err(ManifestError { line: location.line(), message: message.into() })
 }
 
 impl Manifest {
     /// Reads and checks a manifest.
     ///
     /// # Errors
-    /// [`Refused`], with the first fault from the top.
-    pub fn parse(text: &str) -> Result<Self, Refused> {
+    /// [`ManifestError`], with the first fault from the top.
+    pub fn parse(text: &str) -> Result<Self, ManifestError> {
         let manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
             let plain = error.without_snippet();
-            let line = plain.location().map_or(0, |at| at.line());
-            Refused { line, what: without_place(&plain.to_string()) }
+            let line = plain.location().map_or(0, |location| location.line());
+            ManifestError { line, message: strip_location(&plain.to_string()) }
         })?;
-        manifest.check()?;
+        manifest.validate()?;
         Ok(manifest)
     }
 
@@ -201,154 +201,158 @@ impl Manifest {
     /// What writes wait for that do not say it themselves.
     #[must_use]
     pub fn durability(&self) -> Durability {
-        self.durability.as_ref().map(|wanted| wanted.value).unwrap_or_default()
+        self.durability.as_ref().map(|level| level.value).unwrap_or_default()
     }
 
     /// Whether writes that wait for another site go on without these members: more than half of those outside the home
     /// site have to be left.
     #[must_use]
-    pub fn confirms_without(&self, is_lost: impl Fn(&Center, &Member) -> bool) -> bool {
-        self.confirming_to_spare(is_lost).is_some()
+    pub fn has_remote_quorum_without(&self, is_lost: impl Fn(&Center, &Member) -> bool) -> bool {
+        self.remote_fault_tolerance(is_lost).is_some()
     }
 
     /// Whether all writes that say nothing else stop while the other site confirms none.
     #[must_use]
-    pub fn stops_unconfirmed(&self) -> bool {
+    pub fn requires_remote_quorum(&self) -> bool {
         self.durability() == Durability::Site && self.when_site_lost != WhenSiteLost::FallBack
     }
 
     /// How many more members may be lost while the rest still confirms writes for another site.
-    pub(crate) fn confirming_to_spare(
+    pub(crate) fn remote_fault_tolerance(
         &self,
         is_lost: impl Fn(&Center, &Member) -> bool,
     ) -> Option<usize> {
-        let home = self.centers().min_by_key(|center| center.role).map(|center| &center.site);
-        let remote = || self.members().filter(|(center, _)| Some(&center.site) != home);
-        let left = remote().filter(|(center, member)| !is_lost(center, member)).count();
-        left.checked_sub(needed(remote().count()))
+        let primary = self.centers().min_by_key(|center| center.role).map(|center| &center.site);
+        let remote = || self.members().filter(|(center, _)| Some(&center.site) != primary);
+        let remaining = remote().filter(|(center, member)| !is_lost(center, member)).count();
+        remaining.checked_sub(majority(remote().count()))
     }
 
     /// Milliseconds for a message between two centers and its answer.
     #[must_use]
     pub fn round_trip_ms(&self, a: &Center, b: &Center) -> f64 {
-        let trips = &self.round_trip_ms.value;
+        let rtts = &self.round_trip_ms.value;
         if a.name == b.name {
-            trips.within_center
+            rtts.within_center
         } else if a.site == b.site {
-            trips.within_site
+            rtts.within_site
         } else {
-            trips.between_sites
+            rtts.between_sites
         }
     }
 
-    fn check(&self) -> Result<(), Refused> {
-        check_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
-        self.check_round_trips()?;
-        let whole = self.cluster.referenced;
+    fn validate(&self) -> Result<(), ManifestError> {
+        validate_name("the cluster", &self.cluster.value, self.cluster.referenced)?;
+        self.validate_round_trips()?;
+        let root = self.cluster.referenced;
         if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {
-            return refuse(whole, format!("a cluster has 1 to {CENTERS_MAX} centers"));
+            return invalid(root, format!("a cluster has 1 to {CENTERS_MAX} centers"));
         }
         let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
         let mut production: Option<&str> = None;
-        for Spanned { value: center, referenced: at, .. } in &self.centers {
-            check_name("a center", &center.name, *at)?;
-            check_name("a site", &center.site, *at)?;
+        for Spanned { value: center, referenced: location, .. } in &self.centers {
+            validate_name("a center", &center.name, *location)?;
+            validate_name("a site", &center.site, *location)?;
             if !names.insert(("center", center.name.as_str())) {
-                return refuse(*at, format!("there are two centers {}: rename one", center.name));
+                return invalid(
+                    *location,
+                    format!("there are two centers {}: rename one", center.name),
+                );
             }
             if center.role == Role::Production
                 && let Some(first) = production.replace(&center.name)
             {
-                let text = "are both the production center: one leads, the other recovers";
-                return refuse(*at, format!("{first} and {} {text}", center.name));
+                let reason = "are both the production center: one leads, the other recovers";
+                return invalid(*location, format!("{first} and {} {reason}", center.name));
             }
             if center.members.is_empty() {
-                return refuse(*at, format!("center {} has no members", center.name));
+                return invalid(*location, format!("center {} has no members", center.name));
             }
-            for Spanned { value: member, referenced: at, .. } in &center.members {
-                check_name("a member", &member.name, *at)?;
-                if [AUTHORITY_DIR, CLIENT_DIR, BROWSER_DIR].contains(&member.name.as_str()) {
-                    let text = "has another use in the folder of the cluster: take another name";
-                    return refuse(*at, format!("member {}: {text}", member.name));
+            for Spanned { value: member, referenced: location, .. } in &center.members {
+                validate_name("a member", &member.name, *location)?;
+                if [CA_DIR, CLIENT_DIR, BROWSER_DIR].contains(&member.name.as_str()) {
+                    let reason = "has another use in the folder of the cluster: take another name";
+                    return invalid(*location, format!("member {}: {reason}", member.name));
                 }
                 if !names.insert(("member", member.name.as_str())) {
-                    return refuse(
-                        *at,
+                    return invalid(
+                        *location,
                         format!("there are two members {}: rename one", member.name),
                     );
                 }
                 if member.address.is_unspecified() || member.address.is_multicast() {
-                    let text = "is no address at which a machine is reached";
-                    return refuse(
-                        *at,
-                        format!("member {}: {} {text}", member.name, member.address),
+                    let reason = "is no address at which a machine is reached";
+                    return invalid(
+                        *location,
+                        format!("member {}: {} {reason}", member.name, member.address),
                     );
                 }
                 if !addresses.insert(member.address) {
-                    let text = "has another member already: each needs a machine of its own";
-                    return refuse(
-                        *at,
-                        format!("member {}: {} {text}", member.name, member.address),
+                    let reason = "has another member already: each needs a machine of its own";
+                    return invalid(
+                        *location,
+                        format!("member {}: {} {reason}", member.name, member.address),
                     );
                 }
             }
         }
         if production.is_none() {
-            return refuse(whole, "no center has the role production: say where the users are");
+            return invalid(root, "no center has the role production: say where the users are");
         }
         if self.members().count() > MEMBERS_MAX {
-            return refuse(whole, format!("a cluster has at most {MEMBERS_MAX} members"));
+            return invalid(root, format!("a cluster has at most {MEMBERS_MAX} members"));
         }
-        if let Some(Spanned { value: Durability::Site, referenced: at, .. }) = &self.durability
+        if let Some(Spanned { value: Durability::Site, referenced: location, .. }) =
+            &self.durability
             && self.sites().len() < 2
         {
-            let text = "durability: site needs members in two sites, and all stand in one";
-            return refuse(*at, text);
+            let reason = "durability: site needs members in two sites, and all stand in one";
+            return invalid(*location, reason);
         }
         if self.members().all(|(_, member)| member.learner) {
-            return refuse(whole, "all members are learners: nobody could decide anything");
+            return invalid(root, "all members are learners: nobody could decide anything");
         }
         Ok(())
     }
 
-    fn check_round_trips(&self) -> Result<(), Refused> {
-        let Spanned { value: trips, referenced: at, .. } = &self.round_trip_ms;
+    fn validate_round_trips(&self) -> Result<(), ManifestError> {
+        let Spanned { value: rtts, referenced: location, .. } = &self.round_trip_ms;
         let all = [
-            ("within-center", trips.within_center),
-            ("within-site", trips.within_site),
-            ("between-sites", trips.between_sites),
+            ("within-center", rtts.within_center),
+            ("within-site", rtts.within_site),
+            ("between-sites", rtts.between_sites),
         ];
         for (name, ms) in all {
             if !(ms > 0.0 && ms <= ROUND_TRIP_MS_MAX) {
-                let text = format!("{name}: {ms} is no round trip in milliseconds");
-                return refuse(*at, format!("{text}: measure it with ping"));
+                let reason = format!("{name}: {ms} is no round trip in milliseconds");
+                return invalid(*location, format!("{reason}: measure it with ping"));
             }
         }
-        if trips.within_center > trips.within_site || trips.within_site > trips.between_sites {
-            let text = "round trips grow from within-center over within-site to between-sites";
-            return refuse(*at, text);
+        if rtts.within_center > rtts.within_site || rtts.within_site > rtts.between_sites {
+            let reason = "round trips grow from within-center over within-site to between-sites";
+            return invalid(*location, reason);
         }
         Ok(())
     }
 }
 
 /// Names are used in labels, file names and certificates.
-fn check_name(what: &str, name: &str, at: Location) -> Result<(), Refused> {
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+fn validate_name(subject: &str, name: &str, location: Location) -> Result<(), ManifestError> {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let is_edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let is_good = name.len() <= NAME_BYTES_MAX
-        && name.chars().all(is_plain)
+    let is_valid = name.len() <= NAME_BYTES_MAX
+        && name.chars().all(is_allowed)
         && is_edge(name.chars().next())
         && is_edge(name.chars().last());
-    if is_good {
+    if is_valid {
         return Ok(());
     }
     let rule = "lower-case letters, digits and '-' within, at most 63";
-    refuse(at, format!("{name:?} is no name for {what}: use {rule}"))
+    invalid(location, format!("{name:?} is no name for {subject}: use {rule}"))
 }
 
 /// Without the place at its end, which the refusal tells in front.
-fn without_place(text: &str) -> String {
+fn strip_location(text: &str) -> String {
     let text = text.lines().next().unwrap_or_default();
     let text = text.split(" at line ").next().unwrap_or(text);
     // Advice for whoever calls the library.
@@ -364,7 +368,7 @@ pub(crate) mod tests {
     pub(crate) const CITY: &str = include_str!("../../../examples/three-center/city.yaml");
 
     #[test]
-    fn the_example_is_two_two_one_with_two_learners() {
+    fn parses_example_manifest() {
         let manifest = Manifest::parse(CITY).unwrap();
         let voters = |center: &Center| center.members.iter().filter(|m| !m.value.learner).count();
         assert_eq!(manifest.centers().map(voters).collect::<Vec<_>>(), [2, 2, 1]);
@@ -374,10 +378,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_other_site_confirms_writes_with_more_than_half_of_its_members() {
+    fn site_durability_requires_remote_majority() {
         let manifest = Manifest::parse(CITY).unwrap();
         let without = |lost: &[&str]| {
-            manifest.confirms_without(|center, member| {
+            manifest.has_remote_quorum_without(|center, member| {
                 lost.contains(&center.name.as_str()) || lost.contains(&member.name.as_str())
             })
         };
@@ -386,21 +390,21 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_refused_with_its_line_and_a_way_out() {
+    fn rejects_invalid_manifest_with_line_number() {
         let line_of = |text: &str| CITY.lines().position(|line| line.contains(text)).unwrap() + 1;
         let cases: [(&str, &str, &str, &str); 14] = [
             (
                 "cluster: city",
                 "cluster: City",
                 "cluster: city",
-                "\"City\" is no name for the cluster",
+                "\"City\" is not a valid name for the cluster",
             ),
-            ("name: p2", "name: p1", "name: p2", "there are two members p1"),
-            ("name: p2", "name: client", "address: 10.81.1.2", "has another use"),
-            ("10.81.1.2", "10.81.1.1", "name: p2", "has another member already"),
+            ("name: p2", "name: p1", "name: p2", "duplicate member name p1"),
+            ("name: p2", "name: client", "address: 10.81.1.2", "is reserved"),
+            ("10.81.1.2", "10.81.1.1", "name: p2", "is already in use"),
             ("10.81.1.2", "10.81.1.300", "name: p2", "invalid"),
-            ("10.81.1.2", "0.0.0.0", "name: p2", "is no address"),
-            ("name: recovery", "name: production", "name: recovery", "two centers production"),
+            ("10.81.1.2", "0.0.0.0", "name: p2", "is not a unicast address"),
+            ("name: recovery", "name: production", "name: recovery", "duplicate center name"),
             (
                 "role: local-recovery",
                 "role: production",
@@ -409,28 +413,28 @@ pub(crate) mod tests {
             ),
             ("role: production", "role: main", "role: production", "main"),
             ("role: production", "role: local-recovery", "cluster: city", "no center has the role"),
-            ("within-site: 1", "within-site: 90", "within-center", "round trips grow"),
-            ("within-site: 1", "within-site: -1", "within-center", "-1 is no round trip"),
+            ("within-site: 1", "within-site: 90", "within-center", "must satisfy"),
+            ("within-site: 1", "within-site: -1", "within-center", "-1 is not a valid"),
             ("learner: true", "lerner: true", "name: r2", "lerner"),
             ("cluster: city", "clustre: city", "cluster: city", "clustre"),
         ];
-        for (old, new, at, want) in cases {
-            let refused = Manifest::parse(&CITY.replacen(old, new, 1)).unwrap_err();
-            assert!(refused.what.contains(want), "{new}: {refused}");
-            let off = refused.line.abs_diff(line_of(at) as u64);
-            assert!(off <= 1, "{new}: {refused}, not at {}", line_of(at));
+        for (old, new, anchor, want) in cases {
+            let error = Manifest::parse(&CITY.replacen(old, new, 1)).unwrap_err();
+            assert!(error.message.contains(want), "{new}: {error}");
+            let distance = error.line.abs_diff(line_of(anchor) as u64);
+            assert!(distance <= 1, "{new}: {error}, not at {}", line_of(anchor));
         }
         let one_site = CITY.replace("beijing", "shanghai") + "\ndurability: site\n";
-        let refused = Manifest::parse(&one_site).unwrap_err();
-        assert_eq!(refused.line, one_site.lines().count() as u64, "{refused}");
+        let error = Manifest::parse(&one_site).unwrap_err();
+        assert_eq!(error.line, one_site.lines().count() as u64, "{error}");
         assert!(Manifest::parse("").is_err());
         assert!(Manifest::parse("cluster: a\ncenters: []\nround-trip-ms: {}").is_err());
     }
 
     #[test]
-    fn the_schema_names_what_the_manifest_takes() {
+    fn schema_describes_manifest_fields() {
         let schema = Manifest::schema();
-        for part in ["round-trip-ms", "within-center", "local-recovery", "learner", "Its name"] {
+        for part in ["round-trip-ms", "within-center", "local-recovery", "learner", "Name of the"] {
             assert!(schema.contains(part), "{part}: {schema}");
         }
     }

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 /// How long a member must have answered and kept up before it is trusted with leading.
-pub const STEADY: Duration = Duration::from_secs(5);
+pub const STABLE_MIN: Duration = Duration::from_secs(5);
 /// Time between two transfers, so that two centers with a bad line between them don't pass it to and fro.
-pub const PAUSE: Duration = Duration::from_secs(30);
+pub const TRANSFER_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// Another voter as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Candidate {
     /// Its center.
     pub center: String,
     /// Since when it has answered and kept up without a break.
-    pub steady_for: Duration,
+    pub stable_for: Duration,
 }
 
 /// The place of a center among those that should lead; centers that are not named come last.
@@ -34,16 +34,16 @@ pub fn rank(order: &[String], center: &str) -> usize {
 #[must_use]
 pub fn successor(
     order: &[String],
-    own_center: &str,
+    leader_center: &str,
     candidates: &[Candidate],
     since_last: Option<Duration>,
 ) -> Option<u64> {
-    if since_last.is_some_and(|since| since < PAUSE) {
+    if since_last.is_some_and(|since| since < TRANSFER_COOLDOWN) {
         return None;
     }
     let rank = |center: &str| rank(order, center);
-    let steady = candidates.iter().filter(|candidate| candidate.steady_for >= STEADY);
-    let better = steady.filter(|candidate| rank(&candidate.center) < rank(own_center));
+    let stable = candidates.iter().filter(|candidate| candidate.stable_for >= STABLE_MIN);
+    let better = stable.filter(|candidate| rank(&candidate.center) < rank(leader_center));
     better.min_by_key(|candidate| (rank(&candidate.center), candidate.id)).map(|best| best.id)
 }
 
@@ -52,32 +52,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_goes_home_as_soon_as_somebody_there_is_steady_and_not_to_and_fro() {
+    fn transfers_to_best_stable_center_without_flapping() {
         let order = ["production", "recovery", "remote"].map(str::to_owned);
         let second = Duration::from_secs(1);
-        let candidate = |id, center: &str, steady_s| Candidate {
+        let candidate = |id, center: &str, stable_s| Candidate {
             id,
             center: center.to_owned(),
-            steady_for: steady_s * second,
+            stable_for: stable_s * second,
         };
-        let successor = |own: &str, candidates: &[Candidate], since_last| {
-            successor(&order, own, candidates, since_last)
+        let successor = |leader_center: &str, candidates: &[Candidate], since_last| {
+            successor(&order, leader_center, candidates, since_last)
         };
-        let (home, near) = (candidate(3, "production", 9), candidate(1, "recovery", 9));
-        assert_eq!(successor("remote", &[near.clone(), home.clone()], None), Some(3));
+        let (production, recovery) = (candidate(3, "production", 9), candidate(1, "recovery", 9));
+        assert_eq!(successor("remote", &[recovery.clone(), production.clone()], None), Some(3));
         assert_eq!(
-            successor("remote", &[near.clone(), candidate(3, "production", 1)], None),
+            successor("remote", &[recovery.clone(), candidate(3, "production", 1)], None),
             Some(1)
         );
         assert_eq!(
-            successor("recovery", &[near.clone(), candidate(3, "production", 1)], None),
+            successor("recovery", &[recovery.clone(), candidate(3, "production", 1)], None),
             None
         );
-        assert_eq!(successor("production", &[near.clone(), home.clone()], None), None);
-        assert_eq!(successor("recovery", std::slice::from_ref(&home), Some(9 * second)), None);
-        assert_eq!(successor("recovery", &[home], Some(PAUSE)), Some(3));
+        assert_eq!(successor("production", &[recovery.clone(), production.clone()], None), None);
         assert_eq!(
-            successor("nowhere", &[near], None),
+            successor("recovery", std::slice::from_ref(&production), Some(9 * second)),
+            None
+        );
+        assert_eq!(successor("recovery", &[production], Some(TRANSFER_COOLDOWN)), Some(3));
+        assert_eq!(
+            successor("nowhere", &[recovery], None),
             Some(1),
             "a center without a rank is the last"
         );

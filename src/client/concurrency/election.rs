@@ -8,10 +8,10 @@ use tripod_storage::{
 
 use super::{
     super::{
-        Answered, Client, Error, Header, prefix_end,
-        watch::{WatchEnd, WatchRequest, Watched, Watcher, dispatcher::Filters},
+        Client, ClientResult, Error, Header, prefix_end,
+        watch::{WatchError, WatchRequest, WatchUpdate, Watcher, dispatcher::Filters},
     },
-    Place, Withdrawal, created_at, first_under, prefix_of,
+    EntryGuard, QueueEntry, created_at, queue_head, queue_prefix,
 };
 
 /// Proof of leadership (etcd `LeaderKey`).
@@ -40,26 +40,31 @@ impl Client {
     /// errors: after [`Error::Timeout`] the place may be taken all the same, until the lease ends.
     ///
     /// Source: etcd `CampaignRequest`.
-    pub async fn campaign(&self, name: &[u8], lease: LeaseId, value: Bytes) -> Answered<LeaderKey> {
+    pub async fn campaign(
+        &self,
+        name: &[u8],
+        lease: LeaseId,
+        value: Bytes,
+    ) -> ClientResult<LeaderKey> {
         let lease = self.lease_or_new(lease).await?;
-        let taken = self.take_place(name, lease, value.clone()).await?;
-        let place = taken.place;
-        let withdrawal = Withdrawal::new(self, &place);
-        let Place { key, created, .. } = place.clone();
+        let enqueued = self.enqueue(name, lease, value.clone()).await?;
+        let entry = enqueued.entry;
+        let guard = EntryGuard::new(self, &entry);
+        let QueueEntry { key, create_revision, .. } = entry.clone();
         let leader =
-            LeaderKey { name: Bytes::copy_from_slice(name), key, revision: created, lease };
-        if taken.before.is_some_and(|before| before.value != value) {
+            LeaderKey { name: Bytes::copy_from_slice(name), key, revision: create_revision, lease };
+        if enqueued.existing.is_some_and(|existing| existing.value != value) {
             self.publish(&leader, lease, value).await?;
         }
-        if taken.first.is_some_and(|first| first.create_revision != created) {
-            self.wait_for_turn(&place).await?;
-            if self.own_key(&place).await?.1.is_none() {
-                withdrawal.keep();
+        if enqueued.first.is_some_and(|first| first.create_revision != create_revision) {
+            self.wait_for_turn(&entry).await?;
+            if self.get_entry(&entry).await?.1.is_none() {
+                guard.disarm();
                 return Err(Error::NotElected);
             }
         }
-        withdrawal.keep();
-        Ok((taken.header, leader))
+        guard.disarm();
+        Ok((enqueued.header, leader))
     }
 
     /// Changes the value that a leader, or somebody who waits, has published.
@@ -68,31 +73,31 @@ impl Client {
     /// [`Error::NotElected`] if the key is gone or another one's, the availability errors.
     ///
     /// Source: etcd `ProclaimRequest`.
-    pub async fn proclaim(&self, leader: &LeaderKey, value: Bytes) -> Answered<()> {
+    pub async fn proclaim(&self, leader: &LeaderKey, value: Bytes) -> ClientResult<()> {
         let lease = self.lease_or_new(leader.lease).await?;
         self.publish(leader, lease, value).await
     }
 
-    async fn publish(&self, leader: &LeaderKey, lease: LeaseId, value: Bytes) -> Answered<()> {
+    async fn publish(&self, leader: &LeaderKey, lease: LeaseId, value: Bytes) -> ClientResult<()> {
         let put = Put { key: leader.key.clone(), value, lease, ..Put::default() };
         let txn = Txn {
             compare: vec![created_at(&leader.key, leader.revision)],
             success: vec![TxnOp::Put(put)],
             failure: Vec::new(),
         };
-        let (header, response) = self.queue().txn(txn).await?;
+        let (header, response) = self.quorum_client().txn(txn).await?;
         if response.succeeded { Ok((header, ())) } else { Err(Error::NotElected) }
     }
 
     /// The leader's pair.
     ///
     /// # Errors
-    /// [`Error::NobodyElected`], the availability errors.
+    /// [`Error::NoElectionLeader`], the availability errors.
     ///
     /// Source: etcd `LeaderRequest`.
-    pub async fn election_leader(&self, name: &[u8]) -> Answered<KeyValue> {
-        let (header, response) = self.range(first_under(&prefix_of(name)), false).await?;
-        let first = response.kvs.into_iter().next().ok_or(Error::NobodyElected)?;
+    pub async fn election_leader(&self, name: &[u8]) -> ClientResult<KeyValue> {
+        let (header, response) = self.range(queue_head(&queue_prefix(name)), false).await?;
+        let first = response.kvs.into_iter().next().ok_or(Error::NoElectionLeader)?;
         Ok((header, first))
     }
 
@@ -102,30 +107,30 @@ impl Client {
     /// The availability errors.
     ///
     /// Source: etcd `ResignRequest`.
-    pub async fn resign(&self, leader: &LeaderKey) -> Answered<()> {
+    pub async fn resign(&self, leader: &LeaderKey) -> ClientResult<()> {
         // As etcd, which makes a session even here.
         self.lease_or_new(leader.lease).await?;
-        let (header, _) = self.delete_created(&leader.key, leader.revision).await?;
+        let (header, _) = self.delete_if_created_at(&leader.key, leader.revision).await?;
         Ok((header, ()))
     }
 
     /// Follows the leaders of an election and what they publish.
     #[must_use]
-    pub fn observe(&self, name: &[u8]) -> Observer {
-        Observer { client: self.clone(), prefix: prefix_of(name), following: None }
+    pub fn observe(&self, name: &[u8]) -> ElectionObserver {
+        ElectionObserver { client: self.clone(), prefix: queue_prefix(name), leader_watch: None }
     }
 }
 
 /// The leaders of an election as they come (etcd's `Observe`).
 #[derive(Debug)]
-pub struct Observer {
+pub struct ElectionObserver {
     client: Client,
     prefix: Bytes,
     /// Changes of the present leader's key.
-    following: Option<Watcher>,
+    leader_watch: Option<Watcher>,
 }
 
-impl Observer {
+impl ElectionObserver {
     /// The present leader's pair at first; then each change of it, and each new leader.
     ///
     /// Values that a leader published in quick succession all come; between two leaders nothing
@@ -135,27 +140,28 @@ impl Observer {
     /// The availability errors.
     pub async fn next(&mut self) -> Result<Vec<(Header, KeyValue)>, Error> {
         loop {
-            let Some(watcher) = &mut self.following else { return self.find_leader().await };
+            let Some(watcher) = &mut self.leader_watch else { return self.find_leader().await };
             let events = match watcher.next().await {
-                Ok(Watched::Events(events)) => events,
-                Ok(Watched::Progress(_)) => continue,
+                Ok(WatchUpdate::Events(events)) => events,
+                Ok(WatchUpdate::Progress(_)) => continue,
                 // Looks at the present state again.
-                Err(WatchEnd::Compacted { .. }) => {
-                    self.following = None;
+                Err(WatchError::Compacted { .. }) => {
+                    self.leader_watch = None;
                     continue;
                 }
-                Err(WatchEnd::Stopped) => return Err(Error::Stopped),
-                Err(WatchEnd::Refused(_)) => return Err(Error::TooManyRequests),
+                Err(WatchError::Stopped) => return Err(Error::Stopped),
+                Err(WatchError::Rejected(_)) => return Err(Error::TooManyRequests),
             };
-            let now = self.client.header_now();
+            let current_header = self.client.current_header();
             let mut changes = Vec::new();
             for event in events {
                 if event.kind == EventKind::Delete {
-                    self.following = None;
+                    self.leader_watch = None;
                     break;
                 }
                 // As of the event, whatever was written since.
-                changes.push((Header { revision: event.kv.mod_revision, ..now }, event.kv));
+                changes
+                    .push((Header { revision: event.kv.mod_revision, ..current_header }, event.kv));
             }
             if !changes.is_empty() {
                 return Ok(changes);
@@ -166,13 +172,13 @@ impl Observer {
     /// Waits until there is a leader and follows it.
     async fn find_leader(&mut self) -> Result<Vec<(Header, KeyValue)>, Error> {
         loop {
-            let (header, response) = self.client.range(first_under(&self.prefix), false).await?;
-            let found = match response.kvs.into_iter().next() {
+            let (header, response) = self.client.range(queue_head(&self.prefix), false).await?;
+            let leader = match response.kvs.into_iter().next() {
                 Some(kv) => Some((header, kv)),
                 None => self.first_put(header.revision + 1).await?,
             };
-            let Some((header, kv)) = found else { continue };
-            self.following = Some(self.client.watch(WatchRequest {
+            let Some((header, kv)) = leader else { continue };
+            self.leader_watch = Some(self.client.watch(WatchRequest {
                 key: kv.key.clone(),
                 start_revision: header.revision + 1,
                 ..WatchRequest::default()
@@ -192,15 +198,15 @@ impl Observer {
         });
         loop {
             match watcher.next().await {
-                Ok(Watched::Events(events)) => {
+                Ok(WatchUpdate::Events(events)) => {
                     let Some(event) = events.into_iter().next() else { continue };
                     let header = self.client.header(event.kv.mod_revision);
                     return Ok(Some((header, event.kv)));
                 }
-                Ok(Watched::Progress(_)) => {}
-                Err(WatchEnd::Compacted { .. }) => return Ok(None),
-                Err(WatchEnd::Stopped) => return Err(Error::Stopped),
-                Err(WatchEnd::Refused(_)) => return Err(Error::TooManyRequests),
+                Ok(WatchUpdate::Progress(_)) => {}
+                Err(WatchError::Compacted { .. }) => return Ok(None),
+                Err(WatchError::Stopped) => return Err(Error::Stopped),
+                Err(WatchError::Rejected(_)) => return Err(Error::TooManyRequests),
             }
         }
     }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tripod_storage::{LeaseId, command::DeleteRange};
 
 use super::{
-    super::{Answered, Client, Error},
-    Withdrawal,
+    super::{Client, ClientResult, Error},
+    EntryGuard,
 };
 
 impl Client {
@@ -22,23 +22,23 @@ impl Client {
     /// errors. After [`Error::Timeout`] the place may be taken all the same: ask again, or revoke the lease.
     ///
     /// Source: etcd `LockRequest`.
-    pub async fn lock(&self, name: &[u8], lease: LeaseId) -> Answered<Bytes> {
+    pub async fn lock(&self, name: &[u8], lease: LeaseId) -> ClientResult<Bytes> {
         let lease = self.lease_or_new(lease).await?;
-        let taken = self.take_place(name, lease, Bytes::new()).await?;
-        let place = taken.place;
-        if taken.first.is_none_or(|first| first.create_revision == place.created) {
-            return Ok((taken.header, place.key));
+        let enqueued = self.enqueue(name, lease, Bytes::new()).await?;
+        let entry = enqueued.entry;
+        if enqueued.first.is_none_or(|first| first.create_revision == entry.create_revision) {
+            return Ok((enqueued.header, entry.key));
         }
-        let withdrawal = Withdrawal::new(self, &place);
-        self.wait_for_turn(&place).await?;
-        let (header, own) = self.own_key(&place).await?;
-        if own.is_none() {
+        let guard = EntryGuard::new(self, &entry);
+        self.wait_for_turn(&entry).await?;
+        let (header, current) = self.get_entry(&entry).await?;
+        if current.is_none() {
             // What is there now, if anything, is not this call's to delete.
-            withdrawal.keep();
+            guard.disarm();
             return Err(Error::LockLost);
         }
-        withdrawal.keep();
-        Ok((header, place.key))
+        guard.disarm();
+        Ok((header, entry.key))
     }
 
     /// Gives a lock's key back: a plain deletion of whatever key it is.
@@ -47,9 +47,9 @@ impl Client {
     /// As [`Client::delete_range`].
     ///
     /// Source: etcd `UnlockRequest`.
-    pub async fn unlock(&self, key: Bytes) -> Answered<()> {
+    pub async fn unlock(&self, key: Bytes) -> ClientResult<()> {
         let delete = DeleteRange { key, ..DeleteRange::default() };
-        let (header, _) = self.queue().delete_range(delete).await?;
+        let (header, _) = self.quorum_client().delete_range(delete).await?;
         Ok((header, ()))
     }
 }

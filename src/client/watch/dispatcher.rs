@@ -4,7 +4,7 @@
 //! it wakes once, matches what is new against its watchers and drops deliveries into the
 //! mailboxes of the streams concerned, waking each of them once. The events of a revision, and
 //! their encoding, are shared by all who receive them. A stream that has nothing else to say may
-//! take them at once instead ([`Direct`](super::mailbox::Direct)), without being woken.
+//! take them at once instead ([`DirectSender`](super::mailbox::Direct)), without being woken.
 //!
 //! Invariants:
 //! - every event below `cursor` has been delivered to every registered watcher that wants it;
@@ -21,7 +21,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tripod_raft::Node;
+use tripod_raft::RaftNode;
 use tripod_storage::{
     Revision,
     command::Event,
@@ -29,12 +29,12 @@ use tripod_storage::{
     watch::{Listener, WatcherSet},
 };
 
-use super::mailbox::{Delivery, Mailbox, Offer, SharedEvent, SharedEvents};
+use super::mailbox::{Delivery, EventBatch, Mailbox, SharedEvent, SharedEvents};
 
 pub use tripod_storage::watch::Filters;
 
 /// Room for watchers of one event that a dispatcher keeps.
-const MATCHED_KEPT: usize = 4096;
+const MATCHED_CAPACITY: usize = 4096;
 /// Deliveries of one page that go around the mailboxes: the streams' connections send them before
 /// they count against any other limit.
 const DIRECT_MAX: usize = 1 << 16;
@@ -45,18 +45,18 @@ const DISPATCH_EVENTS_MAX: usize = 4096;
 pub type WatcherKey = u64;
 
 #[derive(Debug)]
-struct Registered {
+struct Registration {
     mailbox: Arc<Mailbox>,
     watch_id: i64,
-    wanted: Wanted,
+    options: WatchOptions,
     from: Revision,
     /// No event since it was asked last.
-    quiet: bool,
+    is_idle: bool,
 }
 
 /// What a watcher wants of the events in its range.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Wanted {
+pub struct WatchOptions {
     /// Kinds to leave out.
     pub filters: Filters,
     /// The version before each event too.
@@ -66,7 +66,7 @@ pub struct Wanted {
 #[derive(Debug)]
 struct State {
     watchers: WatcherSet<WatcherKey>,
-    registered: HashMap<WatcherKey, Registered>,
+    registered: HashMap<WatcherKey, Registration>,
     next_key: WatcherKey,
     /// Watchers of the event at hand; empty but for its room.
     matched: Vec<WatcherKey>,
@@ -79,7 +79,7 @@ struct State {
 /// See the module's text.
 #[derive(Debug)]
 pub struct Dispatcher {
-    node: Node,
+    node: RaftNode,
     /// Held while events move from the ring to mailboxes, so that none is delivered twice.
     dispatching: Mutex<()>,
     state: Mutex<State>,
@@ -87,16 +87,16 @@ pub struct Dispatcher {
     counts: DispatcherCounts,
     /// Signalled when there is a watcher again: without one the dispatcher sleeps, so that writes of a
     /// store that nobody watches wake no front-end thread.
-    watched: Notify,
+    watcher_added: Notify,
     /// Bytes in all mailboxes.
-    held: Arc<AtomicUsize>,
+    mailbox_bytes: Arc<AtomicUsize>,
 }
 
 impl Dispatcher {
     /// A dispatcher that starts at the node's present revision. [`Dispatcher::run`] must be polled for
     /// deliveries to happen.
     #[must_use]
-    pub fn new(node: Node) -> Arc<Self> {
+    pub fn new(node: RaftNode) -> Arc<Self> {
         let cursor = node.state().read().revision() + 1;
         let state = State {
             watchers: WatcherSet::default(),
@@ -108,22 +108,29 @@ impl Dispatcher {
         };
         let (dispatching, state) = (Mutex::new(()), Mutex::new(state));
         let counts = DispatcherCounts::default();
-        let held = Arc::default();
-        Arc::new(Self { node, dispatching, state, counts, watched: Notify::new(), held })
+        let mailbox_bytes = Arc::default();
+        Arc::new(Self {
+            node,
+            dispatching,
+            state,
+            counts,
+            watcher_added: Notify::new(),
+            mailbox_bytes,
+        })
     }
 
     /// A mailbox for one stream.
     #[must_use]
     pub fn mailbox(&self) -> Arc<Mailbox> {
-        Arc::new(Mailbox::new(Arc::clone(&self.held)))
+        Arc::new(Mailbox::new(Arc::clone(&self.mailbox_bytes)))
     }
 
     /// Dispatches until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut applied = self.node.applied();
         loop {
-            if self.rests() {
-                self.watched.notified().await;
+            if self.pause_if_unused() {
+                self.watcher_added.notified().await;
             }
             self.dispatch_all();
             if applied.changed().await.is_err() {
@@ -133,13 +140,13 @@ impl Dispatcher {
     }
 
     /// Whether there is nobody to dispatch for; nobody needs events then.
-    fn rests(&self) -> bool {
+    fn pause_if_unused(&self) -> bool {
         let mut state = self.state.lock();
-        let rests = state.registered.is_empty();
-        if rests {
+        let is_unused = state.registered.is_empty();
+        if is_unused {
             state.listener = None;
         }
-        rests
+        is_unused
     }
 
     /// Registers a watcher for events from `from` on, if the dispatcher has not dispatched `from` yet;
@@ -153,7 +160,7 @@ impl Dispatcher {
         watch_id: i64,
         range: &KeyRange,
         from: Revision,
-        wanted: Wanted,
+        options: WatchOptions,
     ) -> Result<WatcherKey, Revision> {
         let (newest, listener) = {
             let machine = self.node.state().read();
@@ -164,7 +171,7 @@ impl Dispatcher {
             // The dispatcher may have slept through these; nobody here has waited for them.
             state.cursor = state.cursor.max(newest + 1);
             state.listener = Some(listener);
-            self.watched.notify_one();
+            self.watcher_added.notify_one();
         }
         if from < state.cursor {
             return Err(state.cursor);
@@ -173,7 +180,7 @@ impl Dispatcher {
         state.next_key += 1;
         state.watchers.insert(key, range.clone());
         let mailbox = Arc::clone(mailbox);
-        let registered = Registered { mailbox, watch_id, wanted, from, quiet: true };
+        let registered = Registration { mailbox, watch_id, options, from, is_idle: true };
         state.registered.insert(key, registered);
         Ok(key)
     }
@@ -186,12 +193,12 @@ impl Dispatcher {
     }
 
     /// Whether a watcher had no event since this was asked last.
-    pub fn was_quiet(&self, key: WatcherKey) -> bool {
+    pub fn take_idle(&self, key: WatcherKey) -> bool {
         let mut state = self.state.lock();
         state
             .registered
             .get_mut(&key)
-            .is_none_or(|watcher| std::mem::replace(&mut watcher.quiet, true))
+            .is_none_or(|watcher| std::mem::replace(&mut watcher.is_idle, true))
     }
 
     /// The store's revision, if all events up to it are out of the dispatcher and out of `mailbox`,
@@ -203,7 +210,7 @@ impl Dispatcher {
     }
 
     fn dispatch_all(&self) {
-        let _only_one = self.dispatching.lock();
+        let _guard = self.dispatching.lock();
         while self.dispatch() {}
     }
 
@@ -216,7 +223,7 @@ impl Dispatcher {
         };
         let mut state = self.state.lock();
         let Some(events) = events else {
-            state.all_lag(newest + 1);
+            state.mark_all_lagging(newest + 1);
             return true;
         };
         if events.is_empty() {
@@ -238,7 +245,7 @@ pub(super) struct DispatcherCounts {
     pub(super) watchers: AtomicU64,
     /// Events put into mailboxes, and taken out.
     queued: AtomicU64,
-    pub(super) taken: AtomicU64,
+    pub(super) dequeued: AtomicU64,
     /// Bytes of the keys that are watched.
     pub(super) key_bytes: AtomicUsize,
     /// Events handed to clients.
@@ -247,13 +254,13 @@ pub(super) struct DispatcherCounts {
 
 /// A dispatcher as read for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DispatcherReading {
+pub struct DispatcherStats {
     /// Watch streams.
     pub streams: u64,
     /// Watchers on them.
     pub watchers: u64,
     /// Those that read history because they are behind.
-    pub behind: u64,
+    pub unsynced: u64,
     /// Events handed to clients.
     pub sent: u64,
     /// Events that wait in mailboxes.
@@ -269,7 +276,7 @@ impl Dispatcher {
 
     /// Counters and backlog.
     #[must_use]
-    pub fn reading(&self) -> DispatcherReading {
+    pub fn stats(&self) -> DispatcherStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let newest = self.node.state().read().revision();
         let (registered, lag) = {
@@ -279,13 +286,13 @@ impl Dispatcher {
             (registered, if registered == 0 { 0 } else { lag })
         };
         let counts = &self.counts;
-        let taken = get(&counts.taken);
-        DispatcherReading {
+        let dequeued = get(&counts.dequeued);
+        DispatcherStats {
             streams: get(&counts.streams),
             watchers: get(&counts.watchers),
-            behind: get(&counts.watchers).saturating_sub(registered),
+            unsynced: get(&counts.watchers).saturating_sub(registered),
             sent: get(&counts.sent),
-            pending: get(&counts.queued).saturating_sub(taken),
+            pending: get(&counts.queued).saturating_sub(dequeued),
             lag,
         }
     }
@@ -293,27 +300,27 @@ impl Dispatcher {
 
 impl State {
     /// The ring has moved on without this dispatcher: every watcher must read history from the cursor.
-    fn all_lag(&mut self, cursor: Revision) {
+    fn mark_all_lagging(&mut self, cursor: Revision) {
         let mut registered: Vec<_> = self.registered.drain().collect();
         // The oldest first, whatever the table's order.
         registered.sort_unstable_by_key(|(key, _)| *key);
         for (key, watcher) in registered {
             self.watchers.remove(&key);
             let from = watcher.from.max(self.cursor);
-            watcher.mailbox.lag(watcher.watch_id, key, from);
+            watcher.mailbox.push_lagging(watcher.watch_id, key, from);
             watcher.mailbox.wake();
         }
         self.cursor = cursor;
     }
 
-    fn deliver(&mut self, events: &[Arc<Event>]) -> Delivered {
-        let mut delivered = Delivered::default();
-        let mut touched: Vec<Arc<Mailbox>> = Vec::new();
+    fn deliver(&mut self, events: &[Arc<Event>]) -> DeliveryCounts {
+        let mut delivered = DeliveryCounts::default();
+        let mut to_wake: Vec<Arc<Mailbox>> = Vec::new();
         for revision in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
-            self.deliver_revision(revision, &mut touched, &mut delivered);
+            self.deliver_revision(revision, &mut to_wake, &mut delivered);
             self.cursor = revision[0].kv.mod_revision + 1;
         }
-        for mailbox in touched {
+        for mailbox in to_wake {
             mailbox.wake();
         }
         delivered
@@ -323,20 +330,20 @@ impl State {
     fn deliver_revision(
         &mut self,
         events: &[Arc<Event>],
-        touched: &mut Vec<Arc<Mailbox>>,
-        delivered: &mut Delivered,
+        to_wake: &mut Vec<Arc<Mailbox>>,
+        delivered: &mut DeliveryCounts,
     ) {
         let revision = events[0].kv.mod_revision;
         let shared: SharedEvents =
             events.iter().map(|event| Arc::new(SharedEvent::from(Arc::clone(event)))).collect();
-        let offer = Offer::new(revision, &shared);
+        let batch = EventBatch::new(revision, &shared);
         if let [event] = events {
             let mut matched = std::mem::take(&mut self.matched);
             self.watchers.matches(&event.kv.key, |&key| matched.push(key));
             for key in matched.drain(..) {
-                self.deliver_to(key, &offer, touched, delivered);
+                self.deliver_to(key, &batch, to_wake, delivered);
             }
-            matched.shrink_to(MATCHED_KEPT);
+            matched.shrink_to(MATCHED_CAPACITY);
             self.matched = matched;
             return;
         }
@@ -344,19 +351,19 @@ impl State {
         let mut position: HashMap<WatcherKey, usize> = HashMap::new();
         for event in &*shared {
             self.watchers.matches(&event.event.kv.key, |&key| {
-                let at = *position.entry(key).or_insert_with(|| {
+                let index = *position.entry(key).or_insert_with(|| {
                     by_watcher.push((key, Vec::new()));
                     by_watcher.len() - 1
                 });
-                by_watcher[at].1.push(Arc::clone(event));
+                by_watcher[index].1.push(Arc::clone(event));
             });
         }
-        for (key, wanted) in by_watcher {
-            if wanted.len() == shared.len() {
-                self.deliver_to(key, &offer, touched, delivered);
+        for (key, matching) in by_watcher {
+            if matching.len() == shared.len() {
+                self.deliver_to(key, &batch, to_wake, delivered);
             } else {
-                let wanted: SharedEvents = wanted.into();
-                self.deliver_to(key, &Offer::new(revision, &wanted), touched, delivered);
+                let matching: SharedEvents = matching.into();
+                self.deliver_to(key, &EventBatch::new(revision, &matching), to_wake, delivered);
             }
         }
     }
@@ -365,45 +372,45 @@ impl State {
     fn deliver_to(
         &mut self,
         key: WatcherKey,
-        offer: &Offer<'_>,
-        touched: &mut Vec<Arc<Mailbox>>,
-        delivered: &mut Delivered,
+        batch: &EventBatch<'_>,
+        to_wake: &mut Vec<Arc<Mailbox>>,
+        delivered: &mut DeliveryCounts,
     ) {
         let Some(watcher) = self.registered.get_mut(&key) else { return };
-        let Registered { ref mailbox, watch_id, wanted, from, ref mut quiet } = *watcher;
-        if offer.revision < from {
+        let Registration { ref mailbox, watch_id, options, from, ref mut is_idle } = *watcher;
+        if batch.revision < from {
             return;
         }
-        let passes = |shared: &&Arc<SharedEvent>| wanted.filters.passes(shared.event.kind);
+        let passes = |shared: &&Arc<SharedEvent>| options.filters.allows(shared.event.kind);
         let filtered: SharedEvents;
-        let own_offer;
-        let offer = if offer.events.iter().all(|shared| passes(&shared)) {
-            offer
+        let filtered_batch;
+        let batch = if batch.events.iter().all(|shared| passes(&shared)) {
+            batch
         } else {
-            filtered = offer.events.iter().filter(passes).cloned().collect();
-            own_offer = Offer::new(offer.revision, &filtered);
-            &own_offer
+            filtered = batch.events.iter().filter(passes).cloned().collect();
+            filtered_batch = EventBatch::new(batch.revision, &filtered);
+            &filtered_batch
         };
-        if offer.events.is_empty() {
+        if batch.events.is_empty() {
             return;
         }
-        let count = offer.events.len() as u64;
-        if !wanted.prev_kv
+        let count = batch.events.len() as u64;
+        if !options.prev_kv
             && delivered.direct < DIRECT_MAX
-            && mailbox.send_directly(watch_id, offer)
+            && mailbox.send_directly(watch_id, batch)
         {
-            *quiet = false;
+            *is_idle = false;
             delivered.direct += 1;
             delivered.sent += count;
             return;
         }
-        let (revision, events) = (offer.revision, Arc::clone(offer.events));
-        let (has_room, was_empty) = mailbox.put(Delivery { watch_id, key, revision, events });
+        let (revision, events) = (batch.revision, Arc::clone(batch.events));
+        let (is_queued, was_empty) = mailbox.push(Delivery { watch_id, key, revision, events });
         if was_empty {
-            touched.push(Arc::clone(mailbox));
+            to_wake.push(Arc::clone(mailbox));
         }
-        if has_room {
-            *quiet = false;
+        if is_queued {
+            *is_idle = false;
             delivered.queued += count;
         } else {
             self.registered.remove(&key);
@@ -414,7 +421,7 @@ impl State {
 
 /// What became of a page of events.
 #[derive(Debug, Default)]
-struct Delivered {
+struct DeliveryCounts {
     /// Deliveries that went around the mailboxes.
     direct: usize,
     /// Events in them.

@@ -27,14 +27,14 @@ use super::dispatcher::WatcherKey;
 pub const MAILBOX_DELIVERIES_MAX: usize = 1024;
 /// Bytes that wait in one stream's mailbox before that; one delivery of any size has room.
 pub const MAILBOX_BYTES_MAX: usize = 4 << 20;
-/// Bytes in all mailboxes of a dispatcher above which each may hold [`PRESSED_BYTES_MAX`].
+/// Bytes in all mailboxes of a dispatcher above which each may hold [`PRESSURE_BYTES_MAX`].
 pub const MAILBOXES_BYTES_MAX: usize = 256 << 20;
 /// Bytes in one mailbox while those of its dispatcher together hold too much.
-pub const PRESSED_BYTES_MAX: usize = 16 << 10;
+pub const PRESSURE_BYTES_MAX: usize = 16 << 10;
 /// What a delivery costs beside the events it keeps, in bytes.
-const DELIVERY_BYTES: usize = 256;
+const DELIVERY_OVERHEAD_BYTES: usize = 256;
 /// Room that an empty mailbox keeps.
-const MAILBOX_SLOTS_KEPT: usize = 16;
+const IDLE_CAPACITY: usize = 16;
 
 /// An event with room for its encoding, so that a thousand watchers encode it once.
 #[derive(Debug)]
@@ -72,13 +72,13 @@ impl Delivery {
     fn bytes(&self) -> usize {
         let event =
             |shared: &Arc<SharedEvent>| shared.event.kv.key.len() + shared.event.kv.value.len();
-        DELIVERY_BYTES + self.events.iter().map(event).sum::<usize>()
+        DELIVERY_OVERHEAD_BYTES + self.events.iter().map(event).sum::<usize>()
     }
 }
 
 /// Events on offer to many streams, with room for what their encodings have in common.
 #[derive(Debug)]
-pub struct Offer<'e> {
+pub struct EventBatch<'e> {
     /// The revision all events share.
     pub revision: Revision,
     /// In the order of their sub-revisions.
@@ -87,7 +87,7 @@ pub struct Offer<'e> {
     pub wire: OnceCell<(Bytes, Bytes)>,
 }
 
-impl<'e> Offer<'e> {
+impl<'e> EventBatch<'e> {
     /// An offer nobody has encoded yet.
     #[must_use]
     pub fn new(revision: Revision, events: &'e SharedEvents) -> Self {
@@ -97,14 +97,14 @@ impl<'e> Offer<'e> {
 
 /// A short way to a stream's client, for events that come while the stream has nothing else to
 /// say. It is used on the thread that runs the dispatcher only.
-pub trait Direct: Send + Sync + std::fmt::Debug {
+pub trait DirectSender: Send + Sync + std::fmt::Debug {
     /// Sends the events on behalf of a watcher; `false` if there is no room, and nothing was sent.
-    fn send(&self, watch_id: i64, offer: &Offer<'_>) -> bool;
+    fn send(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool;
 }
 
 /// Something for a stream.
 #[derive(Debug)]
-pub enum Waiting {
+pub enum MailboxItem {
     /// Events.
     Delivery(Delivery),
     /// A watcher was unregistered, after everything before this.
@@ -123,36 +123,36 @@ pub enum Waiting {
 pub struct Mailbox {
     inbox: Mutex<Inbox>,
     /// Bytes in all mailboxes of the dispatcher.
-    held: Arc<AtomicUsize>,
+    total_bytes: Arc<AtomicUsize>,
     /// The stream waits for events and for nothing else; never while something waits here.
     idle: AtomicBool,
-    direct: OnceLock<Box<dyn Direct>>,
+    direct: OnceLock<Box<dyn DirectSender>>,
     /// The stream to wake after a dispatch that left something here.
-    reader: AtomicWaker,
+    waker: AtomicWaker,
 }
 
 /// What waits in a [`Mailbox`].
 #[derive(Debug, Default)]
 struct Inbox {
     /// In dispatch order.
-    waiting: VecDeque<Waiting>,
+    items: VecDeque<MailboxItem>,
     /// Of the deliveries in it.
     bytes: usize,
 }
 
 impl Mailbox {
-    pub(super) fn new(held: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             inbox: Mutex::default(),
-            held,
+            total_bytes,
             idle: AtomicBool::new(false),
             direct: OnceLock::new(),
-            reader: AtomicWaker::new(),
+            waker: AtomicWaker::new(),
         }
     }
 
     /// Gives the stream a short way to its client. The first one stays.
-    pub fn set_direct(&self, direct: Box<dyn Direct>) {
+    pub fn set_direct(&self, direct: Box<dyn DirectSender>) {
         let _ = self.direct.set(direct);
     }
 
@@ -165,77 +165,77 @@ impl Mailbox {
     pub fn set_idle(&self) {
         if self.direct.get().is_some() {
             let inbox = self.inbox.lock();
-            self.idle.store(inbox.waiting.is_empty(), Ordering::Release);
+            self.idle.store(inbox.items.is_empty(), Ordering::Release);
         }
     }
 
     /// Sends events around the mailbox; `false` if they have to go through it.
-    pub(super) fn send_directly(&self, watch_id: i64, offer: &Offer<'_>) -> bool {
+    pub(super) fn send_directly(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool {
         self.idle.load(Ordering::Acquire)
-            && self.direct.get().is_some_and(|direct| direct.send(watch_id, offer))
+            && self.direct.get().is_some_and(|direct| direct.send(watch_id, batch))
     }
 
     /// The stream to wake from now on. Look into the mailbox after this, not before.
-    pub fn register(&self, reader: &Waker) {
-        self.reader.register(reader);
+    pub fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
     }
 
     /// Wakes the stream.
     pub(super) fn wake(&self) {
-        self.reader.wake();
+        self.waker.wake();
     }
 
     /// Takes what has waited longest.
-    pub fn take(&self) -> Option<Waiting> {
+    pub fn pop(&self) -> Option<MailboxItem> {
         let mut inbox = self.inbox.lock();
-        let taken = inbox.waiting.pop_front()?;
-        if inbox.waiting.is_empty() {
-            inbox.waiting.shrink_to(MAILBOX_SLOTS_KEPT);
+        let item = inbox.items.pop_front()?;
+        if inbox.items.is_empty() {
+            inbox.items.shrink_to(IDLE_CAPACITY);
         }
-        if let Waiting::Delivery(delivery) = &taken {
+        if let MailboxItem::Delivery(delivery) = &item {
             let bytes = delivery.bytes();
             inbox.bytes -= bytes;
-            self.held.fetch_sub(bytes, Ordering::Relaxed);
+            self.total_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
-        Some(taken)
+        Some(item)
     }
 
     /// Leaves a delivery, or word that its watcher lags where there is no room: `false`. The
     /// second answer is whether the mailbox was empty.
-    pub(super) fn put(&self, delivery: Delivery) -> (bool, bool) {
+    pub(super) fn push(&self, delivery: Delivery) -> (bool, bool) {
         let bytes = delivery.bytes();
         let mut inbox = self.inbox.lock();
         self.set_busy();
-        let was_empty = inbox.waiting.is_empty();
-        let pressed = self.held.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX;
-        let bytes_max = if pressed { PRESSED_BYTES_MAX } else { MAILBOX_BYTES_MAX };
-        let full = inbox.waiting.len() >= MAILBOX_DELIVERIES_MAX
+        let was_empty = inbox.items.is_empty();
+        let under_pressure = self.total_bytes.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX;
+        let bytes_max = if under_pressure { PRESSURE_BYTES_MAX } else { MAILBOX_BYTES_MAX };
+        let full = inbox.items.len() >= MAILBOX_DELIVERIES_MAX
             || (inbox.bytes > 0 && inbox.bytes + bytes > bytes_max);
         if full {
             let Delivery { watch_id, key, revision, .. } = delivery;
-            inbox.waiting.push_back(Waiting::Lagging { watch_id, key, from: revision });
+            inbox.items.push_back(MailboxItem::Lagging { watch_id, key, from: revision });
         } else {
             inbox.bytes += bytes;
-            self.held.fetch_add(bytes, Ordering::Relaxed);
-            inbox.waiting.push_back(Waiting::Delivery(delivery));
+            self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+            inbox.items.push_back(MailboxItem::Delivery(delivery));
         }
         (!full, was_empty)
     }
 
-    pub(super) fn lag(&self, watch_id: i64, key: WatcherKey, from: Revision) {
+    pub(super) fn push_lagging(&self, watch_id: i64, key: WatcherKey, from: Revision) {
         let mut inbox = self.inbox.lock();
         self.set_busy();
-        inbox.waiting.push_back(Waiting::Lagging { watch_id, key, from });
+        inbox.items.push_back(MailboxItem::Lagging { watch_id, key, from });
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.inbox.lock().waiting.is_empty()
+        self.inbox.lock().items.is_empty()
     }
 }
 
 impl Drop for Mailbox {
     fn drop(&mut self) {
-        self.held.fetch_sub(self.inbox.get_mut().bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.inbox.get_mut().bytes, Ordering::Relaxed);
     }
 }
 
@@ -259,52 +259,54 @@ mod tests {
 
     /// Fills a mailbox until it refuses; how many deliveries it took.
     fn fill(mailbox: &Mailbox, value_bytes: usize) -> usize {
-        (1..).take_while(|revision| mailbox.put(delivery(*revision, value_bytes)).0).count()
+        (1..).take_while(|revision| mailbox.push(delivery(*revision, value_bytes)).0).count()
     }
 
     #[test]
-    fn a_mailbox_is_bounded_by_count_and_by_bytes() {
-        let held = Arc::<AtomicUsize>::default();
-        let small = Mailbox::new(Arc::clone(&held));
+    fn is_bounded_by_count_and_bytes() {
+        let total_bytes = Arc::<AtomicUsize>::default();
+        let small = Mailbox::new(Arc::clone(&total_bytes));
         assert_eq!(fill(&small, 1), MAILBOX_DELIVERIES_MAX);
-        let large = Mailbox::new(Arc::clone(&held));
+        let large = Mailbox::new(Arc::clone(&total_bytes));
         assert_eq!(fill(&large, 1 << 20), MAILBOX_BYTES_MAX / (1 << 20) - 1);
-        let huge = Mailbox::new(Arc::clone(&held));
+        let huge = Mailbox::new(Arc::clone(&total_bytes));
         assert_eq!(fill(&huge, 2 * MAILBOX_BYTES_MAX), 1, "one delivery of any size has room");
     }
 
     #[test]
-    fn full_mailboxes_of_a_hub_leave_the_others_little_and_give_it_back() {
-        let held = Arc::<AtomicUsize>::default();
+    fn lowers_limit_under_memory_pressure() {
+        let total_bytes = Arc::<AtomicUsize>::default();
         let large: Vec<_> = (0..MAILBOXES_BYTES_MAX / MAILBOX_BYTES_MAX + 40)
             .map(|_| {
-                let mailbox = Mailbox::new(Arc::clone(&held));
+                let mailbox = Mailbox::new(Arc::clone(&total_bytes));
                 fill(&mailbox, MAILBOX_BYTES_MAX / 8);
                 mailbox
             })
             .collect();
-        assert!(held.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX);
-        let late = Mailbox::new(Arc::clone(&held));
-        assert!(fill(&late, 1000) <= PRESSED_BYTES_MAX / 1000);
+        assert!(total_bytes.load(Ordering::Relaxed) > MAILBOXES_BYTES_MAX);
+        let late = Mailbox::new(Arc::clone(&total_bytes));
+        assert!(fill(&late, 1000) <= PRESSURE_BYTES_MAX / 1000);
         drop(large);
-        while late.take().is_some() {}
-        assert_eq!(held.load(Ordering::Relaxed), 0);
+        while late.pop().is_some() {}
+        assert_eq!(total_bytes.load(Ordering::Relaxed), 0);
         assert_eq!(fill(&late, 1000), MAILBOX_DELIVERIES_MAX);
     }
 
     #[test]
-    fn word_of_a_lag_comes_after_the_deliveries_before_it() {
+    fn lag_marker_follows_earlier_deliveries() {
         let mailbox = Mailbox::new(Arc::default());
         let count = fill(&mailbox, 1);
         let mut seen = 0;
-        while let Some(Waiting::Delivery(delivery)) = mailbox.take() {
+        while let Some(MailboxItem::Delivery(delivery)) = mailbox.pop() {
             seen += 1;
             assert_eq!(delivery.revision, seen);
             if seen == count as Revision {
                 break;
             }
         }
-        let Some(Waiting::Lagging { from, .. }) = mailbox.take() else { panic!("no word of it") };
+        let Some(MailboxItem::Lagging { from, .. }) = mailbox.pop() else {
+            panic!("no word of it")
+        };
         assert_eq!((from, seen), (seen + 1, count as Revision));
         assert!(mailbox.is_empty());
     }

@@ -19,17 +19,17 @@ use std::{
 
 use bytes::Bytes;
 use tokio::time::{Duration, Instant, Sleep};
-use tripod_raft::Node;
+use tripod_raft::RaftNode;
 use tripod_storage::{
     KeyValue, Rejected, Revision,
-    auth::{Ask, Caller},
+    auth::{AccessRequest, Caller},
     types::KeyRange,
 };
 
 use super::{
     super::reserved,
-    dispatcher::{Dispatcher, Filters, Wanted, WatcherKey},
-    mailbox::{Delivery, Direct, Mailbox, SharedEvent, SharedEvents, Waiting},
+    dispatcher::{Dispatcher, Filters, WatchOptions, WatcherKey},
+    mailbox::{Delivery, DirectSender, Mailbox, MailboxItem, SharedEvent, SharedEvents},
 };
 
 /// Watchers on one stream; creating more is refused.
@@ -73,7 +73,7 @@ pub enum Message {
         revision: Revision,
     },
     /// The watcher could not be made.
-    Refused {
+    Rejected {
         /// Current revision.
         revision: Revision,
         /// etcd's text.
@@ -117,7 +117,7 @@ enum Position {
     /// Reading history; this revision is next.
     History { next: Revision },
     /// Ended because its history is compacted. It keeps its id until the client cancels it, as in etcd.
-    Ended,
+    Compacted,
 }
 
 #[derive(Debug)]
@@ -126,7 +126,7 @@ struct Watcher {
     request: WatchRequest,
     position: Position,
     /// No event from history since the last progress tick; the dispatcher knows of the others.
-    quiet: bool,
+    is_idle: bool,
 }
 
 impl Watcher {
@@ -134,15 +134,15 @@ impl Watcher {
         self.request.key.len() + self.request.range_end.len()
     }
 
-    fn is_registered_as(&self, wanted: WatcherKey) -> bool {
-        matches!(self.position, Position::Live { key, .. } if key == wanted)
+    fn is_registered_as(&self, expected: WatcherKey) -> bool {
+        matches!(self.position, Position::Live { key, .. } if key == expected)
     }
 }
 
 /// State of one stream. Dropping it unregisters all of its watchers.
 #[derive(Debug)]
 pub struct Session {
-    node: Node,
+    node: RaftNode,
     dispatcher: Arc<Dispatcher>,
     mailbox: Arc<Mailbox>,
     watchers: BTreeMap<i64, Watcher>,
@@ -155,20 +155,20 @@ pub struct Session {
     /// Set to `next_progress`, once the stream had nothing to do.
     timer: Option<Pin<Box<Sleep>>>,
     /// Watchers told to the dispatcher's counts.
-    counted: usize,
+    reported_watchers: usize,
     /// Watcher whose history was read last: the next one gets the next turn.
     last_read: i64,
     /// On whose behalf watchers are made.
     caller: Caller,
     /// See [`reserved`].
-    reserves: bool,
+    protect_reserved: bool,
 }
 
 impl Session {
     /// An empty stream. `progress_interval` is etcd's `--watch-progress-notify-interval`.
     #[must_use]
     pub fn new(
-        node: Node,
+        node: RaftNode,
         dispatcher: Arc<Dispatcher>,
         progress_interval: Duration,
         caller: Caller,
@@ -185,31 +185,31 @@ impl Session {
             progress_interval,
             next_progress: Instant::now() + progress_interval,
             timer: None,
-            counted: 0,
+            reported_watchers: 0,
             last_read: i64::MIN,
             caller,
-            reserves: false,
+            protect_reserved: false,
         }
     }
 
     /// Keeps the orchestrator's secrets from callers without proof from now on, if `reserves`.
-    pub(crate) fn set_reserves(&mut self, reserves: bool) {
-        self.reserves = reserves;
+    pub(crate) fn set_protect_reserved(&mut self, protect_reserved: bool) {
+        self.protect_reserved = protect_reserved;
     }
 
     /// Events may go this way to the client while the stream has nothing else to say.
-    pub fn send_through(&self, direct: Box<dyn Direct>) {
+    pub fn set_direct_sender(&self, direct: Box<dyn DirectSender>) {
         self.mailbox.set_direct(direct);
     }
 
     /// Leaves an answer in the stream, before all events to come.
-    fn say(&mut self, message: Message) {
+    fn enqueue(&mut self, message: Message) {
         self.mailbox.set_busy();
         self.outbox.push_back(message);
     }
 
     /// Later watchers are made on behalf of `caller`; those there are stay.
-    pub fn act_for(&mut self, caller: Caller) {
+    pub fn set_caller(&mut self, caller: Caller) {
         self.caller = caller;
     }
 
@@ -220,55 +220,55 @@ impl Session {
             request.key = Bytes::from_static(b"\0");
         }
         let (revision, compact_revision, permitted) = {
-            let machine = self.node.state().read();
-            let ask = Ask::Watch { key: &request.key, range_end: &request.range_end };
-            let permitted = machine.authorize(&self.caller, &ask);
-            (machine.revision(), machine.compact_revision(), permitted)
+            let state = self.node.state().read();
+            let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
+            let permitted = state.authorize(&self.caller, &access);
+            (state.revision(), state.compact_revision(), permitted)
         };
         if let Err(rejected) = permitted {
-            let reason = denied_because(&rejected);
-            return self.say(Message::Refused { revision, reason });
+            let reason = denial_reason(&rejected);
+            return self.enqueue(Message::Rejected { revision, reason });
         }
-        if self.reserves && !reserved::is_known(&self.caller) {
-            let ask = Ask::Watch { key: &request.key, range_end: &request.range_end };
-            if reserved::touches(&ask, &|_, _| false) {
-                return self.say(Message::Refused { revision, reason: RESERVED });
+        if self.protect_reserved && !reserved::is_authenticated(&self.caller) {
+            let access = AccessRequest::Watch { key: &request.key, range_end: &request.range_end };
+            if reserved::is_restricted(&access, &|_, _| false) {
+                return self.enqueue(Message::Rejected { revision, reason: RESERVED_REASON });
             }
         }
         let range = match watch_range(&request) {
             Ok(range) => range,
-            Err(reason) => return self.say(Message::Refused { revision, reason }),
+            Err(reason) => return self.enqueue(Message::Rejected { revision, reason }),
         };
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             let reason = "mvcc: duplicate watch ID provided on the WatchStream";
-            return self.say(Message::Refused { revision, reason });
+            return self.enqueue(Message::Rejected { revision, reason });
         }
         if self.watchers.len() >= WATCHERS_PER_STREAM_MAX {
             let reason = "etcdserver: too many requests";
-            return self.say(Message::Refused { revision, reason });
+            return self.enqueue(Message::Rejected { revision, reason });
         }
         let bytes = request.key.len() + request.range_end.len();
-        let held = &self.dispatcher.counts().key_bytes;
-        if held.fetch_add(bytes, Ordering::Relaxed) + bytes > KEYS_BYTES_MAX {
-            held.fetch_sub(bytes, Ordering::Relaxed);
+        let total = &self.dispatcher.counts().key_bytes;
+        if total.fetch_add(bytes, Ordering::Relaxed) + bytes > KEYS_BYTES_MAX {
+            total.fetch_sub(bytes, Ordering::Relaxed);
             let reason = "etcdserver: too many requests";
-            return self.say(Message::Refused { revision, reason });
+            return self.enqueue(Message::Rejected { revision, reason });
         }
         let watch_id = self.choose_id(request.watch_id);
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        self.say(Message::Created { watch_id, revision });
+        self.enqueue(Message::Created { watch_id, revision });
         let is_compacted = next < compact_revision;
-        let position = if is_compacted { Position::Ended } else { Position::History { next } };
-        self.watchers.insert(watch_id, Watcher { range, request, position, quiet: true });
+        let position = if is_compacted { Position::Compacted } else { Position::History { next } };
+        self.watchers.insert(watch_id, Watcher { range, request, position, is_idle: true });
         if is_compacted {
-            return self.say(Message::Canceled { watch_id, revision: 0, compact_revision });
+            return self.enqueue(Message::Canceled { watch_id, revision: 0, compact_revision });
         }
         self.go_live(watch_id, next);
     }
 
-    fn choose_id(&mut self, wanted: i64) -> i64 {
-        if wanted != 0 {
-            return wanted;
+    fn choose_id(&mut self, requested: i64) -> i64 {
+        if requested != 0 {
+            return requested;
         }
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -285,7 +285,7 @@ impl Session {
             self.dispatcher.unregister(key);
         }
         let revision = self.node.state().read().revision();
-        self.say(Message::Canceled { watch_id, revision, compact_revision: 0 });
+        self.enqueue(Message::Canceled { watch_id, revision, compact_revision: 0 });
     }
 
     /// Asks for a stream-wide progress message once every watcher is up to date: one for each call.
@@ -293,7 +293,7 @@ impl Session {
         self.mailbox.set_busy();
         self.progress_requests = self.progress_requests.saturating_add(1);
         // Now if it can be: watchers that come or go after this have no part in it.
-        self.answer_progress_request();
+        self.try_send_progress();
     }
 
     /// The next answer. Cancel safe.
@@ -308,24 +308,25 @@ impl Session {
         // Before the look into the mailbox, so that nothing falls between the two.
         self.mailbox.register(context.waker());
         loop {
-            self.collect();
-            self.account();
+            self.drain_mailbox();
+            self.update_watcher_gauge();
             if let Some(message) = self.outbox.pop_front() {
                 if let Message::Events { events, .. } = &message {
                     self.dispatcher.counts().sent.fetch_add(events.len() as u64, Ordering::Relaxed);
                 }
                 return Poll::Ready(message);
             }
-            if self.read_some_history() {
+            if self.sync_next_watcher() {
                 // Others first: this asks to be polled again after them.
                 let _ = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }
-            if self.answer_progress_request() {
+            if self.try_send_progress() {
                 continue;
             }
-            let at = self.next_progress;
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
+            let deadline = self.next_progress;
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
             if timer.as_mut().poll(context).is_pending() {
                 self.mailbox.set_idle();
                 return Poll::Pending;
@@ -338,33 +339,35 @@ impl Session {
     }
 
     /// Tells the dispatcher's counts how many watchers there are.
-    fn account(&mut self) {
-        let now = self.watchers.len();
-        if now != self.counted {
+    fn update_watcher_gauge(&mut self) {
+        let count = self.watchers.len();
+        if count != self.reported_watchers {
             let watchers = &self.dispatcher.counts().watchers;
-            watchers.fetch_add(now as u64, Ordering::Relaxed);
-            watchers.fetch_sub(self.counted as u64, Ordering::Relaxed);
-            self.counted = now;
+            watchers.fetch_add(count as u64, Ordering::Relaxed);
+            watchers.fetch_sub(self.reported_watchers as u64, Ordering::Relaxed);
+            self.reported_watchers = count;
         }
     }
 
     /// Moves what the dispatcher left in the mailbox into the outbox, once that is empty. Leaves an empty
     /// mailbox or something in the outbox.
-    fn collect(&mut self) {
+    fn drain_mailbox(&mut self) {
         while self.outbox.is_empty() {
-            match self.mailbox.take() {
-                Some(Waiting::Delivery(delivery)) => {
+            match self.mailbox.pop() {
+                Some(MailboxItem::Delivery(delivery)) => {
                     let events = delivery.events.len() as u64;
-                    self.dispatcher.counts().taken.fetch_add(events, Ordering::Relaxed);
+                    self.dispatcher.counts().dequeued.fetch_add(events, Ordering::Relaxed);
                     self.deliver(delivery);
                 }
-                Some(Waiting::Lagging { watch_id, key, from }) => self.lag(watch_id, key, from),
+                Some(MailboxItem::Lagging { watch_id, key, from }) => {
+                    self.mark_lagging(watch_id, key, from)
+                }
                 None => return,
             }
         }
     }
 
-    fn lag(&mut self, watch_id: i64, key: WatcherKey, next: Revision) {
+    fn mark_lagging(&mut self, watch_id: i64, key: WatcherKey, next: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&watch_id)
             && watcher.is_registered_as(key)
         {
@@ -389,8 +392,8 @@ impl Session {
     fn go_live(&mut self, watch_id: i64, next: Revision) -> bool {
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return false };
         let WatchRequest { filters, prev_kv, .. } = watcher.request;
-        let wanted = Wanted { filters, prev_kv };
-        match self.dispatcher.register(&self.mailbox, watch_id, &watcher.range, next, wanted) {
+        let options = WatchOptions { filters, prev_kv };
+        match self.dispatcher.register(&self.mailbox, watch_id, &watcher.range, next, options) {
             Ok(key) => {
                 watcher.position = Position::Live { key, from: next };
                 true
@@ -400,14 +403,15 @@ impl Session {
     }
 
     /// One page of history for the next watcher that needs it; false when none does.
-    fn read_some_history(&mut self) -> bool {
-        let behind = |(id, watcher): (&i64, &Watcher)| match watcher.position {
+    fn sync_next_watcher(&mut self) -> bool {
+        let unsynced = |(id, watcher): (&i64, &Watcher)| match watcher.position {
             Position::History { next } => Some((*id, next)),
-            Position::Live { .. } | Position::Ended => None,
+            Position::Live { .. } | Position::Compacted => None,
         };
         let after = (std::ops::Bound::Excluded(self.last_read), std::ops::Bound::Unbounded);
-        let found = self.watchers.range(after).find_map(behind);
-        let Some((watch_id, next)) = found.or_else(|| self.watchers.iter().find_map(behind)) else {
+        let candidate = self.watchers.range(after).find_map(unsynced);
+        let Some((watch_id, next)) = candidate.or_else(|| self.watchers.iter().find_map(unsynced))
+        else {
             return false;
         };
         self.last_read = watch_id;
@@ -418,7 +422,7 @@ impl Session {
     }
 
     /// A watcher that has read all of history joins the others at once: before its next turn there may be more of it.
-    fn go_live_if_read(&mut self, watch_id: i64, next: Revision, revision: Revision) {
+    fn go_live_if_caught_up(&mut self, watch_id: i64, next: Revision, revision: Revision) {
         if next > revision {
             self.go_live(watch_id, next);
         }
@@ -426,39 +430,39 @@ impl Session {
 
     fn read_history(&mut self, watch_id: i64, next: Revision) {
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return };
-        let machine = self.node.state().read();
-        let revision = machine.revision();
-        let page = machine.history(&watcher.range, next, HISTORY_PAGE_EVENTS, false);
-        drop(machine);
+        let state = self.node.state().read();
+        let revision = state.revision();
+        let page = state.history(&watcher.range, next, HISTORY_PAGE_EVENTS, false);
+        drop(state);
         match page {
             Ok(Ok(page)) => {
-                let at = page.next;
-                watcher.position = Position::History { next: at };
+                let resume_at = page.next;
+                watcher.position = Position::History { next: resume_at };
                 let filters = watcher.request.filters;
                 let events: SharedEvents = page
                     .events
                     .into_iter()
-                    .filter(|event| filters.passes(event.kind))
+                    .filter(|event| filters.allows(event.kind))
                     .map(|event| Arc::new(SharedEvent::from(Arc::new(event))))
                     .collect();
                 if events.is_empty() {
-                    self.go_live_if_read(watch_id, at, revision);
+                    self.go_live_if_caught_up(watch_id, resume_at, revision);
                     return;
                 }
-                watcher.quiet = false;
+                watcher.is_idle = false;
                 let wants_prev = watcher.request.prev_kv;
                 let prev_kvs = if wants_prev { prev_kvs(&self.node, &events) } else { Vec::new() };
                 let fragment = watcher.request.fragment;
                 let message = Message::Events { watch_id, revision, events, prev_kvs, fragment };
                 self.outbox.push_back(message);
-                self.go_live_if_read(watch_id, at, revision);
+                self.go_live_if_caught_up(watch_id, resume_at, revision);
             }
             Ok(Err(rejected)) => {
                 let compact_revision = match rejected {
                     Rejected::Compacted { compact_revision } => compact_revision,
                     _ => 0,
                 };
-                watcher.position = Position::Ended;
+                watcher.position = Position::Compacted;
                 let canceled = Message::Canceled { watch_id, revision: 0, compact_revision };
                 self.outbox.push_back(canceled);
             }
@@ -467,7 +471,7 @@ impl Session {
     }
 
     /// Answers one pending progress request if every watcher is live, started and drained.
-    fn answer_progress_request(&mut self) -> bool {
+    fn try_send_progress(&mut self) -> bool {
         if self.progress_requests == 0 {
             return false;
         }
@@ -491,16 +495,16 @@ impl Session {
         self.next_progress = Instant::now() + self.progress_interval;
         let Some(revision) = self.dispatcher.progress(&self.mailbox) else { return };
         for (watch_id, watcher) in &mut self.watchers {
-            let (started, had_none) = match watcher.position {
+            let (started, is_live_idle) = match watcher.position {
                 Position::Live { key, from } => {
-                    (from <= revision + 1, self.dispatcher.was_quiet(key))
+                    (from <= revision + 1, self.dispatcher.take_idle(key))
                 }
-                Position::History { .. } | Position::Ended => (false, true),
+                Position::History { .. } | Position::Compacted => (false, true),
             };
-            if watcher.request.progress_notify && watcher.quiet && had_none && started {
+            if watcher.request.progress_notify && watcher.is_idle && is_live_idle && started {
                 self.outbox.push_back(Message::Progress { watch_id: *watch_id, revision });
             }
-            watcher.quiet = true;
+            watcher.is_idle = true;
         }
     }
 }
@@ -513,14 +517,14 @@ impl Drop for Session {
                 self.dispatcher.unregister(key);
             }
         }
-        while let Some(waiting) = self.mailbox.take() {
-            if let Waiting::Delivery(delivery) = waiting {
+        while let Some(item) = self.mailbox.pop() {
+            if let MailboxItem::Delivery(delivery) = item {
                 let events = delivery.events.len() as u64;
-                self.dispatcher.counts().taken.fetch_add(events, Ordering::Relaxed);
+                self.dispatcher.counts().dequeued.fetch_add(events, Ordering::Relaxed);
             }
         }
         self.watchers.clear();
-        self.account();
+        self.update_watcher_gauge();
         self.dispatcher.counts().streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -539,10 +543,10 @@ fn watch_range(request: &WatchRequest) -> Result<KeyRange, &'static str> {
 
 /// etcd's reason, as its gRPC library prints an error.
 /// [`Error::Reserved`](crate::client::Error::Reserved), as a watch is told.
-const RESERVED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: this range has secrets \
+const RESERVED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: this range has secrets \
                         of Kubernetes' API in it: use kubectl, or ask with a client certificate or as a user";
 
-fn denied_because(rejected: &Rejected) -> &'static str {
+fn denial_reason(rejected: &Rejected) -> &'static str {
     match rejected {
         Rejected::UserEmpty => {
             "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
@@ -558,9 +562,9 @@ fn denied_because(rejected: &Rejected) -> &'static str {
 }
 
 /// The version before each event; absent where it was created, or is compacted.
-fn prev_kvs(node: &Node, events: &[Arc<SharedEvent>]) -> Vec<Option<KeyValue>> {
+fn prev_kvs(node: &RaftNode, events: &[Arc<SharedEvent>]) -> Vec<Option<KeyValue>> {
     let prev_kv = |shared: &Arc<SharedEvent>| {
-        let prev = node.state().read().event_prev(&shared.event);
+        let prev = node.state().read().event_prev_kv(&shared.event);
         prev.unwrap_or_else(|error| {
             node.fail(&error);
             None

@@ -8,7 +8,7 @@ fn watch(key: &'static str, start_revision: Revision) -> WatchRequest {
 }
 
 #[tokio::test]
-async fn who_listens_sees_a_change_that_was_compacted_before_the_hub_woke() {
+async fn registered_watcher_survives_compaction_before_dispatch() {
     let store = Tripod::builder().in_memory().start().await.unwrap();
     // A client of its own, whose dispatcher sleeps until it is run below.
     let client = store.client().fork();
@@ -24,14 +24,16 @@ async fn who_listens_sees_a_change_that_was_compacted_before_the_hub_woke() {
         let mut seen = Vec::new();
         while seen.len() < 3 {
             match watcher.next().await {
-                Ok(Watched::Events(events)) => seen.extend(events.into_iter().map(|e| e.kv.value)),
+                Ok(WatchUpdate::Events(events)) => {
+                    seen.extend(events.into_iter().map(|e| e.kv.value))
+                }
                 other => panic!("{name}: {other:?} after {seen:?}"),
             }
         }
         assert_eq!(seen, ["1", "2", "3"], "{name}");
     }
-    let end = late.next().await;
-    assert_eq!(end, Err(WatchEnd::Compacted { compact_revision: last }), "began too late");
+    let result = late.next().await;
+    assert_eq!(result, Err(WatchError::Compacted { compact_revision: last }), "began too late");
     dispatcher.abort();
     drop((live, earlier, late, client));
     store.shutdown().await.unwrap();

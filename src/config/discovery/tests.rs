@@ -44,34 +44,36 @@ fn srv(name: &str, port: u16, target: &str) -> (String, u16, Vec<u8>) {
     (name.to_owned(), SRV, data)
 }
 
-fn a(name: &str, address: [u8; 4]) -> (String, u16, Vec<u8>) {
+fn a_record(name: &str, address: [u8; 4]) -> (String, u16, Vec<u8>) {
     (name.to_owned(), A, Ipv4Addr::from(address).octets().to_vec())
 }
 
 /// The answer to one question; NXDOMAIN for a name that is not in the zone.
-fn answer(zone: &Zone, question: &[u8]) -> Option<Vec<u8>> {
-    let mut at = 12;
+fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
+    let mut offset = 12;
     let mut labels = Vec::new();
     loop {
-        let length = usize::from(*question.get(at)?);
-        at += 1;
+        let length = usize::from(*query.get(offset)?);
+        offset += 1;
         if length == 0 {
             break;
         }
-        labels.push(String::from_utf8_lossy(question.get(at..at + length)?).to_lowercase());
-        at += length;
+        labels.push(String::from_utf8_lossy(query.get(offset..offset + length)?).to_lowercase());
+        offset += length;
     }
     let name = labels.join(".");
-    let kind = u16::from_be_bytes([*question.get(at)?, *question.get(at + 1)?]);
-    let is_known = zone.iter().any(|(known, ..)| *known == name);
-    let found = zone.iter().filter(|(known, of, _)| *known == name && *of == kind);
-    let found: Vec<&Vec<u8>> = found.map(|(.., data)| data).collect();
-    let mut bytes = question.get(..2)?.to_vec();
+    let kind = u16::from_be_bytes([*query.get(offset)?, *query.get(offset + 1)?]);
+    let is_known = zone.iter().any(|(record_name, ..)| *record_name == name);
+    let records = zone
+        .iter()
+        .filter(|(record_name, record_type, _)| *record_name == name && *record_type == kind);
+    let records: Vec<&Vec<u8>> = records.map(|(.., data)| data).collect();
+    let mut bytes = query.get(..2)?.to_vec();
     bytes.extend([0x85, if is_known { 0x80 } else { 0x83 }, 0, 1]);
-    bytes.extend(u16::try_from(found.len()).unwrap().to_be_bytes());
+    bytes.extend(u16::try_from(records.len()).unwrap().to_be_bytes());
     bytes.extend([0; 4]);
-    bytes.extend_from_slice(question.get(12..at + 4)?);
-    for data in found {
+    bytes.extend_from_slice(query.get(12..offset + 4)?);
+    for data in records {
         bytes.extend([0xc0, 12]);
         bytes.extend(kind.to_be_bytes());
         bytes.extend([0, 1, 0, 0, 0, 60]);
@@ -85,9 +87,9 @@ async fn serve(zone: Zone) -> Server {
     let socket = UdpSocket::bind(("127.0.0.1", 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     let task = tokio::spawn(async move {
-        let mut question = [0; 1500];
-        while let Ok((length, from)) = socket.recv_from(&mut question).await {
-            if let Some(bytes) = answer(&zone, &question[..length]) {
+        let mut query = [0; 1500];
+        while let Ok((length, from)) = socket.recv_from(&mut query).await {
+            if let Some(bytes) = respond(&zone, &query[..length]) {
                 let _ = socket.send_to(&bytes, from).await;
             }
         }
@@ -106,18 +108,18 @@ fn config(server: &Server, name: &str, advertised: &str) -> Config {
 }
 
 #[tokio::test]
-async fn the_initial_cluster_is_what_the_records_say_with_the_own_name_at_the_own_address() {
+async fn discovers_initial_cluster_and_local_member() {
     let server = serve(vec![
         srv("_etcd-server-ssl._tcp.example.test", 2380, "m1.example.test"),
         srv("_etcd-server-ssl._tcp.example.test", 2380, "m2.example.test"),
         srv("_etcd-server._tcp.example.test", 2381, "m3.example.test"),
         srv("_etcd-server-blue._tcp.example.test", 7, "m1.example.test"),
-        a("m1.example.test", [10, 0, 0, 1]),
-        a("m2.example.test", [10, 0, 0, 2]),
-        a("m3.example.test", [10, 0, 0, 3]),
+        a_record("m1.example.test", [10, 0, 0, 1]),
+        a_record("m2.example.test", [10, 0, 0, 2]),
+        a_record("m3.example.test", [10, 0, 0, 3]),
     ])
     .await;
-    let all = |first: &str, second: &str, third: &str| {
+    let cluster = |first: &str, second: &str, third: &str| {
         format!(
             "{first}=https://m1.example.test:2380,{second}=https://m2.example.test:2380,\
              {third}=http://m3.example.test:2381"
@@ -125,19 +127,19 @@ async fn the_initial_cluster_is_what_the_records_say_with_the_own_name_at_the_ow
     };
     let cases = [
         // By name, by address, in cleartext.
-        ("https://m2.example.test:2380", all("0", "own", "1")),
-        ("https://10.0.0.1:2380", all("own", "0", "1")),
-        ("http://10.0.0.3:2381", all("0", "1", "own")),
+        ("https://m2.example.test:2380", cluster("0", "own", "1")),
+        ("https://10.0.0.1:2380", cluster("own", "0", "1")),
+        ("http://10.0.0.3:2381", cluster("0", "1", "own")),
     ];
     for (advertised, want) in cases {
-        let found = initial_cluster(&config(&server, "own", advertised)).await.unwrap();
+        let got = initial_cluster(&config(&server, "own", advertised)).await.unwrap();
         let want: InitialCluster = want.parse().unwrap();
-        assert_eq!(found, want, "{advertised}");
+        assert_eq!(got, want, "{advertised}");
     }
     let mut blue = config(&server, "own", "http://10.0.0.1:7");
     blue.discovery_srv_name = "blue".to_owned();
-    let found = initial_cluster(&blue).await.unwrap();
-    assert_eq!(found.to_string(), "own=http://m1.example.test:7");
+    let got = initial_cluster(&blue).await.unwrap();
+    assert_eq!(got.to_string(), "own=http://m1.example.test:7");
     // Another scheme or port is another member.
     for advertised in ["http://10.0.0.1:2380", "https://10.0.0.1:2379", "https://10.0.0.9:2380"] {
         let error = initial_cluster(&config(&server, "own", advertised)).await.unwrap_err();
@@ -147,8 +149,8 @@ async fn the_initial_cluster_is_what_the_records_say_with_the_own_name_at_the_ow
 }
 
 #[tokio::test]
-async fn no_records_are_an_error_that_names_the_services() {
-    let server = serve(vec![a("m1.example.test", [10, 0, 0, 1])]).await;
+async fn missing_records_error_lists_services() {
+    let server = serve(vec![a_record("m1.example.test", [10, 0, 0, 1])]).await;
     let error = initial_cluster(&config(&server, "own", "http://10.0.0.1:1")).await.unwrap_err();
     let text = error.to_string();
     for name in ["_etcd-server-ssl._tcp.example.test", "_etcd-server._tcp.example.test"] {
@@ -157,48 +159,48 @@ async fn no_records_are_an_error_that_names_the_services() {
 }
 
 #[tokio::test]
-async fn a_client_finds_servers_with_and_without_tls() {
+async fn discovers_tls_and_plaintext_endpoints() {
     let server = serve(vec![
         srv("_etcd-client-ssl._tcp.example.test", 2379, "s1.example.test"),
         srv("_etcd-client._tcp.example.test", 2379, "s2.example.test"),
         srv("_etcd-client-blue._tcp.example.test", 9, "s3.example.test"),
     ])
     .await;
-    let at = Some(server.address);
-    let found = client_endpoints("example.test", "", at).await.unwrap();
-    assert_eq!(found, ["https://s1.example.test:2379", "http://s2.example.test:2379"]);
-    let found = client_endpoints("example.test.", "blue", at).await.unwrap();
-    assert_eq!(found, ["http://s3.example.test:9"]);
+    let resolver = Some(server.address);
+    let got = client_endpoints("example.test", "", resolver).await.unwrap();
+    assert_eq!(got, ["https://s1.example.test:2379", "http://s2.example.test:2379"]);
+    let got = client_endpoints("example.test.", "blue", resolver).await.unwrap();
+    assert_eq!(got, ["http://s3.example.test:9"]);
 }
 
 /// A server that has more to say than a datagram holds, and says so.
 #[tokio::test]
-async fn what_is_too_long_for_a_datagram_is_asked_again_over_tcp() {
+async fn retries_truncated_response_over_tcp() {
     const COUNT: u16 = 40;
     let zone: Zone = (0..COUNT)
         .map(|n| {
             srv("_etcd-client._tcp.example.test", 1000 + n, "a-long-name-of-a-host.example.test")
         })
         .collect();
-    let stream = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let address = stream.local_addr().unwrap();
-    let datagrams = UdpSocket::bind(address).await.unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let udp = UdpSocket::bind(address).await.unwrap();
     let task = tokio::spawn(async move {
-        let mut question = [0; 1500];
+        let mut query = [0; 1500];
         loop {
             tokio::select! {
-                received = datagrams.recv_from(&mut question) => {
+                received = udp.recv_from(&mut query) => {
                     let (length, from) = received.unwrap();
-                    let mut reply = answer(&zone, &question[..length]).unwrap();
+                    let mut reply = respond(&zone, &query[..length]).unwrap();
                     reply[2] |= 0x02;
                     reply.truncate(512);
-                    datagrams.send_to(&reply, from).await.unwrap();
+                    udp.send_to(&reply, from).await.unwrap();
                 }
-                accepted = stream.accept() => {
+                accepted = listener.accept() => {
                     let mut stream = accepted.unwrap().0;
                     let length = usize::from(stream.read_u16().await.unwrap());
-                    stream.read_exact(&mut question[..length]).await.unwrap();
-                    let reply = answer(&zone, &question[..length]).unwrap();
+                    stream.read_exact(&mut query[..length]).await.unwrap();
+                    let reply = respond(&zone, &query[..length]).unwrap();
                     stream.write_u16(u16::try_from(reply.len()).unwrap()).await.unwrap();
                     stream.write_all(&reply).await.unwrap();
                 }
@@ -206,13 +208,13 @@ async fn what_is_too_long_for_a_datagram_is_asked_again_over_tcp() {
         }
     });
     let server = Server { address, task };
-    let found = client_endpoints("example.test", "", Some(server.address)).await.unwrap();
-    assert_eq!(found.len(), usize::from(COUNT));
+    let got = client_endpoints("example.test", "", Some(server.address)).await.unwrap();
+    assert_eq!(got.len(), usize::from(COUNT));
 }
 
 #[tokio::test]
-async fn a_host_that_no_dns_server_knows_is_looked_up_by_the_system() {
+async fn falls_back_to_system_resolver() {
     let server = serve(vec![srv("_etcd-server._tcp.example.test", 1, "localhost")]).await;
-    let found = initial_cluster(&config(&server, "own", "http://127.0.0.1:1")).await.unwrap();
-    assert_eq!(found.to_string(), "own=http://localhost:1");
+    let got = initial_cluster(&config(&server, "own", "http://127.0.0.1:1")).await.unwrap();
+    assert_eq!(got.to_string(), "own=http://localhost:1");
 }

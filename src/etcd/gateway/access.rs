@@ -15,7 +15,7 @@ use hyper::{
     header::{self, HeaderMap, HeaderValue},
 };
 
-use super::answer;
+use super::response;
 use crate::net::transport::service::HttpBody;
 
 /// The name in a Host header, without its port.
@@ -30,13 +30,13 @@ fn host_name(host: &str) -> &str {
 }
 
 /// Whether a list leaves nobody out.
-pub(super) fn is_any(list: &[String]) -> bool {
+pub(super) fn allows_any(list: &[String]) -> bool {
     list.is_empty() || list.iter().any(|entry| entry == "*")
 }
 
 /// The refusal of a request for a host that is not in the list.
-pub(super) fn refuse_host(headers: &HeaderMap, whitelist: &[String]) -> Option<Response<HttpBody>> {
-    if is_any(whitelist) {
+pub(super) fn reject_host(headers: &HeaderMap, whitelist: &[String]) -> Option<Response<HttpBody>> {
+    if allows_any(whitelist) {
         return None;
     }
     let host = headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()));
@@ -49,28 +49,28 @@ pub(super) fn refuse_host(headers: &HeaderMap, whitelist: &[String]) -> Option<R
         "the Host header {name:?} is none of this server's names; ask by one of them, use https, \
          or start the server with --host-whitelist {name:?}"
     );
-    Some(answer::text(StatusCode::MISDIRECTED_REQUEST, &text))
+    Some(response::text(StatusCode::MISDIRECTED_REQUEST, &text))
 }
 
 /// The refusal of a handshake from a page whose origin may not read answers. Programs send no origin.
-pub(super) fn refuse_origin(headers: &HeaderMap, allowed: &[String]) -> Option<Response<HttpBody>> {
+pub(super) fn reject_origin(headers: &HeaderMap, allowed: &[String]) -> Option<Response<HttpBody>> {
     let origin = headers.get(header::ORIGIN)?;
-    if is_any(allowed) || allowed.iter().any(|entry| entry.as_bytes() == origin.as_bytes()) {
+    if allows_any(allowed) || allowed.iter().any(|entry| entry.as_bytes() == origin.as_bytes()) {
         return None;
     }
     let text = "pages of this origin may not open websockets here; see --cors";
-    Some(answer::text(StatusCode::FORBIDDEN, text))
+    Some(response::text(StatusCode::FORBIDDEN, text))
 }
 
 /// A name that nobody else can have lead to this machine: an address, or one without a domain.
-fn is_near(name: &str) -> bool {
+fn is_local_host(name: &str) -> bool {
     name.parse::<IpAddr>().is_ok() || !name.contains('.') || name.ends_with(".localhost")
 }
 
 /// The refusal of a foreign page where being there is a credential: on a connection with a client's certificate, which the
 /// browser shows for any page, and where the store holds the keys of a Kubernetes cluster, which a developer runs on his own
 /// machine without any users. Whoever looks at the page has not asked for it.
-pub(crate) fn refuse_foreign_page<B>(
+pub(crate) fn reject_cross_origin<B>(
     request: &Request<B>,
     allowed: &[String],
     is_tls: bool,
@@ -88,26 +88,28 @@ pub(crate) fn refuse_foreign_page<B>(
     let host = String::from_utf8_lossy(host.unwrap_or_default());
     let scheme: &[u8] = if is_tls { b"https://" } else { b"http://" };
     // Browsers name no origin where a page only reads what it takes for its own server.
-    let is_same = origin.is_none_or(|origin| {
+    let is_same_origin = origin.is_none_or(|origin| {
         origin.strip_prefix(scheme).is_some_and(|name| name == host.as_bytes())
     });
     // Without TLS any name may lead here (DNS rebinding).
-    let is_own = is_same && (is_tls || is_near(host_name(&host)));
-    let asked = [scheme, host.as_bytes()].concat();
-    if is_own || allowed.iter().any(|entry| entry.as_bytes() == origin.unwrap_or(&asked)) {
+    let is_trusted = is_same_origin && (is_tls || is_local_host(host_name(&host)));
+    let request_origin = [scheme, host.as_bytes()].concat();
+    if is_trusted
+        || allowed.iter().any(|entry| entry.as_bytes() == origin.unwrap_or(&request_origin))
+    {
         return None;
     }
     let text = "pages of this origin may not ask here; see --cors";
-    Some(answer::text(StatusCode::FORBIDDEN, text))
+    Some(response::text(StatusCode::FORBIDDEN, text))
 }
 
 /// Leaves the cross-origin headers on an answer only where the origin may read it.
-pub(super) fn limit_origin(
+pub(super) fn apply_cors(
     response: &mut Response<HttpBody>,
     origin: Option<&HeaderValue>,
     allowed: &[String],
 ) {
-    if is_any(allowed) {
+    if allows_any(allowed) {
         return;
     }
     let headers = response.headers_mut();
@@ -145,17 +147,17 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, HeaderValue::from_str(host).unwrap());
-            let refused = refuse_host(&headers, &whitelist);
-            assert_eq!(refused.is_none(), allowed, "{host} {whitelist:?}");
-            if let Some(refused) = refused {
-                assert_eq!(refused.status(), StatusCode::MISDIRECTED_REQUEST);
+            let rejection = reject_host(&headers, &whitelist);
+            assert_eq!(rejection.is_none(), allowed, "{host} {whitelist:?}");
+            if let Some(rejection) = rejection {
+                assert_eq!(rejection.status(), StatusCode::MISDIRECTED_REQUEST);
             }
         }
     }
 
     #[test]
-    fn names_that_others_can_have_lead_here_are_no_own_pages_without_tls() {
-        for (host, is_refused) in [
+    fn rejects_rebindable_hosts_without_tls() {
+        for (host, is_rejected) in [
             ("127.0.0.1:2379", false),
             ("[::1]:2379", false),
             ("localhost:2379", false),
@@ -164,34 +166,38 @@ mod tests {
         ] {
             let request = Request::post("/v3/auth/enable").header("host", host);
             let request = request.header("origin", format!("http://{host}")).body(()).unwrap();
-            assert_eq!(refuse_foreign_page(&request, &[], false).is_some(), is_refused, "{host}");
+            assert_eq!(reject_cross_origin(&request, &[], false).is_some(), is_rejected, "{host}");
             let read = Request::get("/kv/?prefix").header("host", host);
             let read = read.header("user-agent", "Mozilla/5.0").body(()).unwrap();
-            assert_eq!(refuse_foreign_page(&read, &[], false).is_some(), is_refused, "{host}");
+            assert_eq!(reject_cross_origin(&read, &[], false).is_some(), is_rejected, "{host}");
         }
     }
 
     #[test]
-    fn a_browsers_certificate_is_for_pages_of_this_server() {
+    fn client_certificate_requires_same_origin() {
         let any = ["*".to_owned()];
-        let named = ["https://a.example".to_owned()];
-        let refused = |origin: Option<&str>, uri: &str, host: Option<&str>, allowed: &[String]| {
-            let mut request = Request::post(uri);
-            for (name, value) in [("origin", origin), ("host", host)] {
-                if let Some(value) = value {
-                    request = request.header(name, value);
+        let listed = ["https://a.example".to_owned()];
+        let is_rejected =
+            |origin: Option<&str>, uri: &str, host: Option<&str>, allowed: &[String]| {
+                let mut request = Request::post(uri);
+                for (name, value) in [("origin", origin), ("host", host)] {
+                    if let Some(value) = value {
+                        request = request.header(name, value);
+                    }
                 }
-            }
-            refuse_foreign_page(&request.body(()).unwrap(), allowed, true).is_some()
-        };
+                reject_cross_origin(&request.body(()).unwrap(), allowed, true).is_some()
+            };
         let host = Some("10.0.0.1:2379");
-        assert!(!refused(None, "/v3/kv/put", host, &any), "a program");
-        assert!(!refused(Some("https://10.0.0.1:2379"), "/v3/kv/put", host, &any));
-        assert!(!refused(Some("https://b:2379"), "https://b:2379/v3/kv/put", None, &any), "HTTP/2");
+        assert!(!is_rejected(None, "/v3/kv/put", host, &any), "not a browser");
+        assert!(!is_rejected(Some("https://10.0.0.1:2379"), "/v3/kv/put", host, &any));
+        assert!(
+            !is_rejected(Some("https://b:2379"), "https://b:2379/v3/kv/put", None, &any),
+            "HTTP/2"
+        );
         for origin in ["https://a.example", "https://10.0.0.1", "http://10.0.0.1:2379", "null"] {
-            assert!(refused(Some(origin), "/v3/kv/put", host, &any), "{origin}");
+            assert!(is_rejected(Some(origin), "/v3/kv/put", host, &any), "{origin}");
         }
-        assert!(!refused(Some("https://a.example"), "/v3/kv/put", host, &named));
+        assert!(!is_rejected(Some("https://a.example"), "/v3/kv/put", host, &listed));
     }
 
     #[test]
@@ -202,9 +208,9 @@ mod tests {
             (Some("http://b"), None),
             (None, None),
         ] {
-            let mut response = answer::empty(StatusCode::OK);
+            let mut response = response::empty(StatusCode::OK);
             let origin = origin.map(HeaderValue::from_static);
-            limit_origin(&mut response, origin.as_ref(), &allowed);
+            apply_cors(&mut response, origin.as_ref(), &allowed);
             let got = response.headers().get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
             assert_eq!(got.map(HeaderValue::as_bytes), want.map(str::as_bytes));
         }

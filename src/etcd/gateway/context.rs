@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::header::{self, HeaderMap, HeaderName};
 
-use super::answer::invalid;
+use super::response::invalid;
 use crate::{
     durability::Durability,
     net::transport::service::{CallContext, Status},
@@ -21,7 +21,7 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 ///
 /// # Errors
 /// `InvalidArgument` for a `Grpc-Timeout` that is none.
-pub(in crate::etcd) fn of_call(
+pub(in crate::etcd) fn from_headers(
     headers: &HeaderMap,
     connection: CallContext,
 ) -> Result<CallContext, Status> {
@@ -31,14 +31,14 @@ pub(in crate::etcd) fn of_call(
         .or_else(|| text(&METADATA_AUTHORIZATION));
     let timeout = match text(&TIMEOUT) {
         None | Some(b"") => None,
-        Some(value) => Some(timeout(value).ok_or_else(|| {
+        Some(value) => Some(parse_timeout(value).ok_or_else(|| {
             invalid(format!("invalid grpc-timeout: {}", String::from_utf8_lossy(value)))
         })?),
     };
     Ok(CallContext {
         token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
         require_leader: text(&HAS_LEADER) == Some(b"true"),
-        durability: text(&DURABILITY).map(Durability::read),
+        durability: text(&DURABILITY).map(Durability::parse),
         timeout,
         from_gateway: true,
         ..connection
@@ -46,7 +46,7 @@ pub(in crate::etcd) fn of_call(
 }
 
 /// gRPC's notation of a time span: digits and a unit.
-fn timeout(value: &[u8]) -> Option<Duration> {
+fn parse_timeout(value: &[u8]) -> Option<Duration> {
     let (unit, digits) = value.split_last()?;
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
@@ -67,7 +67,7 @@ fn timeout(value: &[u8]) -> Option<Duration> {
 mod tests {
     use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
-    use super::{Duration, of_call, timeout};
+    use super::{Duration, from_headers, parse_timeout};
     use crate::net::transport::service::CallContext;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn token_comes_from_metadata_before_authorization_and_never_from_token() {
+    fn token_header_precedence() {
         type Headers = &'static [(&'static str, &'static str)];
         let cases: [(Headers, Option<&str>); 6] = [
             (&[], None),
@@ -89,21 +89,21 @@ mod tests {
         ];
         for (pairs, want) in cases {
             let connection = CallContext { token: Some("stale".into()), ..CallContext::default() };
-            let context = of_call(&headers(pairs), connection).unwrap();
+            let context = from_headers(&headers(pairs), connection).unwrap();
             assert_eq!(context.token.as_deref(), want, "{pairs:?}");
             assert!(context.from_gateway);
         }
     }
 
     #[test]
-    fn timeouts_are_grpcs() {
-        assert_eq!(timeout(b"1S"), Some(Duration::from_secs(1)));
-        assert_eq!(timeout(b"20m"), Some(Duration::from_millis(20)));
-        assert_eq!(timeout(b"99999999999999999999S"), None);
-        assert_eq!(timeout(b"18446744073709551615H"), Some(Duration::from_secs(u64::MAX)));
+    fn parses_grpc_timeouts() {
+        assert_eq!(parse_timeout(b"1S"), Some(Duration::from_secs(1)));
+        assert_eq!(parse_timeout(b"20m"), Some(Duration::from_millis(20)));
+        assert_eq!(parse_timeout(b"99999999999999999999S"), None);
+        assert_eq!(parse_timeout(b"18446744073709551615H"), Some(Duration::from_secs(u64::MAX)));
         for bad in ["S", "1", "x", "1s", "-1S", "+1S"] {
-            assert_eq!(timeout(bad.as_bytes()), None, "{bad}");
+            assert_eq!(parse_timeout(bad.as_bytes()), None, "{bad}");
         }
-        assert!(of_call(&headers(&[("grpc-timeout", "x")]), CallContext::default()).is_err());
+        assert!(from_headers(&headers(&[("grpc-timeout", "x")]), CallContext::default()).is_err());
     }
 }

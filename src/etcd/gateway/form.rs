@@ -17,10 +17,10 @@ impl Form {
             if pair.is_empty() {
                 continue;
             }
-            let at = pair.iter().position(|&byte| byte == b'=').unwrap_or(pair.len());
-            let (name, value) = pair.split_at(at);
+            let index = pair.iter().position(|&byte| byte == b'=').unwrap_or(pair.len());
+            let (name, value) = pair.split_at(index);
             let value = value.get(1..).unwrap_or_default();
-            match (decoded(name, true), decoded(value, true)) {
+            match (unescape(name, true), unescape(value, true)) {
                 (Ok(name), Ok(value)) => self.0.push((name, value)),
                 (Err(error), _) | (_, Err(error)) => first_error = first_error.and(Err(error)),
             }
@@ -30,7 +30,7 @@ impl Form {
 
     /// The first value of `name`.
     pub(in crate::etcd) fn first(&self, name: &str) -> Option<&[u8]> {
-        let found = self.0.iter().find(|(have, _)| have == name.as_bytes());
+        let found = self.0.iter().find(|(key, _)| key == name.as_bytes());
         found.map(|(_, value)| &value[..])
     }
 
@@ -49,25 +49,25 @@ impl Form {
 ///
 /// # Errors
 /// Go's text for a broken escape.
-pub(in crate::etcd) fn decoded(text: &[u8], plus: bool) -> Result<Vec<u8>, String> {
+pub(in crate::etcd) fn unescape(text: &[u8], plus_as_space: bool) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, tail)) = rest.split_first() {
         match byte {
             b'%' => {
-                let digit = |at: usize| char::from(*tail.get(at)?).to_digit(16);
+                let digit = |index: usize| char::from(*tail.get(index)?).to_digit(16);
                 let value = digit(0).zip(digit(1));
                 let value = value.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
                 let Some(value) = value else {
-                    let shown = rest.get(..3).unwrap_or(rest);
-                    let shown = String::from_utf8_lossy(shown);
-                    return Err(format!("invalid URL escape {shown:?}"));
+                    let escape = rest.get(..3).unwrap_or(rest);
+                    let escape = String::from_utf8_lossy(escape);
+                    return Err(format!("invalid URL escape {escape:?}"));
                 };
                 out.push(value);
                 rest = tail.get(2..).unwrap_or_default();
                 continue;
             }
-            b'+' if plus => out.push(b' '),
+            b'+' if plus_as_space => out.push(b' '),
             _ => out.push(byte),
         }
         rest = tail;
@@ -83,8 +83,8 @@ pub(in crate::etcd) fn is_form(content_type: &[u8]) -> Result<bool, &'static str
     if content_type.is_empty() {
         return Ok(false);
     }
-    let at = content_type.iter().position(|&byte| byte == b';').unwrap_or(content_type.len());
-    let (kind, params) = content_type.split_at(at);
+    let index = content_type.iter().position(|&byte| byte == b';').unwrap_or(content_type.len());
+    let (kind, params) = content_type.split_at(index);
     let kind = kind.trim_ascii().to_ascii_lowercase();
     let (main, rest) = token(&kind);
     match (main, rest) {
@@ -130,11 +130,11 @@ fn param(rest: &[u8]) -> Option<(&[u8], &[u8])> {
         return (!value.is_empty()).then_some((name, rest));
     };
     let mut escaped = false;
-    for (at, &byte) in quoted.iter().enumerate() {
+    for (index, &byte) in quoted.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,
             b'\\' => escaped = true,
-            b'"' => return Some((name, quoted.get(at + 1..)?)),
+            b'"' => return Some((name, quoted.get(index + 1..)?)),
             b'\r' | b'\n' => return None,
             _ => {}
         }
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_are_read_as_by_go() {
+    fn parses_pairs_like_go() {
         let mut form = Form::default();
         form.add(b"a=1&&b=x+y%2B;c&=z&a=2&%64=%ff").unwrap();
         assert_eq!(form.first("a"), Some(&b"1"[..]), "the first wins");
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn content_types_are_read_as_by_go() {
+    fn parses_content_types_like_go() {
         for (text, want) in [
             ("", Ok(false)),
             ("application/json", Ok(false)),

@@ -8,7 +8,7 @@ use std::{collections::HashSet, rc::Rc};
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Response, StatusCode, Uri};
 
-use super::{answer, path::query_values, version::SERVER_VERSION};
+use super::{path::query_values, response, version::SERVER_VERSION};
 use crate::{
     etcd::{json::put_string, proto::etcdserverpb::AlarmType},
     net::transport::service::{HttpBody, Status},
@@ -33,10 +33,10 @@ pub trait HealthSource: 'static {
     fn is_learner(&self) -> bool;
 
     /// Counts an answer of `/health`.
-    fn note_health(&self, _healthy: bool) {}
+    fn record_health(&self, _healthy: bool) {}
 
     /// Counts a check of the probe `livez` or `readyz`.
-    fn note_check(&self, _probe: &'static str, _check: &'static str, _passed: bool) {}
+    fn record_check(&self, _probe: &'static str, _check: &'static str, _passed: bool) {}
 
     /// Authentication is on; the gateway then refuses certificates that name a user.
     fn auth_enabled(&self) -> bool {
@@ -53,13 +53,13 @@ pub trait HealthSource: 'static {
 pub(super) async fn health(
     method: &Method,
     uri: &Uri,
-    node: &dyn HealthSource,
+    member: &dyn HealthSource,
 ) -> Response<HttpBody> {
     if method != Method::GET {
-        return answer::only_get();
+        return response::only_get();
     }
-    let reason = unhealthy_because(uri.query(), node).await;
-    node.note_health(reason.is_none());
+    let reason = unhealthy_reason(uri.query(), member).await;
+    member.record_health(reason.is_none());
     let mut body = Vec::from(match reason {
         None => b"{\"health\":\"true\",\"reason\":".as_slice(),
         Some(_) => b"{\"health\":\"false\",\"reason\":".as_slice(),
@@ -68,16 +68,16 @@ pub(super) async fn health(
     body.push(b'}');
     let body = String::from_utf8_lossy(&body).into_owned();
     match reason {
-        None => answer::plain(StatusCode::OK, body),
-        Some(_) => answer::text(StatusCode::SERVICE_UNAVAILABLE, &body),
+        None => response::plain(StatusCode::OK, body),
+        Some(_) => response::text(StatusCode::SERVICE_UNAVAILABLE, &body),
     }
 }
 
 /// The first thing that is wrong with the node, if any.
-async fn unhealthy_because(query: Option<&str>, node: &dyn HealthSource) -> Option<String> {
+async fn unhealthy_reason(query: Option<&str>, member: &dyn HealthSource) -> Option<String> {
     let excluded: HashSet<String> = query_values(query, "exclude").collect();
-    let counts = |alarm: &AlarmType| !excluded.contains(alarm.as_str_name());
-    if let Some(alarm) = node.alarms().into_iter().find(counts) {
+    let is_included = |alarm: &AlarmType| !excluded.contains(alarm.as_str_name());
+    if let Some(alarm) = member.alarms().into_iter().find(is_included) {
         return Some(match alarm {
             AlarmType::None => "ALARM UNKNOWN".to_owned(),
             known => format!("ALARM {}", known.as_str_name()),
@@ -85,9 +85,9 @@ async fn unhealthy_because(query: Option<&str>, node: &dyn HealthSource) -> Opti
     }
     let serializable = query_values(query, "serializable").next().as_deref() == Some("true");
     let read = if serializable {
-        node.serializable_read()
-    } else if node.has_leader() {
-        node.linearizable_read()
+        member.serializable_read()
+    } else if member.has_leader() {
+        member.linearizable_read()
     } else {
         return Some("RAFT NO LEADER".to_owned());
     };
@@ -113,16 +113,16 @@ impl Check {
         }
     }
 
-    async fn run(self, node: &dyn HealthSource) -> Result<(), String> {
+    async fn run(self, member: &dyn HealthSource) -> Result<(), String> {
         let text = |status: Status| status.message;
         match self {
-            Self::DataCorruption if node.alarms().contains(&AlarmType::Corrupt) => {
+            Self::DataCorruption if member.alarms().contains(&AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
-            Self::NonLearner if node.is_learner() => Err("not supported for learner".to_owned()),
+            Self::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Self::DataCorruption | Self::NonLearner => Ok(()),
-            Self::SerializableRead => node.serializable_read().await.map_err(text),
-            Self::LinearizableRead => node.linearizable_read().await.map_err(text),
+            Self::SerializableRead => member.serializable_read().await.map_err(text),
+            Self::LinearizableRead => member.linearizable_read().await.map_err(text),
         }
     }
 }
@@ -151,20 +151,20 @@ impl Probe {
         if rest.is_empty() {
             return Some(Self { name, checks, is_single: false });
         }
-        let wanted = rest.strip_prefix('/')?;
-        let one = checks.iter().position(|check| check.name() == wanted)?;
-        Some(Self { name, checks: &checks[one..=one], is_single: true })
+        let check_name = rest.strip_prefix('/')?;
+        let index = checks.iter().position(|check| check.name() == check_name)?;
+        Some(Self { name, checks: &checks[index..=index], is_single: true })
     }
 
     /// Runs the checks that are not excluded. Every failure is told; successes only when asked.
-    pub(super) async fn answer(
+    pub(super) async fn serve(
         self,
         method: &Method,
         uri: &Uri,
-        node: &dyn HealthSource,
+        member: &dyn HealthSource,
     ) -> Response<HttpBody> {
         if method != Method::GET {
-            return answer::only_get();
+            return response::only_get();
         }
         let excluded: HashSet<String> = match self.is_single {
             true => HashSet::new(),
@@ -173,8 +173,8 @@ impl Probe {
         let mut report = String::new();
         let mut healthy = true;
         for check in self.checks.iter().filter(|check| !excluded.contains(check.name())) {
-            let outcome = check.run(node).await;
-            node.note_check(self.name, check.name(), outcome.is_ok());
+            let outcome = check.run(member).await;
+            member.record_check(self.name, check.name(), outcome.is_ok());
             match outcome {
                 Ok(()) => report.push_str(&format!("[+]{} ok\n", check.name())),
                 Err(reason) => {
@@ -184,12 +184,12 @@ impl Probe {
             }
         }
         if !healthy {
-            return answer::text(StatusCode::SERVICE_UNAVAILABLE, &report);
+            return response::text(StatusCode::SERVICE_UNAVAILABLE, &report);
         }
         if query_values(uri.query(), "verbose").next().is_none() {
             report.clear();
         }
         report.push_str("ok\n");
-        answer::no_sniff(answer::plain(StatusCode::OK, report))
+        response::no_sniff(response::plain(StatusCode::OK, report))
     }
 }

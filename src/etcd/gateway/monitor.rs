@@ -5,7 +5,7 @@ use std::rc::Rc;
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response, StatusCode, header};
 
-use super::{HealthSource, Observer, answer, health, observe};
+use super::{HealthSource, Observer, health, observe, response};
 use crate::net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 /// Answers metrics and health. Without the headers for pages of other origins, as in etcd.
@@ -21,14 +21,14 @@ impl Monitor {
         Self { health, observer }
     }
 
-    async fn answer(self, request: Request<HttpBody>) -> Response<HttpBody> {
+    async fn serve(self, request: Request<HttpBody>) -> Response<HttpBody> {
         let (method, uri) = (request.method(), request.uri());
         let mut response = match uri.path() {
             "/metrics" => observe::metrics(&*self.observer, request.headers()).await,
             "/health" => health::health(method, uri, &*self.health).await,
             path => match health::Probe::find(path) {
-                Some(probe) => probe.answer(method, uri, &*self.health).await,
-                None => answer::text(StatusCode::NOT_FOUND, "404 page not found"),
+                Some(probe) => probe.serve(method, uri, &*self.health).await,
+                None => response::text(StatusCode::NOT_FOUND, "404 page not found"),
             },
         };
         for name in [
@@ -48,6 +48,6 @@ impl HttpHandler for Monitor {
         request: Request<HttpBody>,
         _context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
-        Box::pin(self.clone().answer(request))
+        Box::pin(self.clone().serve(request))
     }
 }

@@ -9,13 +9,13 @@ use hyper::{
     header::{self, HeaderValue},
 };
 
-use super::answer;
+use super::response;
 use crate::{metrics::CONTENT_TYPE, net::transport::service::HttpBody};
 
 /// Where the endpoints have their numbers from. The composition root implements it.
 pub trait Observer: 'static {
     /// All metrics in the Prometheus text format, packed with gzip if `packed`.
-    fn metrics(&self, packed: bool) -> LocalBoxFuture<'static, Vec<u8>>;
+    fn metrics(&self, gzip: bool) -> LocalBoxFuture<'static, Vec<u8>>;
 
     /// A JSON document of variables.
     fn variables(&self) -> String;
@@ -31,12 +31,15 @@ const VARS: &str = "/debug/vars";
 const PROFILES: &str = "/debug/pprof";
 
 /// Answers `/metrics`, as etcd for every method; packed for those who can unpack, as Prometheus.
-pub(super) async fn metrics(observer: &dyn Observer, asked: &HeaderMap) -> Response<HttpBody> {
-    let packed = takes_gzip(asked);
-    let mut response = answer::full(StatusCode::OK, observer.metrics(packed).await);
+pub(super) async fn metrics(
+    observer: &dyn Observer,
+    request_headers: &HeaderMap,
+) -> Response<HttpBody> {
+    let gzip = accepts_gzip(request_headers);
+    let mut response = response::full(StatusCode::OK, observer.metrics(gzip).await);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
-    if packed {
+    if gzip {
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     response
@@ -44,8 +47,11 @@ pub(super) async fn metrics(observer: &dyn Observer, asked: &HeaderMap) -> Respo
 
 /// Whether a client takes answers packed with gzip. Source: RFC 9110, section 12.5.3; `*` is left to
 /// mean nothing, as in Prometheus' own library.
-fn takes_gzip(asked: &HeaderMap) -> bool {
-    let lists = asked.get_all(header::ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
+fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+    let lists = request_headers
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().strip_prefix("q=").map(str::parse::<f32>);
@@ -56,7 +62,7 @@ fn takes_gzip(asked: &HeaderMap) -> bool {
 /// Answers paths below `/debug/`; `None` for those that do not exist.
 pub(super) async fn debug(observer: &dyn Observer, path: &str) -> Option<Response<HttpBody>> {
     if path == VARS {
-        return Some(answer::json(StatusCode::OK, observer.variables()));
+        return Some(response::json(StatusCode::OK, observer.variables()));
     }
     let rest = path.strip_prefix(PROFILES)?;
     let name = match rest.strip_prefix('/') {
@@ -66,17 +72,17 @@ pub(super) async fn debug(observer: &dyn Observer, path: &str) -> Option<Respons
     };
     if !observer.has_profiles() {
         let text = "404 page not found: start the member with --enable-pprof";
-        return Some(answer::text(StatusCode::NOT_FOUND, text));
+        return Some(response::text(StatusCode::NOT_FOUND, text));
     }
     let name = if name.is_empty() { "index" } else { name };
     Some(match observer.profile(name).await {
-        Some(report) => answer::no_sniff(answer::plain(StatusCode::OK, report)),
+        Some(report) => response::no_sniff(response::plain(StatusCode::OK, report)),
         None => {
             let text = format!(
                 "404 page not found: there is no profile {name:?} here, see {PROFILES}/; \
                  for CPU profiles use perf record"
             );
-            answer::text(StatusCode::NOT_FOUND, &text)
+            response::text(StatusCode::NOT_FOUND, &text)
         }
     })
 }
@@ -86,8 +92,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_packed_for_those_who_ask() {
-        for (asked, want) in [
+    fn negotiates_gzip() {
+        for (accept_encoding, want) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5", true),
             ("identity", false),
@@ -96,8 +102,8 @@ mod tests {
             ("x-gzip", false),
             ("", false),
         ] {
-            let headers = [(header::ACCEPT_ENCODING, HeaderValue::from_static(asked))];
-            assert_eq!(takes_gzip(&headers.into_iter().collect()), want, "{asked}");
+            let headers = [(header::ACCEPT_ENCODING, HeaderValue::from_static(accept_encoding))];
+            assert_eq!(accepts_gzip(&headers.into_iter().collect()), want, "{accept_encoding}");
         }
     }
 }

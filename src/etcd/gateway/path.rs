@@ -8,12 +8,12 @@ pub(super) enum Target<'a> {
     /// Serve this path.
     Path(Cow<'a, str>),
     /// Send the client to this path.
-    Moved(String),
+    Redirect(String),
 }
 
 /// Resolves a path that no route matched as it stands.
 pub(super) fn resolve(path: &str) -> Target<'_> {
-    let mut path = percent_decoded(path);
+    let mut path = percent_decode(path);
     if let Some(rest) = path.strip_prefix("/v3beta/") {
         path = Cow::Owned(format!("/v3/{rest}"));
     }
@@ -22,8 +22,8 @@ pub(super) fn resolve(path: &str) -> Target<'_> {
         let slash = if path == "/v3" { "/" } else { "" };
         // Decoded, it might lead to another host, or end early; what could not be decoded stays as it was.
         let is_decoded = matches!(path, Cow::Owned(_));
-        let clean = if is_decoded { escaped(clean.as_bytes()) } else { clean };
-        return Target::Moved(format!("{clean}{slash}"));
+        let clean = if is_decoded { escape(clean.as_bytes()) } else { clean };
+        return Target::Redirect(format!("{clean}{slash}"));
     }
     Target::Path(path)
 }
@@ -50,7 +50,7 @@ fn clean(path: &str) -> String {
 }
 
 /// A path as a redirect names it.
-pub(in crate::etcd) fn escaped(path: &[u8]) -> String {
+pub(in crate::etcd) fn escape(path: &[u8]) -> String {
     let mut location = String::with_capacity(path.len());
     for &byte in path {
         if byte.is_ascii_alphanumeric() || b"-_.~/$&+,:;=@".contains(&byte) {
@@ -64,7 +64,7 @@ pub(in crate::etcd) fn escaped(path: &[u8]) -> String {
 
 /// Resolves `%xx`. Text that is no UTF-8 afterwards, or a bad escape, stays as it was: no
 /// route has such a path.
-pub(super) fn percent_decoded(text: &str) -> Cow<'_, str> {
+pub(super) fn percent_decode(text: &str) -> Cow<'_, str> {
     // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
     percent_encoding::percent_decode_str(text)
         .decode_utf8()
@@ -85,10 +85,10 @@ pub(super) fn query_values<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::{Target, percent_decoded, query_values, resolve};
+    use super::{Target, percent_decode, query_values, resolve};
 
     #[test]
-    fn untidy_paths_are_resolved_as_by_etcd() {
+    fn normalizes_paths_like_etcd() {
         let served = [
             ("/v3beta/kv/range", "/v3/kv/range"),
             ("/v3/kv/%72ange", "/v3/kv/range"),
@@ -103,7 +103,7 @@ mod tests {
         for (path, want) in served {
             assert_eq!(resolve(path), Target::Path(want.into()), "{path}");
         }
-        let moved = [
+        let redirected = [
             ("/v3//kv/range", "/v3/kv/range"),
             ("/v3/kv/../kv/range", "/v3/kv/range"),
             ("/v3", "/v3/"),
@@ -113,8 +113,8 @@ mod tests {
             ("//a%3Fb%23c", "/a%3Fb%23c"),
             ("/a//%FF", "/a/%FF"),
         ];
-        for (path, want) in moved {
-            assert_eq!(resolve(path), Target::Moved(want.into()), "{path}");
+        for (path, want) in redirected {
+            assert_eq!(resolve(path), Target::Redirect(want.into()), "{path}");
         }
     }
 
@@ -124,6 +124,6 @@ mod tests {
         assert_eq!(values("exclude=NOSPACE&x=1&exclude=CORR%55PT"), ["NOSPACE", "CORRUPT"]);
         assert_eq!(values("exclude&exclude=a+b"), ["", "a b"]);
         assert_eq!(values(""), [""; 0]);
-        assert_eq!(percent_decoded("%41%zz"), "%41%zz");
+        assert_eq!(percent_decode("%41%zz"), "%41%zz");
     }
 }

@@ -11,25 +11,25 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     etcd::json::{Documents, JsonError, MessageId, Schema},
-    net::transport::{body::next_piece, service::HttpBody},
+    net::transport::{body::next_chunk, service::HttpBody},
 };
 
 /// The documents of a body.
 pub(super) struct Requests<B> {
     pub(super) body: B,
     /// Time for a document that has begun; none where something else bounds it.
-    pub(super) time: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
     documents: Documents,
     bytes_max: usize,
     /// When the document that has begun must be complete.
-    due: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl<B: BorrowMut<HttpBody>> Requests<B> {
     /// Documents of at most `bytes_max` bytes.
     pub(super) fn new(body: B, bytes_max: usize) -> Self {
         let documents = Documents::new(bytes_max);
-        Self { body, time: None, documents, bytes_max, due: None }
+        Self { body, timeout: None, documents, bytes_max, deadline: None }
     }
 
     /// Reads the next document; `None` at the end of the body.
@@ -39,11 +39,11 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, JsonError> {
         loop {
             if let Some(document) = self.documents.next_document()? {
-                self.due = None;
+                self.deadline = None;
                 return Ok(Some(document));
             }
-            match self.piece().await {
-                Some(Ok(Some(piece))) => self.documents.push(&piece),
+            match self.read_chunk().await {
+                Some(Ok(Some(chunk))) => self.documents.push(&chunk),
                 Some(Ok(None)) => return self.documents.finish().map(|()| None),
                 Some(Err(_)) | None => return Err(JsonError::UnexpectedEnd),
             }
@@ -63,16 +63,16 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
     }
 
     /// Lets go of what has come of a document that nobody will read.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.documents = Documents::new(self.bytes_max);
     }
 
     /// The next bytes; `None` when the time of a document is over.
-    async fn piece(&mut self) -> Option<Result<Option<Bytes>, std::io::Error>> {
-        let begun = self.time.filter(|_| self.documents.is_begun());
-        let read = next_piece(self.body.borrow_mut());
-        let Some(time) = begun else { return Some(read.await) };
-        let due = *self.due.get_or_insert_with(|| Instant::now() + time);
-        timeout_at(due, read).await.ok()
+    async fn read_chunk(&mut self) -> Option<Result<Option<Bytes>, std::io::Error>> {
+        let active_timeout = self.timeout.filter(|_| self.documents.has_partial());
+        let read = next_chunk(self.body.borrow_mut());
+        let Some(timeout) = active_timeout else { return Some(read.await) };
+        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + timeout);
+        timeout_at(deadline, read).await.ok()
     }
 }

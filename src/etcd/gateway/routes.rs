@@ -22,11 +22,11 @@ impl Routes {
         static ROUTES: OnceLock<Routes> = OnceLock::new();
         ROUTES.get_or_init(|| {
             let mut routes = HashMap::new();
-            for row in METHODS {
-                let method = Schema::etcd().method(row.path);
+            for entry in METHODS {
+                let method = Schema::etcd().method(entry.path);
                 let method = method.expect("every method is one of the wire definitions");
-                for path in row.gateway {
-                    routes.insert(*path, Route { method_path: row.path, method: method.clone() });
+                for path in entry.gateway {
+                    routes.insert(*path, Route { method_path: entry.path, method: method.clone() });
                 }
             }
             Self(routes)

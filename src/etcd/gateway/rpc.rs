@@ -6,12 +6,12 @@ use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::{
-    Answer, Gateway, answer,
-    answer::invalid,
-    at_once,
+    Gateway, ResponseFuture,
     body::{self, BodyError},
-    context,
+    context, ready_response,
     requests::Requests,
+    response,
+    response::invalid,
     routes::Route,
 };
 use crate::{
@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// Bytes of JSON from which an answer may be one of those that services bound.
-const LONG_ANSWER_BYTES: usize = 2 << 20;
+const LARGE_RESPONSE_BYTES: usize = 2 << 20;
 /// Answer to a certificate with a common name while authentication is on. Source: etcd 3.5.
-const COMMON_NAME_REFUSED: &str = "CommonName of client sending a request against gateway will \
+const COMMON_NAME_ERROR: &str = "CommonName of client sending a request against gateway will \
                                    be ignored and not used as expected";
 
 impl Gateway {
@@ -32,18 +32,18 @@ impl Gateway {
         route: &'static Route,
         request: Request<HttpBody>,
         connection: CallContext,
-    ) -> Answer {
+    ) -> ResponseFuture {
         if request.method() != Method::POST {
-            let refused = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-            return at_once(refused);
+            let rejection = response::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+            return ready_response(rejection);
         }
-        if let Some(refused) = self.refuse_common_name(&connection) {
-            return at_once(refused);
+        if let Some(rejection) = self.reject_common_name(&connection) {
+            return ready_response(rejection);
         }
         let (head, body) = request.into_parts();
-        let context = match context::of_call(&head.headers, connection) {
+        let context = match context::from_headers(&head.headers, connection) {
             Ok(context) => context,
-            Err(status) => return at_once(answer::failure(&status)),
+            Err(status) => return ready_response(response::failure(&status)),
         };
         let gateway = self.clone();
         if route.method.client_streaming || route.method.server_streaming {
@@ -51,17 +51,17 @@ impl Gateway {
         }
         Box::pin(async move {
             match gateway.unary(route, body, context).await {
-                Ok(json) => answer::result(json),
-                Err(status) => answer::failure(&status),
+                Ok(json) => response::result(json),
+                Err(status) => response::failure(&status),
             }
         })
     }
 
     /// The refusal of a client whose certificate names a user: he is none here.
-    pub(super) fn refuse_common_name(&self, context: &CallContext) -> Option<Response<HttpBody>> {
-        let names_user = context.common_name().is_some_and(|name| !name.is_empty());
-        (names_user && self.health.auth_enabled())
-            .then(|| answer::text(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED))
+    pub(super) fn reject_common_name(&self, context: &CallContext) -> Option<Response<HttpBody>> {
+        let has_common_name = context.common_name().is_some_and(|name| !name.is_empty());
+        (has_common_name && self.health.auth_enabled())
+            .then(|| response::text(StatusCode::BAD_REQUEST, COMMON_NAME_ERROR))
     }
 
     async fn unary(
@@ -78,14 +78,14 @@ impl Gateway {
         }
         let timeout = context.timeout;
         let call = self.services.unary(route.method_path, request, context);
-        let response = within(timeout, call).await?;
+        let response = with_deadline(timeout, call).await?;
         let mut json = Vec::new();
         Schema::etcd().encode(route.method.output, &response, &mut json).map_err(malformed)?;
-        if json.len() < LONG_ANSWER_BYTES {
+        if json.len() < LARGE_RESPONSE_BYTES {
             return Ok(json.into());
         }
         // What the service's bytes stand for is in use until the text is sent.
-        Ok(Bytes::from_owner(Translated { json, _answer: response }))
+        Ok(Bytes::from_owner(JsonBody { json, _response: response }))
     }
 
     /// Reads and translates the one request of a call that takes one.
@@ -105,10 +105,10 @@ impl Gateway {
                     body::discard(body).await;
                     Err(self.too_large(length))
                 }
-                Err(BodyError::Broken(error)) => Err(invalid(error.to_string())),
+                Err(BodyError::Io(error)) => Err(invalid(error.to_string())),
             }
         };
-        let text = within(self.body_timeout(context), read).await?;
+        let text = with_deadline(self.body_timeout(context), read).await?;
         let decoded = Schema::etcd().decode(route.method.input, &text);
         let request = decoded.map_err(|error| invalid(error.to_string()))?.wire;
         self.check_size(&request)?;
@@ -118,7 +118,7 @@ impl Gateway {
     /// The first document of a body without end.
     async fn first_document(&self, body: &mut HttpBody) -> Result<Bytes, Status> {
         let mut requests = self.requests(body);
-        requests.time = Some(self.config.body_timeout);
+        requests.timeout = Some(self.config.body_timeout);
         match requests.next().await {
             Ok(Some(document)) => Ok(document),
             Ok(None) => Err(invalid(JsonError::UnexpectedEnd.to_string())),
@@ -154,19 +154,19 @@ impl Gateway {
 }
 
 /// The text of an answer, and the answer.
-struct Translated {
+struct JsonBody {
     json: Vec<u8>,
-    _answer: Bytes,
+    _response: Bytes,
 }
 
-impl AsRef<[u8]> for Translated {
+impl AsRef<[u8]> for JsonBody {
     fn as_ref(&self) -> &[u8] {
         &self.json
     }
 }
 
 /// Bounds a call's duration.
-pub(in crate::etcd) async fn within<T>(
+pub(in crate::etcd) async fn with_deadline<T>(
     timeout: Option<Duration>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {

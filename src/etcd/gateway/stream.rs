@@ -20,16 +20,16 @@ use hyper::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Gateway, answer, body, requests::Requests, routes::Route};
+use super::{Gateway, body, requests::Requests, response, routes::Route};
 use crate::{
     etcd::{
         error::{http_status, json_stream_body},
-        gateway::rpc::{malformed, unknown_method, within},
+        gateway::rpc::{malformed, unknown_method, with_deadline},
         json::{JsonError, MessageId, Schema},
     },
     net::transport::service::{
         CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
-        Services, Status, Traffic, Websocket,
+        Services, SharedMessageCounter, Status, Websocket,
     },
 };
 
@@ -48,24 +48,28 @@ impl Gateway {
         };
         let (first, rest) = match opened {
             Ok(opened) => opened,
-            Err(status) => return answer::failure(&status),
+            Err(status) => return response::failure(&status),
         };
         let mut messages = self.start(route, first, rest, context);
         match poll_fn(|cx| messages.poll_next(cx)).await {
             Next::Message(wire) => {
                 let lines = Lines { messages, first: Some(wire) };
-                let begun = answer::stream(StatusCode::OK, lines.boxed_unsync());
-                let is_endless =
+                let response = response::stream(StatusCode::OK, lines.boxed_unsync());
+                let is_long_lived =
                     self.services.method(route.method_path) == Some(MethodKind::Streaming);
-                answer::with_metadata(if is_endless { answer::endless(begun) } else { begun })
+                response::with_metadata(if is_long_lived {
+                    response::long_lived(response)
+                } else {
+                    response
+                })
             }
             Next::End(Ok(())) => {
-                answer::stream(StatusCode::OK, Lines { messages, first: None }.boxed_unsync())
+                response::stream(StatusCode::OK, Lines { messages, first: None }.boxed_unsync())
             }
             Next::End(Err(status)) => {
                 let http = http_status(status.code);
-                messages.end = End::Known(Err(status));
-                answer::stream(http, Lines { messages, first: None }.boxed_unsync())
+                messages.end = Completion::Ready(Err(status));
+                response::stream(http, Lines { messages, first: None }.boxed_unsync())
             }
         }
     }
@@ -91,8 +95,8 @@ impl Gateway {
     ) -> Result<(Option<Bytes>, Option<Requests<HttpBody>>), Status> {
         let mut requests = self.requests(body);
         let is_websocket = context.websocket == Websocket::Open;
-        let time = self.config.body_timeout;
-        requests.time = is_websocket.then_some(time);
+        let timeout = self.config.body_timeout;
+        requests.timeout = is_websocket.then_some(timeout);
         let input = route.method.input;
         let first = async {
             match requests.next_request(input).await {
@@ -108,9 +112,9 @@ impl Gateway {
                 Ok(first) => Ok(first),
             }
         };
-        match within(self.body_timeout(context), first).await? {
+        match with_deadline(self.body_timeout(context), first).await? {
             Some(first) => {
-                requests.time = Some(time);
+                requests.timeout = Some(timeout);
                 Ok((Some(first), Some(requests)))
             }
             None => Ok((None, None)),
@@ -126,11 +130,11 @@ impl Gateway {
         context: CallContext,
     ) -> Messages {
         let (responses, received) = mpsc::channel(STREAM_RESPONSES_MAX);
-        let (report, end) = oneshot::channel();
+        let (result_tx, end) = oneshot::channel();
         let call = Call { gateway: self.clone(), route, context };
-        tokio::task::spawn_local(call.run(first, rest, responses, report));
+        tokio::task::spawn_local(call.run(first, rest, responses, result_tx));
         let traffic = self.services.traffic(route.method_path);
-        Messages { received, end: End::Awaited(end), output: route.method.output, traffic }
+        Messages { received, end: Completion::Pending(end), output: route.method.output, traffic }
     }
 }
 
@@ -148,7 +152,7 @@ impl Call {
         first: Option<Bytes>,
         rest: Option<Requests<HttpBody>>,
         responses: mpsc::Sender<Bytes>,
-        mut report: oneshot::Sender<Result<(), Status>>,
+        mut result_tx: oneshot::Sender<Result<(), Status>>,
     ) {
         let timeout = self.context.timeout;
         let (requests, receiver) = mpsc::channel(STREAM_REQUESTS_MAX);
@@ -158,17 +162,17 @@ impl Call {
         let call = async {
             tokio::select! {
                 biased;
-                end = service => end,
+                result = service => result,
                 status = feed => Err(status),
             }
         };
-        let end = tokio::select! {
+        let result = tokio::select! {
             biased;
-            () = report.closed() => return,
-            end = within(timeout, call) => end,
+            () = result_tx.closed() => return,
+            result = with_deadline(timeout, call) => result,
         };
         // The receiver may have gone in this very moment; then nobody wants to know.
-        let _ = report.send(end);
+        let _ = result_tx.send(result);
     }
 
     fn service(
@@ -211,7 +215,7 @@ impl Call {
                     Ok(request) => request,
                     Err(JsonError::TooLarge { limit }) => return self.gateway.too_large(limit),
                     Err(_) => {
-                        rest.forget();
+                        rest.clear();
                         None
                     }
                 },
@@ -225,15 +229,15 @@ impl Call {
 /// The responses of a call and how it ended.
 struct Messages {
     received: mpsc::Receiver<Bytes>,
-    end: End,
+    end: Completion,
     output: MessageId,
-    traffic: Option<Traffic>,
+    traffic: Option<SharedMessageCounter>,
 }
 
-enum End {
-    Awaited(oneshot::Receiver<Result<(), Status>>),
-    Known(Result<(), Status>),
-    Told,
+enum Completion {
+    Pending(oneshot::Receiver<Result<(), Status>>),
+    Ready(Result<(), Status>),
+    Taken,
 }
 
 enum Next {
@@ -242,7 +246,7 @@ enum Next {
 }
 
 impl Messages {
-    fn count(&self, wire: &Bytes) {
+    fn record_sent(&self, wire: &Bytes) {
         if let Some(traffic) = &self.traffic {
             traffic.sent(wire.len());
         }
@@ -251,22 +255,22 @@ impl Messages {
     /// The next response; after the last one the end of the call, and then nothing but `Ok`.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
         if let Poll::Ready(Some(wire)) = self.received.poll_recv(cx) {
-            self.count(&wire);
+            self.record_sent(&wire);
             return Poll::Ready(Next::Message(wire));
         }
-        if let End::Awaited(end) = &mut self.end {
-            let gone = || Err(Status::new(Code::Unavailable, "the call was dropped"));
-            let end = ready!(Pin::new(end).poll(cx)).unwrap_or_else(|_| gone());
-            self.end = End::Known(end);
+        if let Completion::Pending(end) = &mut self.end {
+            let dropped = || Err(Status::new(Code::Unavailable, "the call was dropped"));
+            let end = ready!(Pin::new(end).poll(cx)).unwrap_or_else(|_| dropped());
+            self.end = Completion::Ready(end);
         }
         // The call is over; what it sent last may have come after the look above.
         if let Ok(wire) = self.received.try_recv() {
-            self.count(&wire);
+            self.record_sent(&wire);
             return Poll::Ready(Next::Message(wire));
         }
-        Poll::Ready(Next::End(match std::mem::replace(&mut self.end, End::Told) {
-            End::Known(end) => end,
-            End::Told | End::Awaited(_) => Ok(()),
+        Poll::Ready(Next::End(match std::mem::replace(&mut self.end, Completion::Taken) {
+            Completion::Ready(end) => end,
+            Completion::Taken | Completion::Pending(_) => Ok(()),
         }))
     }
 }
@@ -291,7 +295,7 @@ impl Lines {
             }
             Err(error) => {
                 self.messages.received.close();
-                self.messages.end = End::Told;
+                self.messages.end = Completion::Taken;
                 json_stream_body(&malformed(error))
             }
         }

@@ -27,32 +27,32 @@ use super::{Gateway, GatewayConfig, HealthSource};
 use crate::{
     etcd::proto::etcdserverpb as pb,
     net::transport::service::{
-        CallContext, CertificateOwner, Code, HttpBody, HttpHandler as _, MethodKind, Services,
+        CallContext, CertificateIdentity, Code, HttpBody, HttpHandler as _, MethodKind, Services,
         Status,
     },
 };
 
 /// How long a test waits for what must come.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Services that echo: a put answers with its lease as revision, a watch answers every request
 /// and stays, a keep-alive answers every request and ends, a snapshot sends two blobs.
 #[derive(Default)]
-struct Script {
+struct FakeServices {
     /// Every call fails with this.
     failure: RefCell<Option<Status>>,
     /// The last context and request.
-    seen: RefCell<Option<(CallContext, Bytes)>>,
+    last_call: RefCell<Option<(CallContext, Bytes)>>,
     /// Calls under way.
     /// Each call under way holds a weak reference to it.
-    running: Rc<()>,
+    in_flight: Rc<()>,
     /// Calls never answer.
-    stuck: Cell<bool>,
+    hangs: Cell<bool>,
     /// The last stream fails after its first message.
     fails_later: Cell<bool>,
 }
 
-impl Services for Script {
+impl Services for FakeServices {
     fn method(&self, path: &str) -> Option<MethodKind> {
         match path {
             "/etcdserverpb.KV/Put" => Some(MethodKind::Unary),
@@ -69,12 +69,12 @@ impl Services for Script {
         request: Bytes,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
-        let running = Rc::downgrade(&self.running);
-        *self.seen.borrow_mut() = Some((context, request.clone()));
-        let (failure, stuck) = (self.failure.borrow().clone(), self.stuck.get());
+        let in_flight = Rc::downgrade(&self.in_flight);
+        *self.last_call.borrow_mut() = Some((context, request.clone()));
+        let (failure, hangs) = (self.failure.borrow().clone(), self.hangs.get());
         Box::pin(async move {
-            let _running = running;
-            if stuck {
+            let _in_flight = in_flight;
+            if hangs {
                 std::future::pending::<()>().await;
             }
             if let Some(status) = failure {
@@ -95,13 +95,13 @@ impl Services for Script {
         responses: mpsc::Sender<Bytes>,
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<(), Status>> {
-        let running = Rc::downgrade(&self.running);
-        *self.seen.borrow_mut() = Some((context, Bytes::new()));
+        let in_flight = Rc::downgrade(&self.in_flight);
+        *self.last_call.borrow_mut() = Some((context, Bytes::new()));
         let failure = self.failure.borrow().clone();
         let fails_later = self.fails_later.get();
         let path = path.to_owned();
         Box::pin(async move {
-            let _running = running;
+            let _in_flight = in_flight;
             if let Some(status) = failure.filter(|_| !fails_later) {
                 return Err(status);
             }
@@ -114,7 +114,7 @@ impl Services for Script {
             }
             let watch = path.ends_with("Watch");
             while let Some(request) = requests.recv().await {
-                let answer = if watch {
+                let encoded = if watch {
                     let length = i64::try_from(request.len()).unwrap();
                     let response = pb::WatchResponse { watch_id: length, ..Default::default() };
                     response.encode_to_vec()
@@ -122,7 +122,7 @@ impl Services for Script {
                     let id = pb::LeaseKeepAliveRequest::decode(request).unwrap().id;
                     pb::LeaseKeepAliveResponse { id, ..Default::default() }.encode_to_vec()
                 };
-                let _ = responses.send(answer.into()).await;
+                let _ = responses.send(encoded.into()).await;
                 if fails_later {
                     return Err(Status::new(Code::Unavailable, "etcdserver: no leader"));
                 }
@@ -136,7 +136,7 @@ impl Services for Script {
 }
 
 /// A node whose facts a test sets.
-struct Node {
+struct FakeHealth {
     alarms: Vec<pb::AlarmType>,
     leader: bool,
     reads: Result<(), Status>,
@@ -144,13 +144,13 @@ struct Node {
     auth: bool,
 }
 
-impl Default for Node {
+impl Default for FakeHealth {
     fn default() -> Self {
         Self { alarms: Vec::new(), leader: true, reads: Ok(()), learner: false, auth: false }
     }
 }
 
-impl HealthSource for Node {
+impl HealthSource for FakeHealth {
     fn alarms(&self) -> Vec<pb::AlarmType> {
         self.alarms.clone()
     }
@@ -171,22 +171,22 @@ impl HealthSource for Node {
     }
 }
 
-/// A gateway in front of a [`Script`].
+/// A gateway in front of a [`FakeServices`].
 struct Fixture {
-    script: Rc<Script>,
+    fake: Rc<FakeServices>,
     gateway: Gateway,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Self::with_node(Node::default())
+        Self::with_health(FakeHealth::default())
     }
 
-    fn with_node(node: Node) -> Self {
-        let script = Rc::new(Script::default());
-        let services: Rc<dyn Services> = script.clone();
-        let gateway = Gateway::new(services, Rc::new(node), GatewayConfig::default());
-        Self { script, gateway }
+    fn with_health(health: FakeHealth) -> Self {
+        let fake = Rc::new(FakeServices::default());
+        let services: Rc<dyn Services> = fake.clone();
+        let gateway = Gateway::new(services, Rc::new(health), GatewayConfig::default());
+        Self { fake, gateway }
     }
 
     fn without_gateway() -> Self {
@@ -194,15 +194,15 @@ impl Fixture {
     }
 
     fn with_config(config: GatewayConfig) -> Self {
-        let script = Rc::new(Script::default());
-        let services: Rc<dyn Services> = script.clone();
-        let gateway = Gateway::new(services, Rc::new(Node::default()), config);
-        Self { script, gateway }
+        let fake = Rc::new(FakeServices::default());
+        let services: Rc<dyn Services> = fake.clone();
+        let gateway = Gateway::new(services, Rc::new(FakeHealth::default()), config);
+        Self { fake, gateway }
     }
 
     async fn send(&self, request: Request<HttpBody>) -> Response<HttpBody> {
-        let answer = self.gateway.handle(request, CallContext::default());
-        tokio::time::timeout(PATIENCE, answer).await.expect("an answer in time")
+        let response = self.gateway.handle(request, CallContext::default());
+        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer in time")
     }
 
     /// Sends a request and reads the whole answer.
@@ -212,13 +212,13 @@ impl Fixture {
         (status, text(response).await)
     }
 
-    async fn until_idle(&self) {
+    async fn wait_until_idle(&self) {
         let idle = async {
-            while Rc::weak_count(&self.script.running) > 0 {
+            while Rc::weak_count(&self.fake.in_flight) > 0 {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, idle).await.expect("the call ends");
+        tokio::time::timeout(TEST_TIMEOUT, idle).await.expect("the call ends");
     }
 }
 
@@ -233,20 +233,20 @@ fn full(body: impl Into<Bytes>) -> HttpBody {
 /// A body that arrives as the test sends it.
 fn open_body() -> (mpsc::UnboundedSender<Bytes>, HttpBody) {
     let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
-    let pieces = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
-    let frames = futures::StreamExt::map(pieces, |piece| Ok::<_, io::Error>(Frame::data(piece)));
+    let chunks = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
+    let frames = futures::StreamExt::map(chunks, |chunk| Ok::<_, io::Error>(Frame::data(chunk)));
     (sender, StreamBody::new(frames).boxed_unsync())
 }
 
 async fn text(response: Response<HttpBody>) -> String {
-    let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await;
+    let body = tokio::time::timeout(TEST_TIMEOUT, response.into_body().collect()).await;
     let bytes = body.expect("a body in time").unwrap().to_bytes();
     String::from_utf8(bytes.into()).unwrap()
 }
 
 /// The next piece of a streamed body; `None` at its end.
-async fn piece(body: &mut HttpBody) -> Option<String> {
-    let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("a frame in time")?;
+async fn read_chunk(body: &mut HttpBody) -> Option<String> {
+    let frame = tokio::time::timeout(TEST_TIMEOUT, body.frame()).await.expect("a frame in time")?;
     Some(String::from_utf8(frame.unwrap().into_data().unwrap().into()).unwrap())
 }
 
@@ -260,7 +260,7 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_unary_call_is_translated_both_ways() {
+fn transcodes_unary_call() {
     run(async {
         let fixture = Fixture::new();
         let body = r#"{"key":"aw==","lease":"7"} trailing"#;
@@ -269,7 +269,7 @@ fn a_unary_call_is_translated_both_ways() {
         assert_eq!(header(&response, "content-type"), Some("application/json"));
         assert_eq!(header(&response, "grpc-metadata-content-type"), Some("application/grpc"));
         assert_eq!(text(response).await, r#"{"header":{"revision":"7"}}"#);
-        let (context, wire) = fixture.script.seen.take().unwrap();
+        let (context, wire) = fixture.fake.last_call.take().unwrap();
         assert!(context.from_gateway);
         assert_eq!(wire, &b"\x0a\x01k\x18\x07"[..]);
         let (status, body) = fixture.call("POST", "/v3beta/kv/put", r#"{"lease":1}"#).await;
@@ -281,7 +281,7 @@ fn a_unary_call_is_translated_both_ways() {
 }
 
 #[test]
-fn failures_have_the_status_and_body_of_etcd_3_5() {
+fn errors_match_etcd_3_5() {
     run(async {
         let fixture = Fixture::new();
         let cases = [
@@ -292,7 +292,7 @@ fn failures_have_the_status_and_body_of_etcd_3_5() {
             (Code::Unauthenticated, 401, "etcdserver: invalid auth token"),
         ];
         for (code, http, message) in cases {
-            *fixture.script.failure.borrow_mut() = Some(Status::new(code, message));
+            *fixture.fake.failure.borrow_mut() = Some(Status::new(code, message));
             let response = fixture.send(request("POST", "/v3/kv/put", full("{}"))).await;
             assert_eq!(response.status().as_u16(), http);
             assert_eq!(header(&response, "content-type"), Some("application/json"));
@@ -311,7 +311,7 @@ fn failures_have_the_status_and_body_of_etcd_3_5() {
 }
 
 #[test]
-fn paths_and_methods_that_are_none_get_etcds_texts() {
+fn unknown_paths_and_methods_match_etcd() {
     run(async {
         let fixture = Fixture::new();
         let cases = [
@@ -361,7 +361,7 @@ fn paths_and_methods_that_are_none_get_etcds_texts() {
 }
 
 #[test]
-fn oversized_requests_are_refused_as_grpc_refuses_them() {
+fn rejects_oversized_requests_like_grpc() {
     run(async {
         let fixture = Fixture::new();
         let put = |bytes: usize| format!(r#"{{"value":"{}"}}"#, "AAAA".repeat(bytes / 3));
@@ -375,9 +375,9 @@ fn oversized_requests_are_refused_as_grpc_refuses_them() {
         assert_eq!(fixture.call("POST", "/v3/kv/put", &put(9_000_000)).await.0, 429);
         for path in ["/v3/kv/put", "/v3/watch"] {
             let (sender, body) = open_body();
-            let piece = Bytes::from(vec![b'{'; 1 << 20]);
+            let chunk = Bytes::from(vec![b'{'; 1 << 20]);
             for _ in 0..20 {
-                sender.send(piece.clone()).unwrap();
+                sender.send(chunk.clone()).unwrap();
             }
             drop(sender);
             let response = fixture.send(request("POST", path, body)).await;
@@ -388,7 +388,7 @@ fn oversized_requests_are_refused_as_grpc_refuses_them() {
 
 /// It is allocated and moved for every request.
 #[test]
-fn what_a_call_keeps_is_small() {
+fn call_future_is_small() {
     const CALL_BYTES_MAX: usize = 2_048;
     let call = request("POST", "/v3/kv/put", full("{}"));
     let call = Fixture::new().gateway.handle(call, CallContext::default());
@@ -397,33 +397,33 @@ fn what_a_call_keeps_is_small() {
 }
 
 #[test]
-fn a_call_ends_with_its_deadline_or_its_client() {
+fn cancels_call_on_deadline_or_disconnect() {
     run(async {
         let fixture = Fixture::new();
-        fixture.script.stuck.set(true);
+        fixture.fake.hangs.set(true);
         let mut timed = request("POST", "/v3/kv/put", full("{}"));
         timed.headers_mut().insert("grpc-timeout", "1m".parse().unwrap());
         let response = fixture.send(timed).await;
         assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
         assert!(text(response).await.contains("context deadline exceeded"));
-        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
+        assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 0);
 
         let call = request("POST", "/v3/kv/put", full("{}"));
         let mut call = fixture.gateway.handle(call, CallContext::default());
         assert!(futures::poll!(&mut call).is_pending());
-        assert_eq!(Rc::weak_count(&fixture.script.running), 1);
+        assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 1);
         drop(call);
-        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
+        assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 0);
     });
 }
 
 #[test]
-fn certificates_that_name_a_user_are_refused_while_auth_is_on() {
+fn rejects_common_name_when_auth_is_enabled() {
     run(async {
         for (auth, name, status) in [(true, "root", 400), (true, "", 200), (false, "root", 200)] {
-            let fixture = Fixture::with_node(Node { auth, ..Node::default() });
+            let fixture = Fixture::with_health(FakeHealth { auth, ..FakeHealth::default() });
             let context = CallContext {
-                certificate: CertificateOwner::named(name),
+                certificate: CertificateIdentity::with_common_name(name),
                 ..CallContext::default()
             };
             let call = request("POST", "/v3/kv/put", full("{}"));
@@ -437,7 +437,7 @@ fn certificates_that_name_a_user_are_refused_while_auth_is_on() {
 /// by itself. Cookies mean nothing, a certificate names nobody here (the test above), no answer asks
 /// a browser to remember a login, and none lets a page send one along.
 #[test]
-fn nothing_that_a_browser_sends_by_itself_says_who_calls() {
+fn ignores_ambient_browser_credentials() {
     run(async {
         let browser = |method: &str, path: &str, kind: &str, body: &str| {
             let mut call = request(method, path, full(body.to_owned()));
@@ -452,7 +452,7 @@ fn nothing_that_a_browser_sends_by_itself_says_who_calls() {
             }
             call
         };
-        let fixture = Fixture::with_node(Node { auth: true, ..Node::default() });
+        let fixture = Fixture::with_health(FakeHealth { auth: true, ..FakeHealth::default() });
         // What a form or a script may send elsewhere without asking first.
         for kind in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data"] {
             for (method, path, is_call) in [
@@ -463,12 +463,12 @@ fn nothing_that_a_browser_sends_by_itself_says_who_calls() {
                 ("GET", "/health", false),
                 ("OPTIONS", "/v3/kv/put", false),
             ] {
-                fixture.script.seen.take();
+                fixture.fake.last_call.take();
                 let response = fixture.send(browser(method, path, kind, "{}")).await;
                 let context = format!("{method} {path} as {kind}");
-                let seen = fixture.script.seen.take();
-                assert_eq!(seen.is_some(), is_call, "{context}: {}", response.status());
-                if let Some((caller, _)) = seen {
+                let last_call = fixture.fake.last_call.take();
+                assert_eq!(last_call.is_some(), is_call, "{context}: {}", response.status());
+                if let Some((caller, _)) = last_call {
                     assert_eq!(caller.token, None, "{context}");
                     assert!(caller.from_gateway, "{context}: a certificate would name a user");
                 }
@@ -481,7 +481,7 @@ fn nothing_that_a_browser_sends_by_itself_says_who_calls() {
 }
 
 #[tokio::test]
-async fn without_the_gateway_there_is_nothing_under_v3_and_the_rest_stays() {
+async fn disabling_gateway_removes_only_v3_paths() {
     tokio::task::LocalSet::new()
         .run_until(async {
             let fixture = Fixture::without_gateway();

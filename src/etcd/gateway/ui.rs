@@ -3,7 +3,7 @@
 
 use hyper::{Method, Response, StatusCode, header, header::HeaderValue};
 
-use super::answer;
+use super::response;
 use crate::net::transport::service::HttpBody;
 
 const PAGE: &str = include_str!("ui.html");
@@ -14,11 +14,11 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 );
 
 /// The page.
-pub(super) fn answer(method: &Method) -> Response<HttpBody> {
+pub(super) fn serve(method: &Method) -> Response<HttpBody> {
     if method != Method::GET {
-        return answer::only_get();
+        return response::only_get();
     }
-    let mut page = answer::plain(StatusCode::OK, PAGE.to_owned());
+    let mut page = response::plain(StatusCode::OK, PAGE.to_owned());
     let headers = page.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);

@@ -2,7 +2,7 @@
 
 use hyper::{Method, Response, StatusCode};
 
-use super::{HealthSource, answer};
+use super::{HealthSource, response};
 use crate::net::transport::service::HttpBody;
 
 /// The etcd release whose behaviour this server has.
@@ -14,12 +14,12 @@ const NOT_DECIDED: &str = "not_decided";
 /// Answers with the two fields that every client since 3.0 knows. 3.6 adds `storage`, the
 /// version of its database file; there is no such file here, and leaving it out makes the answer
 /// the one of 3.5.
-pub(super) fn answer(method: &Method, node: &dyn HealthSource) -> Response<HttpBody> {
+pub(super) fn serve(method: &Method, member: &dyn HealthSource) -> Response<HttpBody> {
     if method != Method::GET {
-        return answer::only_get();
+        return response::only_get();
     }
-    let cluster = node.cluster_version();
+    let cluster = member.cluster_version();
     let cluster = cluster.as_deref().unwrap_or(NOT_DECIDED);
     let body = format!(r#"{{"etcdserver":"{SERVER_VERSION}","etcdcluster":"{cluster}"}}"#);
-    answer::json(StatusCode::OK, body)
+    response::json(StatusCode::OK, body)
 }

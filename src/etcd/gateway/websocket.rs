@@ -10,8 +10,9 @@ use hyper::{
 };
 
 use super::{
-    Gateway, access, answer,
+    Gateway, access,
     path::{self, Target},
+    response,
 };
 use crate::net::transport::{
     service::{CallContext, HttpBody, Websocket},
@@ -27,9 +28,9 @@ impl Gateway {
         request: &Request<HttpBody>,
         context: &CallContext,
     ) -> Option<Response<HttpBody>> {
-        if context.websocket != Websocket::Possible
+        if context.websocket != Websocket::Upgradable
             || !self.config.grpc_gateway
-            || !websocket::is_asked(request.headers())
+            || !websocket::is_upgrade_request(request.headers())
         {
             return None;
         }
@@ -38,26 +39,26 @@ impl Gateway {
     }
 
     fn upgrade(&self, request: &Request<HttpBody>, context: &CallContext) -> Response<HttpBody> {
-        if let Some(refused) = self.refuse_common_name(context) {
-            return refused;
+        if let Some(rejection) = self.reject_common_name(context) {
+            return rejection;
         }
-        if let Some(refused) = access::refuse_origin(request.headers(), &self.config.cors) {
-            return refused;
+        if let Some(rejection) = access::reject_origin(request.headers(), &self.config.cors) {
+            return rejection;
         }
         let headers = match websocket::accept(request.method(), request.headers()) {
             Ok(headers) => headers,
             Err(status) => {
                 let reason = status.canonical_reason().unwrap_or_default();
-                let mut refused = answer::text(status, reason);
+                let mut rejection = response::text(status, reason);
                 let version = HeaderValue::from_static("13");
-                refused.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, version);
-                return refused;
+                rejection.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, version);
+                return rejection;
             }
         };
-        let mut switching = answer::empty(StatusCode::SWITCHING_PROTOCOLS);
-        *switching.headers_mut() = headers.into_iter().collect();
+        let mut response = response::empty(StatusCode::SWITCHING_PROTOCOLS);
+        *response.headers_mut() = headers.into_iter().collect();
         let message_bytes_max = self.config.json_bytes_max();
-        switching.extensions_mut().insert(Accepted { message_bytes_max });
-        switching
+        response.extensions_mut().insert(Accepted { message_bytes_max });
+        response
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 
 /// What an RPC needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Needs {
+enum Requires {
     /// Nothing.
     Nothing,
     /// Any user.
@@ -31,62 +31,63 @@ enum Needs {
 
 /// Who calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
-    Nobody,
+enum Identity {
+    Anonymous,
     BadToken,
     NoRole,
     Reader,
     Writer,
     Root,
-    CertificateOfNoRole,
-    CertificateOfReader,
-    CertificateOfRoot,
-    CertificateOfNobody,
-    CertificateThroughGateway,
+    NoRoleCert,
+    ReaderCert,
+    RootCert,
+    UnknownUserCert,
+    GatewayCert,
 }
 
-const EVERYBODY: [Who; 11] = [
-    Who::Nobody,
-    Who::BadToken,
-    Who::NoRole,
-    Who::Reader,
-    Who::Writer,
-    Who::CertificateOfNoRole,
-    Who::CertificateOfReader,
-    Who::CertificateOfNobody,
-    Who::CertificateThroughGateway,
+const IDENTITIES: [Identity; 11] = [
+    Identity::Anonymous,
+    Identity::BadToken,
+    Identity::NoRole,
+    Identity::Reader,
+    Identity::Writer,
+    Identity::NoRoleCert,
+    Identity::ReaderCert,
+    Identity::UnknownUserCert,
+    Identity::GatewayCert,
     // Root last: what it may do, it does.
-    Who::CertificateOfRoot,
-    Who::Root,
+    Identity::RootCert,
+    Identity::Root,
 ];
 
 const KEY: &str = "k";
 /// A call that has said nothing by then waits for something else than the decision.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn expected(needs: Needs, who: Who) -> Result<(), Code> {
-    let refused = match who {
-        Who::Nobody | Who::CertificateThroughGateway => Err(Code::InvalidArgument),
-        Who::BadToken => Err(Code::Unauthenticated),
+fn expected(requires: Requires, identity: Identity) -> Result<(), Code> {
+    let rejection = match identity {
+        Identity::Anonymous | Identity::GatewayCert => Err(Code::InvalidArgument),
+        Identity::BadToken => Err(Code::Unauthenticated),
         _ => Err(Code::PermissionDenied),
     };
-    let is_known = refused == Err(Code::PermissionDenied) && who != Who::CertificateOfNobody;
-    let is_root = matches!(who, Who::Root | Who::CertificateOfRoot);
-    let is_reader = matches!(who, Who::Reader | Who::CertificateOfReader);
-    let allowed = match needs {
-        Needs::Nothing => true,
-        Needs::User => is_known,
-        Needs::Read | Needs::Reader => is_root || is_reader,
-        Needs::Write => is_root || who == Who::Writer,
-        Needs::Root => is_root,
+    let is_known =
+        rejection == Err(Code::PermissionDenied) && identity != Identity::UnknownUserCert;
+    let is_root = matches!(identity, Identity::Root | Identity::RootCert);
+    let is_reader = matches!(identity, Identity::Reader | Identity::ReaderCert);
+    let allowed = match requires {
+        Requires::Nothing => true,
+        Requires::User => is_known,
+        Requires::Read | Requires::Reader => is_root || is_reader,
+        Requires::Write => is_root || identity == Identity::Writer,
+        Requires::Root => is_root,
     };
-    if allowed { Ok(()) } else { refused }
+    if allowed { Ok(()) } else { rejection }
 }
 
-type Row = (&'static str, Needs, Vec<u8>);
+type Case = (&'static str, Requires, Vec<u8>);
 
-fn row(path: &'static str, needs: Needs, request: &impl prost::Message) -> Row {
-    (path, needs, request.encode_to_vec())
+fn case(path: &'static str, requires: Requires, request: &impl prost::Message) -> Case {
+    (path, requires, request.encode_to_vec())
 }
 
 fn key() -> Bytes {
@@ -104,7 +105,7 @@ fn txn(op: pb::request_op::Request, nested: usize) -> pb::TxnRequest {
 }
 
 #[expect(clippy::too_many_lines, reason = "one table")]
-fn rows() -> Vec<Row> {
+fn cases() -> Vec<Case> {
     use pb::request_op::Request;
     let range = pb::RangeRequest { key: key(), ..Default::default() };
     let put = pb::PutRequest { key: key(), ..Default::default() };
@@ -138,170 +139,210 @@ fn rows() -> Vec<Row> {
     // Health and the shape of the interface are nobody's secret. `list_services` is field 7.
     let services = || vec![7 << 3 | 2, 1, b'*'];
     vec![
-        ("/grpc.health.v1.Health/Check", Needs::Nothing, vec![]),
-        ("/grpc.health.v1.Health/Watch", Needs::Nothing, vec![]),
-        ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Needs::Nothing, services()),
+        ("/grpc.health.v1.Health/Check", Requires::Nothing, vec![]),
+        ("/grpc.health.v1.Health/Watch", Requires::Nothing, vec![]),
         (
-            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-            Needs::Nothing,
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+            Requires::Nothing,
             services(),
         ),
-        row("/etcdserverpb.KV/Range", Needs::Read, &range),
-        row("/etcdserverpb.KV/Put", Needs::Write, &put),
-        row("/etcdserverpb.KV/Put", Needs::Root, &pb::PutRequest { prev_kv: true, ..put.clone() }),
+        (
+            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+            Requires::Nothing,
+            services(),
+        ),
+        case("/etcdserverpb.KV/Range", Requires::Read, &range),
+        case("/etcdserverpb.KV/Put", Requires::Write, &put),
+        case(
+            "/etcdserverpb.KV/Put",
+            Requires::Root,
+            &pb::PutRequest { prev_kv: true, ..put.clone() },
+        ),
         // The lease has a key on it that only root may write.
-        row("/etcdserverpb.KV/Put", Needs::Root, &pb::PutRequest { lease: 7, ..put.clone() }),
-        row("/etcdserverpb.KV/DeleteRange", Needs::Write, &delete),
-        row("/etcdserverpb.KV/DeleteRange", Needs::Root, &delete_prev),
-        row("/etcdserverpb.KV/Txn", Needs::User, &pb::TxnRequest::default()),
-        row("/etcdserverpb.KV/Txn", Needs::Read, &compare),
-        row("/etcdserverpb.KV/Txn", Needs::Read, &txn(Request::RequestRange(range.clone()), 0)),
-        row("/etcdserverpb.KV/Txn", Needs::Read, &txn(Request::RequestRange(range), 3)),
-        row("/etcdserverpb.KV/Txn", Needs::Write, &txn(Request::RequestPut(put), 3)),
-        row("/etcdserverpb.KV/Txn", Needs::Root, &txn(Request::RequestPut(put_secret), 3)),
-        row("/etcdserverpb.KV/Txn", Needs::Root, &txn(Request::RequestDeleteRange(delete_prev), 2)),
-        row("/etcdserverpb.KV/Compact", Needs::Root, &pb::CompactionRequest::default()),
-        row("/etcdserverpb.Watch/Watch", Needs::Read, &watch(b"")),
-        row("/etcdserverpb.Watch/Watch", Needs::Root, &watch(b"\0")),
-        row("/etcdserverpb.Lease/LeaseGrant", Needs::User, &pb::LeaseGrantRequest::default()),
-        row("/etcdserverpb.Lease/LeaseRevoke", Needs::User, &pb::LeaseRevokeRequest { id: 8 }),
-        row(
+        case("/etcdserverpb.KV/Put", Requires::Root, &pb::PutRequest { lease: 7, ..put.clone() }),
+        case("/etcdserverpb.KV/DeleteRange", Requires::Write, &delete),
+        case("/etcdserverpb.KV/DeleteRange", Requires::Root, &delete_prev),
+        case("/etcdserverpb.KV/Txn", Requires::User, &pb::TxnRequest::default()),
+        case("/etcdserverpb.KV/Txn", Requires::Read, &compare),
+        case("/etcdserverpb.KV/Txn", Requires::Read, &txn(Request::RequestRange(range.clone()), 0)),
+        case("/etcdserverpb.KV/Txn", Requires::Read, &txn(Request::RequestRange(range), 3)),
+        case("/etcdserverpb.KV/Txn", Requires::Write, &txn(Request::RequestPut(put), 3)),
+        case("/etcdserverpb.KV/Txn", Requires::Root, &txn(Request::RequestPut(put_secret), 3)),
+        case(
+            "/etcdserverpb.KV/Txn",
+            Requires::Root,
+            &txn(Request::RequestDeleteRange(delete_prev), 2),
+        ),
+        case("/etcdserverpb.KV/Compact", Requires::Root, &pb::CompactionRequest::default()),
+        case("/etcdserverpb.Watch/Watch", Requires::Read, &watch(b"")),
+        case("/etcdserverpb.Watch/Watch", Requires::Root, &watch(b"\0")),
+        case("/etcdserverpb.Lease/LeaseGrant", Requires::User, &pb::LeaseGrantRequest::default()),
+        case("/etcdserverpb.Lease/LeaseRevoke", Requires::User, &pb::LeaseRevokeRequest { id: 8 }),
+        case(
             "/etcdserverpb.Lease/LeaseKeepAlive",
-            Needs::Root,
+            Requires::Root,
             &pb::LeaseKeepAliveRequest { id: 7 },
         ),
-        row(
+        case(
             "/etcdserverpb.Lease/LeaseKeepAlive",
-            Needs::User,
+            Requires::User,
             &pb::LeaseKeepAliveRequest { id: 8 },
         ),
-        row(
+        case(
             "/etcdserverpb.Lease/LeaseTimeToLive",
-            Needs::Root,
+            Requires::Root,
             &pb::LeaseTimeToLiveRequest { id: 7, keys: true },
         ),
-        row(
+        case(
             "/etcdserverpb.Lease/LeaseTimeToLive",
-            Needs::User,
+            Requires::User,
             &pb::LeaseTimeToLiveRequest { id: 7, keys: false },
         ),
-        row("/etcdserverpb.Lease/LeaseLeases", Needs::Root, &pb::LeaseLeasesRequest {}),
-        row("/v3lockpb.Lock/Lock", Needs::Root, &v3lockpb::LockRequest { name: key(), lease: 7 }),
-        row("/v3lockpb.Lock/Unlock", Needs::Root, &v3lockpb::UnlockRequest { key: "k/7".into() }),
-        row("/v3electionpb.Election/Campaign", Needs::Root, &campaign),
-        row("/v3electionpb.Election/Leader", Needs::Root, &leader()),
-        row("/v3electionpb.Election/Observe", Needs::Root, &leader()),
-        row("/v3electionpb.Election/Proclaim", Needs::Root, &proclaim),
-        row("/v3electionpb.Election/Resign", Needs::Root, &resign),
-        row("/etcdserverpb.Lease/LeaseRevoke", Needs::Root, &pb::LeaseRevokeRequest { id: 7 }),
-        row(
+        case("/etcdserverpb.Lease/LeaseLeases", Requires::Root, &pb::LeaseLeasesRequest {}),
+        case(
+            "/v3lockpb.Lock/Lock",
+            Requires::Root,
+            &v3lockpb::LockRequest { name: key(), lease: 7 },
+        ),
+        case(
+            "/v3lockpb.Lock/Unlock",
+            Requires::Root,
+            &v3lockpb::UnlockRequest { key: "k/7".into() },
+        ),
+        case("/v3electionpb.Election/Campaign", Requires::Root, &campaign),
+        case("/v3electionpb.Election/Leader", Requires::Root, &leader()),
+        case("/v3electionpb.Election/Observe", Requires::Root, &leader()),
+        case("/v3electionpb.Election/Proclaim", Requires::Root, &proclaim),
+        case("/v3electionpb.Election/Resign", Requires::Root, &resign),
+        case("/etcdserverpb.Lease/LeaseRevoke", Requires::Root, &pb::LeaseRevokeRequest { id: 7 }),
+        case(
             "/etcdserverpb.Cluster/MemberAdd",
-            Needs::Root,
+            Requires::Root,
             &pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true },
         ),
-        row("/etcdserverpb.Cluster/MemberRemove", Needs::Root, &pb::MemberRemoveRequest { id: 1 }),
-        row(
+        case(
+            "/etcdserverpb.Cluster/MemberRemove",
+            Requires::Root,
+            &pb::MemberRemoveRequest { id: 1 },
+        ),
+        case(
             "/etcdserverpb.Cluster/MemberUpdate",
-            Needs::Root,
+            Requires::Root,
             &pb::MemberUpdateRequest { id: 1, peer_ur_ls: urls },
         ),
-        row("/etcdserverpb.Cluster/MemberList", Needs::User, &pb::MemberListRequest::default()),
-        row(
+        case("/etcdserverpb.Cluster/MemberList", Requires::User, &pb::MemberListRequest::default()),
+        case(
             "/etcdserverpb.Cluster/MemberPromote",
-            Needs::Root,
+            Requires::Root,
             &pb::MemberPromoteRequest { id: 1 },
         ),
-        row("/etcdserverpb.Maintenance/Alarm", Needs::User, &alarm(0)),
-        row("/etcdserverpb.Maintenance/Alarm", Needs::Root, &alarm(2)),
-        row(
+        case("/etcdserverpb.Maintenance/Alarm", Requires::User, &alarm(0)),
+        case("/etcdserverpb.Maintenance/Alarm", Requires::Root, &alarm(2)),
+        case(
             "/etcdserverpb.Maintenance/Alarm",
-            Needs::Root,
+            Requires::Root,
             &pb::AlarmRequest { action: 1, ..Default::default() },
         ),
-        row("/etcdserverpb.Maintenance/Status", Needs::User, &pb::StatusRequest {}),
-        row("/etcdserverpb.Maintenance/Overview", Needs::User, &pb::OverviewRequest {}),
-        row("/etcdserverpb.Maintenance/Defragment", Needs::Root, &pb::DefragmentRequest {}),
-        row("/etcdserverpb.Maintenance/Hash", Needs::Root, &pb::HashRequest {}),
-        row("/etcdserverpb.Maintenance/HashKV", Needs::Root, &pb::HashKvRequest::default()),
-        row("/etcdserverpb.Maintenance/Snapshot", Needs::Root, &pb::SnapshotRequest {}),
-        row("/etcdserverpb.Maintenance/MoveLeader", Needs::Root, &pb::MoveLeaderRequest::default()),
-        row(
+        case("/etcdserverpb.Maintenance/Status", Requires::User, &pb::StatusRequest {}),
+        case("/etcdserverpb.Maintenance/Overview", Requires::User, &pb::OverviewRequest {}),
+        case("/etcdserverpb.Maintenance/Defragment", Requires::Root, &pb::DefragmentRequest {}),
+        case("/etcdserverpb.Maintenance/Hash", Requires::Root, &pb::HashRequest {}),
+        case("/etcdserverpb.Maintenance/HashKV", Requires::Root, &pb::HashKvRequest::default()),
+        case("/etcdserverpb.Maintenance/Snapshot", Requires::Root, &pb::SnapshotRequest {}),
+        case(
+            "/etcdserverpb.Maintenance/MoveLeader",
+            Requires::Root,
+            &pb::MoveLeaderRequest::default(),
+        ),
+        case(
             "/etcdserverpb.Maintenance/Downgrade",
-            Needs::Root,
+            Requires::Root,
             &pb::DowngradeRequest { version: "3.5.0".into(), ..Default::default() },
         ),
-        row("/etcdserverpb.Auth/AuthEnable", Needs::Root, &pb::AuthEnableRequest {}),
-        row("/etcdserverpb.Auth/AuthStatus", Needs::Root, &pb::AuthStatusRequest {}),
-        row(
+        case("/etcdserverpb.Auth/AuthEnable", Requires::Root, &pb::AuthEnableRequest {}),
+        case("/etcdserverpb.Auth/AuthStatus", Requires::Root, &pb::AuthStatusRequest {}),
+        case(
             "/etcdserverpb.Auth/Authenticate",
-            Needs::Nothing,
+            Requires::Nothing,
             &pb::AuthenticateRequest { name: "reader".into(), password: "pw".into() },
         ),
-        row(
+        case(
             "/etcdserverpb.Auth/UserAdd",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthUserAddRequest { name: "norole".into(), ..Default::default() },
         ),
-        row("/etcdserverpb.Auth/UserGet", Needs::Root, &pb::AuthUserGetRequest { name: name() }),
-        row(
+        case(
             "/etcdserverpb.Auth/UserGet",
-            Needs::Reader,
+            Requires::Root,
+            &pb::AuthUserGetRequest { name: name() },
+        ),
+        case(
+            "/etcdserverpb.Auth/UserGet",
+            Requires::Reader,
             &pb::AuthUserGetRequest { name: "reader".into() },
         ),
-        row("/etcdserverpb.Auth/UserList", Needs::Root, &pb::AuthUserListRequest {}),
-        row(
+        case("/etcdserverpb.Auth/UserList", Requires::Root, &pb::AuthUserListRequest {}),
+        case(
             "/etcdserverpb.Auth/UserDelete",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthUserDeleteRequest { name: name() },
         ),
-        row("/etcdserverpb.Auth/UserChangePassword", Needs::Root, &change_password),
-        row(
+        case("/etcdserverpb.Auth/UserChangePassword", Requires::Root, &change_password),
+        case(
             "/etcdserverpb.Auth/UserChangePassword",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthUserChangePasswordRequest { name: name(), ..Default::default() },
         ),
-        row(
+        case(
             "/etcdserverpb.Auth/UserGrantRole",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthUserGrantRoleRequest::default(),
         ),
-        row(
+        case(
             "/etcdserverpb.Auth/UserRevokeRole",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthUserRevokeRoleRequest::default(),
         ),
-        row("/etcdserverpb.Auth/RoleAdd", Needs::Root, &pb::AuthRoleAddRequest { name: name() }),
-        row("/etcdserverpb.Auth/RoleGet", Needs::Root, &pb::AuthRoleGetRequest { role: name() }),
-        row(
+        case(
+            "/etcdserverpb.Auth/RoleAdd",
+            Requires::Root,
+            &pb::AuthRoleAddRequest { name: name() },
+        ),
+        case(
             "/etcdserverpb.Auth/RoleGet",
-            Needs::Reader,
+            Requires::Root,
+            &pb::AuthRoleGetRequest { role: name() },
+        ),
+        case(
+            "/etcdserverpb.Auth/RoleGet",
+            Requires::Reader,
             &pb::AuthRoleGetRequest { role: "reader".into() },
         ),
-        row("/etcdserverpb.Auth/RoleList", Needs::Root, &pb::AuthRoleListRequest {}),
-        row(
+        case("/etcdserverpb.Auth/RoleList", Requires::Root, &pb::AuthRoleListRequest {}),
+        case(
             "/etcdserverpb.Auth/RoleDelete",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthRoleDeleteRequest { role: name() },
         ),
-        row(
+        case(
             "/etcdserverpb.Auth/RoleGrantPermission",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthRoleGrantPermissionRequest {
                 name: name(),
                 perm: Some(authpb::Permission { key: key(), ..Default::default() }),
             },
         ),
-        row(
+        case(
             "/etcdserverpb.Auth/RoleRevokePermission",
-            Needs::Root,
+            Requires::Root,
             &pb::AuthRoleRevokePermissionRequest::default(),
         ),
-        row("/etcdserverpb.Auth/AuthDisable", Needs::Root, &pb::AuthDisableRequest {}),
+        case("/etcdserverpb.Auth/AuthDisable", Requires::Root, &pb::AuthDisableRequest {}),
     ]
 }
 
 /// Paths of all RPCs that the wire definitions have.
-fn compiled() -> BTreeSet<String> {
+fn all_rpc_paths() -> BTreeSet<String> {
     let set = prost_types::FileDescriptorSet::decode(crate::etcd::proto::DESCRIPTORS).unwrap();
     let mut paths = BTreeSet::new();
     for file in &set.file {
@@ -340,7 +381,7 @@ async fn store() -> Tripod {
     store
 }
 
-fn rpc_of(store: &Tripod) -> Rpc {
+fn new_rpc(store: &Tripod) -> Rpc {
     let options = Options {
         slow_request: Duration::MAX,
         watch_progress_interval: Duration::from_secs(600),
@@ -350,40 +391,42 @@ fn rpc_of(store: &Tripod) -> Rpc {
 }
 
 /// Credentials of everybody, freshly proven.
-async fn everybody(store: &Tripod) -> Vec<(Who, CallContext)> {
-    let mut all = Vec::new();
+async fn call_contexts(store: &Tripod) -> Vec<(Identity, CallContext)> {
+    let mut contexts = Vec::new();
     let context = CallContext::default;
-    for who in EVERYBODY {
+    for identity in IDENTITIES {
         let token = |name: &'static str| async move {
             let token = store.client().authenticate(name, "pw").await.unwrap().1;
             CallContext { token: Some(token), ..CallContext::default() }
         };
         let certificate = |name: &str| CallContext {
-            certificate: crate::net::transport::service::CertificateOwner::named(name),
+            certificate: crate::net::transport::service::CertificateIdentity::with_common_name(
+                name,
+            ),
             ..context()
         };
-        let context = match who {
-            Who::Nobody => context(),
-            Who::BadToken => CallContext { token: Some("bad.1".to_owned()), ..certificate("root") },
-            Who::NoRole => token("norole").await,
-            Who::Reader => token("reader").await,
-            Who::Writer => token("writer").await,
-            Who::Root => token("root").await,
-            Who::CertificateOfNoRole => certificate("norole"),
-            Who::CertificateOfReader => certificate("reader"),
-            Who::CertificateOfRoot => certificate("root"),
-            Who::CertificateOfNobody => certificate("nobody"),
-            Who::CertificateThroughGateway => {
-                CallContext { from_gateway: true, ..certificate("root") }
+        let context = match identity {
+            Identity::Anonymous => context(),
+            Identity::BadToken => {
+                CallContext { token: Some("bad.1".to_owned()), ..certificate("root") }
             }
+            Identity::NoRole => token("norole").await,
+            Identity::Reader => token("reader").await,
+            Identity::Writer => token("writer").await,
+            Identity::Root => token("root").await,
+            Identity::NoRoleCert => certificate("norole"),
+            Identity::ReaderCert => certificate("reader"),
+            Identity::RootCert => certificate("root"),
+            Identity::UnknownUserCert => certificate("nobody"),
+            Identity::GatewayCert => CallContext { from_gateway: true, ..certificate("root") },
         };
-        all.push((who, context));
+        contexts.push((identity, context));
     }
-    all
+    contexts
 }
 
 /// How a call ends: `Ok` where it got beyond the decision who may, however it went on.
-async fn decided(
+async fn auth_result(
     rpc: &Rpc,
     path: &str,
     request: Vec<u8>,
@@ -398,32 +441,32 @@ async fn decided(
             requests.send(request.into()).await.unwrap();
             let call = rpc.streaming(path, from_client, to_client, context);
             tokio::select! {
-                end = call => end.err(),
-                first = responses.recv() => canceled(path, first.unwrap_or_default()),
+                result = call => result.err(),
+                first = responses.recv() => watch_error(path, first.unwrap_or_default()),
             }
         }
     };
     let Some(status) = status else { return Ok(()) };
-    let is_refusal = [
+    let auth_errors = [
         "etcdserver: user name is empty",
         "etcdserver: permission denied",
         "etcdserver: invalid auth token",
     ];
-    if is_refusal.contains(&status.message.as_str()) { Err(status.code) } else { Ok(()) }
+    if auth_errors.contains(&status.message.as_str()) { Err(status.code) } else { Ok(()) }
 }
 
 /// A watch is refused inside its stream.
-fn canceled(path: &str, first: Bytes) -> Option<Status> {
+fn watch_error(path: &str, first: Bytes) -> Option<Status> {
     if path != "/etcdserverpb.Watch/Watch" {
         return None;
     }
-    let answer = pb::WatchResponse::decode(first).unwrap();
-    assert!(answer.created);
-    if !answer.canceled {
+    let response = pb::WatchResponse::decode(first).unwrap();
+    assert!(response.created);
+    if !response.canceled {
         return None;
     }
-    assert_eq!(answer.watch_id, -1);
-    let reason = answer.cancel_reason;
+    assert_eq!(response.watch_id, -1);
+    let reason = response.cancel_reason;
     let message = reason.split("desc = ").nth(1).unwrap().to_owned();
     let code = match reason.split(' ').nth(4).unwrap() {
         "PermissionDenied" => Code::PermissionDenied,
@@ -436,28 +479,28 @@ fn canceled(path: &str, first: Bytes) -> Option<Status> {
 
 /// CVE-2026-33413: `MemberList`, `Alarm`, `Compact` and those of leases were open to anybody.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rpc_is_decided_for_every_kind_of_caller() {
+async fn authorizes_every_rpc_for_every_identity() {
     let store = store().await;
-    let rpc = rpc_of(&store);
-    let rows = rows();
-    let known: BTreeSet<String> = rows.iter().map(|row| row.0.to_owned()).collect();
-    let missing: Vec<_> = compiled().difference(&known).cloned().collect();
+    let rpc = new_rpc(&store);
+    let cases = cases();
+    let covered: BTreeSet<String> = cases.iter().map(|case| case.0.to_owned()).collect();
+    let missing: Vec<_> = all_rpc_paths().difference(&covered).cloned().collect();
     assert_eq!(missing, [""; 0], "decide who may call these RPCs, and add rows");
     let system = store.client();
-    let mut wrong = Vec::new();
-    for (path, needs, request) in rows {
+    let mut failures = Vec::new();
+    for (path, requires, request) in cases {
         system.auth_enable().await.unwrap();
         let _ = system.lease_grant(7, 600).await;
         let secret =
             tripod_storage::command::Put { key: "secret".into(), lease: 7, ..Default::default() };
         let _ = system.put(secret).await;
-        for (who, context) in everybody(&store).await {
+        for (identity, context) in call_contexts(&store).await {
             // The switch ends all tokens; certificates stay.
             if path.ends_with("/AuthDisable") {
                 system.auth_enable().await.unwrap();
             }
-            let context = match (who, context.token.is_some()) {
-                (Who::Root, _) if path.ends_with("/AuthDisable") => {
+            let context = match (identity, context.token.is_some()) {
+                (Identity::Root, _) if path.ends_with("/AuthDisable") => {
                     let token = system.authenticate("root", "pw").await.unwrap().1;
                     CallContext { token: Some(token), ..CallContext::default() }
                 }
@@ -466,43 +509,45 @@ async fn every_rpc_is_decided_for_every_kind_of_caller() {
             let want = if rpc.method(path).is_none() {
                 Err(Code::Unimplemented)
             } else {
-                expected(needs, who)
+                expected(requires, identity)
             };
-            let call = decided(&rpc, path, request.clone(), context);
+            let call = auth_result(&rpc, path, request.clone(), context);
             // What waits for others, such as a lock, got beyond the decision.
-            let got = tokio::time::timeout(WAIT_MAX, call).await.unwrap_or(Ok(()));
+            let got = tokio::time::timeout(CALL_TIMEOUT, call).await.unwrap_or(Ok(()));
             // Locks and elections answer with one code for everything.
             let got =
                 got.map_err(
                     |code| if code == Code::Unknown { want.err().unwrap_or(code) } else { code },
                 );
             if got != want {
-                wrong.push(format!("{path} ({needs:?}) by {who:?}: {got:?} instead of {want:?}"));
+                failures.push(format!(
+                    "{path} ({requires:?}) by {identity:?}: {got:?} instead of {want:?}"
+                ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     store.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_authentication_nobody_is_asked_and_tokens_mean_nothing() {
+async fn ignores_tokens_when_auth_is_disabled() {
     let store = store().await;
-    let rpc = rpc_of(&store);
+    let rpc = new_rpc(&store);
     store.client().auth_disable().await.unwrap();
     let range = pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec();
     for token in [None, Some("bad.1".to_owned()), Some(String::new())] {
         let context = CallContext { token, ..CallContext::default() };
-        let decided = decided(&rpc, "/etcdserverpb.KV/Range", range.clone(), context).await;
-        assert_eq!(decided, Ok(()));
+        let result = auth_result(&rpc, "/etcdserverpb.KV/Range", range.clone(), context).await;
+        assert_eq!(result, Ok(()));
     }
     store.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_is_judged_anew_with_each_watcher_and_keeps_those_it_has() {
+async fn authorizes_each_new_watcher_and_keeps_existing_ones() {
     let store = store().await;
-    let rpc = rpc_of(&store);
+    let rpc = new_rpc(&store);
     let system = store.client();
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(
@@ -536,7 +581,7 @@ async fn a_stream_is_judged_anew_with_each_watcher_and_keeps_those_it_has() {
         );
     };
     tokio::select! {
-        end = call => panic!("the stream ended: {end:?}"),
+        result = call => panic!("the stream ended: {result:?}"),
         () = client => {}
     }
     store.shutdown().await.unwrap();

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{Shared, decode, encode, header, lock::plain};
+use super::{Shared, decode, encode, header, lock::concurrency_status};
 use crate::{
     client::{Client, Header, LeaderKey},
     etcd::{
@@ -27,7 +27,7 @@ pub(super) async fn campaign(
     _size: usize,
 ) -> Result<CampaignResponse, Status> {
     let campaign = client.campaign(&request.name, request.lease, request.value);
-    let (head, leader) = campaign.await.map_err(plain)?;
+    let (head, leader) = campaign.await.map_err(concurrency_status)?;
     let LeaderKey { name, key, revision, lease } = leader;
     let leader = pb::LeaderKey { name, key, rev: revision, lease };
     Ok(CampaignResponse { header: header(head), leader: Some(leader) })
@@ -39,7 +39,7 @@ pub(super) async fn proclaim(
     _size: usize,
 ) -> Result<ProclaimResponse, Status> {
     let leader = leader_key(request.leader)?;
-    let (head, ()) = client.proclaim(&leader, request.value).await.map_err(plain)?;
+    let (head, ()) = client.proclaim(&leader, request.value).await.map_err(concurrency_status)?;
     Ok(ProclaimResponse { header: header(head) })
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn leader(
     request: LeaderRequest,
     _size: usize,
 ) -> Result<LeaderResponse, Status> {
-    let (head, kv) = client.election_leader(&request.name).await.map_err(plain)?;
+    let (head, kv) = client.election_leader(&request.name).await.map_err(concurrency_status)?;
     Ok(leader_response(head, kv))
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn resign(
     _size: usize,
 ) -> Result<ResignResponse, Status> {
     let leader = leader_key(request.leader)?;
-    let (head, ()) = client.resign(&leader).await.map_err(plain)?;
+    let (head, ()) = client.resign(&leader).await.map_err(concurrency_status)?;
     Ok(ResignResponse { header: header(head) })
 }
 
@@ -73,12 +73,12 @@ pub(super) async fn observe(
     // Nothing more is read, so nothing more is kept.
     drop(requests);
     let request: LeaderRequest = decode(request)?;
-    let acting = rpc.acting_for(&context).await;
-    let client = acting.as_deref().unwrap_or(&rpc.client);
+    let call_client = rpc.client_for_call(&context).await;
+    let client = call_client.as_deref().unwrap_or(&rpc.client);
     let mut observer = client.observe(&request.name);
     loop {
         let changes = tokio::select! {
-            changes = observer.next() => changes.map_err(plain)?,
+            changes = observer.next() => changes.map_err(concurrency_status)?,
             () = responses.closed() => return Ok(()),
         };
         for (head, kv) in changes {

@@ -23,7 +23,7 @@ use crate::{
 /// watchers cost next to nothing.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-fn serving(client: &Client) -> ServingStatus {
+fn serving_status(client: &Client) -> ServingStatus {
     let node = client.node();
     if node.is_stopped() || node.live_leader().is_none() {
         ServingStatus::NotServing
@@ -33,10 +33,10 @@ fn serving(client: &Client) -> ServingStatus {
 }
 
 fn is_known(service: &str) -> bool {
-    service.is_empty() || reflection::services().any(|known| known == service)
+    service.is_empty() || reflection::services().any(|name| name == service)
 }
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn check(
     if !is_known(&request.service) {
         return Err(Status::new(Code::NotFound, "unknown service"));
     }
-    Ok(answer(serving(client)))
+    Ok(health_response(serving_status(client)))
 }
 
 /// Tells the state and its changes until the client leaves or the member stops.
@@ -63,10 +63,13 @@ pub(super) async fn watch(
     drop(requests);
     let request: HealthCheckRequest = decode(request)?;
     let is_known = is_known(&request.service);
-    let mut told = None;
+    let mut last_sent = None;
     loop {
-        let now = if is_known { serving(&rpc.client) } else { ServingStatus::ServiceUnknown };
-        if told.replace(now) != Some(now) && responses.send(encode(&answer(now))).await.is_err() {
+        let status =
+            if is_known { serving_status(&rpc.client) } else { ServingStatus::ServiceUnknown };
+        if last_sent.replace(status) != Some(status)
+            && responses.send(encode(&health_response(status))).await.is_err()
+        {
             return Ok(());
         }
         if rpc.client.node().is_stopped() {

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use tripod_storage::mvcc::validate::Invalid;
+use tripod_storage::mvcc::validate::ValidationError;
 
-use super::{super::proto::etcdserverpb::request_op, header, pb, undecodable};
+use super::{super::proto::etcdserverpb::request_op, decode_error, header, pb};
 use crate::{
     client,
     client::{Budgeted, Client},
@@ -18,9 +18,9 @@ pub(super) async fn range(
     _size: usize,
 ) -> Result<Budgeted<pb::RangeResponse>, Status> {
     let serializable = request.serializable;
-    let (head, Budgeted { answer, share }) =
+    let (head, Budgeted { response, permit }) =
         client.range_budgeted(convert::range(request), serializable).await?;
-    Ok(Budgeted { answer: convert::range_response(header(head), answer), share })
+    Ok(Budgeted { response: convert::range_response(header(head), response), permit })
 }
 
 pub(super) async fn put(
@@ -37,23 +37,23 @@ pub(super) async fn delete_range(
     request: pb::DeleteRangeRequest,
     _size: usize,
 ) -> Result<Budgeted<pb::DeleteRangeResponse>, Status> {
-    let (head, Budgeted { answer, share }) =
+    let (head, Budgeted { response, permit }) =
         client.delete_range_budgeted(convert::delete_range(request)).await?;
-    Ok(Budgeted { answer: convert::delete_range_response(header(head), answer), share })
+    Ok(Budgeted { response: convert::delete_range_response(header(head), response), permit })
 }
 
 /// What prost says of messages that are nested deeper than it follows, about 50 transactions.
-const TOO_DEEP: &str = "recursion limit reached";
+const RECURSION_LIMIT_ERROR: &str = "recursion limit reached";
 
 /// Reads a transaction. Nested deeper than the decoder goes it is also deeper than any that is run,
 /// and gets the same answer, as from etcd, whose decoder has no bound.
 pub(super) fn decode_txn(request: Bytes) -> Result<pb::TxnRequest, Status> {
     pb::TxnRequest::decode(request).map_err(|error| {
         let error = error.to_string();
-        if error.ends_with(TOO_DEEP) {
-            return client::Error::Invalid(Invalid::TooManyOps).into();
+        if error.ends_with(RECURSION_LIMIT_ERROR) {
+            return client::Error::Invalid(ValidationError::TooManyOps).into();
         }
-        undecodable(&error)
+        decode_error(&error)
     })
 }
 
@@ -65,9 +65,9 @@ pub(super) async fn txn(
     let serializable = request.success.iter().chain(&request.failure).all(|op| {
         matches!(&op.request, Some(request_op::Request::RequestRange(range)) if range.serializable)
     });
-    let (head, Budgeted { answer, share }) =
+    let (head, Budgeted { response, permit }) =
         client.txn_budgeted(convert::txn(request), serializable, size).await?;
-    Ok(Budgeted { answer: convert::txn_response(header(head), answer), share })
+    Ok(Budgeted { response: convert::txn_response(header(head), response), permit })
 }
 
 pub(super) async fn compact(
@@ -85,20 +85,20 @@ mod tests {
     use crate::net::transport::service::Code;
 
     /// `core` inside of `depth` transactions.
-    fn nested(depth: usize, core: &[u8]) -> Bytes {
-        let wrapped = |tag: u8, body: Vec<u8>| {
+    fn nested(depth: usize, inner: &[u8]) -> Bytes {
+        let wrap = |tag: u8, body: Vec<u8>| {
             let mut out = vec![tag];
             prost::encoding::encode_varint(body.len() as u64, &mut out);
             out.extend(body);
             out
         };
         // `request_txn` of an operation, and that in `success`.
-        (0..depth).fold(core.to_vec(), |body, _| wrapped(0x12, wrapped(0x22, body))).into()
+        (0..depth).fold(inner.to_vec(), |body, _| wrap(0x12, wrap(0x22, body))).into()
     }
 
     /// Source: etcd 3.5.1.
     #[test]
-    fn a_transaction_that_is_too_deep_to_read_has_too_many_operations() {
+    fn reports_excessive_nesting_as_too_many_operations() {
         assert!(decode_txn(nested(32, b"")).is_ok());
         for depth in [60, 129, 1_000, 20_000] {
             let status = decode_txn(nested(depth, b"")).unwrap_err();

@@ -77,19 +77,19 @@ pub(super) async fn keep_alive(
     let renew = async |request| {
         let request: pb::LeaseKeepAliveRequest = decode(request)?;
         // etcd takes the header before it renews.
-        let head = rpc.client.header_now();
-        let acting = rpc.acting_for(&context).await;
-        let client = acting.as_deref().unwrap_or(&rpc.client);
+        let head = rpc.client.current_header();
+        let call_client = rpc.client_for_call(&context).await;
+        let client = call_client.as_deref().unwrap_or(&rpc.client);
         let ttl = client.lease_keep_alive(request.id).await?.unwrap_or(0);
         Ok::<_, Status>(pb::LeaseKeepAliveResponse { header: header(head), id: request.id, ttl })
     };
     let requests = stream::unfold(requests, async |mut requests| {
         requests.recv().await.map(|request| (request, requests))
     });
-    let answers = requests.map(renew).buffered(RENEWALS_MAX);
-    tokio::pin!(answers);
-    while let Some(answer) = answers.next().await {
-        if responses.send(encode(&answer?)).await.is_err() {
+    let renewals = requests.map(renew).buffered(RENEWALS_MAX);
+    tokio::pin!(renewals);
+    while let Some(response) = renewals.next().await {
+        if responses.send(encode(&response?)).await.is_err() {
             break;
         }
     }

@@ -11,7 +11,7 @@ use crate::{
 /// Failures of locks and elections: etcd's services are clients of their own server and pass its
 /// errors on as plain texts, so every one has the code Unknown. What a member refuses before a
 /// service sees the call keeps its code.
-pub(super) fn plain(error: client::Error) -> Status {
+pub(super) fn concurrency_status(error: client::Error) -> Status {
     match error {
         client::Error::Learner => error.into(),
         error => Status::new(Code::Unknown, error.to_string()),
@@ -23,7 +23,8 @@ pub(super) async fn lock(
     request: LockRequest,
     _size: usize,
 ) -> Result<LockResponse, Status> {
-    let (head, key) = client.lock(&request.name, request.lease).await.map_err(plain)?;
+    let (head, key) =
+        client.lock(&request.name, request.lease).await.map_err(concurrency_status)?;
     Ok(LockResponse { header: header(head), key })
 }
 
@@ -32,6 +33,6 @@ pub(super) async fn unlock(
     request: UnlockRequest,
     _size: usize,
 ) -> Result<UnlockResponse, Status> {
-    let (head, ()) = client.unlock(request.key).await.map_err(plain)?;
+    let (head, ()) = client.unlock(request.key).await.map_err(concurrency_status)?;
     Ok(UnlockResponse { header: header(head) })
 }

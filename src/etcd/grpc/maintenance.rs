@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tripod_raft::SiteLoss;
 use tripod_storage::{
-    auth::Ask,
+    auth::AccessRequest,
     command::{AlarmAction, AlarmKind},
 };
 
@@ -61,22 +61,22 @@ pub(super) async fn overview(
     _request: pb::OverviewRequest,
     _size: usize,
 ) -> Result<pb::OverviewResponse, Status> {
-    let (head, found) = client.overview().await?;
+    let (head, overview) = client.overview().await?;
     let member = |member: MemberOverview| pb::MemberOverview {
         id: member.id,
         name: member.name,
         center: member.center,
         site: member.site,
         is_learner: member.is_learner,
-        behind: member.behind,
-        silent_milliseconds: member.silent_ms,
+        behind: member.lag_entries,
+        silent_milliseconds: member.last_contact_ms,
     };
     Ok(pb::OverviewResponse {
         header: header(head),
-        leader: found.leader,
-        members: found.members.into_iter().map(member).collect(),
-        site_losses: found.site_losses.into_iter().map(site_loss).collect(),
-        workloads: found.workloads.into_iter().map(workload).collect(),
+        leader: overview.leader,
+        members: overview.members.into_iter().map(member).collect(),
+        site_losses: overview.site_losses.into_iter().map(site_loss).collect(),
+        workloads: overview.workloads.into_iter().map(workload).collect(),
     })
 }
 
@@ -88,9 +88,9 @@ fn site_loss(loss: SiteLoss) -> pb::SiteLoss {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     pb::SiteLoss {
         site: loss.site,
-        writes: number(loss.lack.writes),
-        bytes: number(loss.lack.bytes),
-        milliseconds: i64::try_from(loss.lack.since.as_millis()).unwrap_or(i64::MAX),
+        writes: number(loss.lag.writes),
+        bytes: number(loss.lag.bytes),
+        milliseconds: i64::try_from(loss.lag.age.as_millis()).unwrap_or(i64::MAX),
     }
 }
 
@@ -128,13 +128,13 @@ pub(super) async fn snapshot(
     // Nothing more is read, so nothing more is kept.
     drop(requests);
     let _: pb::SnapshotRequest = decode(request)?;
-    let acting = rpc.acting_for(&context).await;
-    let client = acting.as_deref().unwrap_or(&rpc.client);
+    let call_client = rpc.client_for_call(&context).await;
+    let client = call_client.as_deref().unwrap_or(&rpc.client);
     let mut snapshot = tokio::select! {
         snapshot = client.snapshot() => snapshot?,
         () = responses.closed() => return Ok(()),
     };
-    let mut left = snapshot.size_bytes();
+    let mut remaining = snapshot.size_bytes();
     loop {
         let (rest, bytes) = snapshot.next().await?;
         snapshot = rest;
@@ -142,10 +142,10 @@ pub(super) async fn snapshot(
         if bytes.is_empty() {
             break;
         }
-        for at in (0..bytes.len()).step_by(BLOB_BYTES) {
-            let blob = bytes.slice(at..(at + BLOB_BYTES).min(bytes.len()));
-            left -= blob.len() as u64;
-            if responses.send(encode(&message(left, blob))).await.is_err() {
+        for offset in (0..bytes.len()).step_by(BLOB_BYTES) {
+            let blob = bytes.slice(offset..(offset + BLOB_BYTES).min(bytes.len()));
+            remaining -= blob.len() as u64;
+            if responses.send(encode(&message(remaining, blob))).await.is_err() {
                 return Ok(());
             }
         }
@@ -228,8 +228,8 @@ pub(super) async fn alarm(
         (Some(action), Some(kind)) => client.set_alarm(action, request.member_id, kind).await?,
         // The alarm "none" is neither raised nor cleared.
         (Some(_), None) => {
-            client.permit(&Ask::Admin)?;
-            (client.header_now(), Vec::new())
+            client.check_permission(&AccessRequest::Admin)?;
+            (client.current_header(), Vec::new())
         }
     };
     let alarms = alarms

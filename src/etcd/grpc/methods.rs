@@ -12,7 +12,7 @@ use super::{
     reflection, watch,
 };
 use crate::{
-    etcd::error::known_to,
+    etcd::error::adapt_for_client,
     net::transport::service::{CallContext, MethodKind, Status},
 };
 
@@ -24,16 +24,16 @@ pub(super) struct Call {
     pub(super) context: CallContext,
 }
 
-type Answering = LocalBoxFuture<'static, Result<Bytes, Status>>;
-type Streaming = LocalBoxFuture<'static, Result<(), Status>>;
+type UnaryFuture = LocalBoxFuture<'static, Result<Bytes, Status>>;
+type StreamFuture = LocalBoxFuture<'static, Result<(), Status>>;
 type Requests = mpsc::Receiver<Bytes>;
 type Responses = mpsc::Sender<Bytes>;
 
 /// Who serves a method.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    Unary(fn(Call) -> Answering),
-    Stream(fn(Rc<Shared>, Requests, Responses, CallContext) -> Streaming),
+    Unary(fn(Call) -> UnaryFuture),
+    Stream(fn(Rc<Shared>, Requests, Responses, CallContext) -> StreamFuture),
 }
 
 /// What there is to know of a method.
@@ -47,40 +47,40 @@ pub(crate) struct Method {
     pub(super) handler: Handler,
     /// A member without a vote serves it too, or its handler decides. Source: etcd's
     /// `isRPCSupportedForLearner`; health and reflection are ours.
-    pub(super) is_on_learners: bool,
+    pub(super) is_allowed_on_learners: bool,
 }
 
 /// The path of watches.
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 impl Method {
-    const fn on_learners(self) -> Self {
-        Self { is_on_learners: true, ..self }
+    const fn allow_on_learners(self) -> Self {
+        Self { is_allowed_on_learners: true, ..self }
     }
 }
 
 const fn unary(
     path: &'static str,
-    handler: fn(Call) -> Answering,
+    handler: fn(Call) -> UnaryFuture,
     gateway: &'static [&'static str],
 ) -> Method {
     let handler = Handler::Unary(handler);
-    Method { path, gateway, kind: MethodKind::Unary, handler, is_on_learners: false }
+    Method { path, gateway, kind: MethodKind::Unary, handler, is_allowed_on_learners: false }
 }
 
 const fn streaming(
     path: &'static str,
-    handler: fn(Rc<Shared>, Requests, Responses, CallContext) -> Streaming,
+    handler: fn(Rc<Shared>, Requests, Responses, CallContext) -> StreamFuture,
     gateway: &'static [&'static str],
 ) -> Method {
     let handler = Handler::Stream(handler);
-    Method { path, gateway, kind: MethodKind::Streaming, handler, is_on_learners: false }
+    Method { path, gateway, kind: MethodKind::Streaming, handler, is_allowed_on_learners: false }
 }
 
 /// A stream of one long answer.
 const fn transfer(
     path: &'static str,
-    handler: fn(Rc<Shared>, Requests, Responses, CallContext) -> Streaming,
+    handler: fn(Rc<Shared>, Requests, Responses, CallContext) -> StreamFuture,
     gateway: &'static [&'static str],
 ) -> Method {
     Method { kind: MethodKind::Transfer, ..streaming(path, handler, gateway) }
@@ -94,21 +94,21 @@ macro_rules! call {
     ($handler:path, $decode:path) => {
         |Call { rpc, method, request, context }| {
             Box::pin(async move {
-                let (began, size) = (Instant::now(), request.len());
-                let running = rpc.begin(method, &context, began);
-                running.received(size);
+                let (start, size) = (Instant::now(), request.len());
+                let in_flight = rpc.start_call(method, &context, start);
+                in_flight.record_request(size);
                 let result = async {
                     rpc.admit(method, &context)?;
-                    let acting = rpc.acting_for(&context).await;
-                    let client = acting.as_deref().unwrap_or(&rpc.client);
-                    let answer = $handler(client, $decode(request)?, size).await?;
-                    Ok(answer.into_wire())
+                    let call_client = rpc.client_for_call(&context).await;
+                    let client = call_client.as_deref().unwrap_or(&rpc.client);
+                    let response = $handler(client, $decode(request)?, size).await?;
+                    Ok(response.into_wire())
                 };
                 let result = result.await;
-                let result =
-                    result.map_err(|status: Status| known_to(status, context.client_version));
-                let took = rpc.note_time(stringify!($handler), size, &result, &context, began);
-                running.answered(&result, took);
+                let result = result
+                    .map_err(|status: Status| adapt_for_client(status, context.client_version));
+                let elapsed = rpc.log_if_slow(stringify!($handler), size, &result, &context, start);
+                in_flight.finish_unary(&result, elapsed);
                 result
             })
         }
@@ -122,16 +122,16 @@ macro_rules! stream {
 }
 
 /// Rows that are looked at first, as most calls are theirs.
-const FREQUENT: usize = 4;
+const HOT_METHODS: usize = 4;
 
 /// All of them; what is not here does not exist for any transport.
 #[rustfmt::skip]
 pub(crate) static METHODS: &[Method] = &[
-    unary("/etcdserverpb.KV/Range", call!(kv::range), &["/v3/kv/range"]).on_learners(),
-    unary("/etcdserverpb.KV/Put", call!(kv::put), &["/v3/kv/put"]).on_learners(),
-    unary("/etcdserverpb.KV/Txn", call!(kv::txn, kv::decode_txn), &["/v3/kv/txn"]).on_learners(),
-    unary("/etcdserverpb.KV/DeleteRange", call!(kv::delete_range), &["/v3/kv/deleterange"]).on_learners(),
-    unary("/etcdserverpb.KV/Compact", call!(kv::compact), &["/v3/kv/compaction"]).on_learners(),
+    unary("/etcdserverpb.KV/Range", call!(kv::range), &["/v3/kv/range"]).allow_on_learners(),
+    unary("/etcdserverpb.KV/Put", call!(kv::put), &["/v3/kv/put"]).allow_on_learners(),
+    unary("/etcdserverpb.KV/Txn", call!(kv::txn, kv::decode_txn), &["/v3/kv/txn"]).allow_on_learners(),
+    unary("/etcdserverpb.KV/DeleteRange", call!(kv::delete_range), &["/v3/kv/deleterange"]).allow_on_learners(),
+    unary("/etcdserverpb.KV/Compact", call!(kv::compact), &["/v3/kv/compaction"]).allow_on_learners(),
     unary("/etcdserverpb.Lease/LeaseGrant", call!(lease::grant), &["/v3/lease/grant"]),
     unary("/etcdserverpb.Lease/LeaseRevoke", call!(lease::revoke), &["/v3/lease/revoke", "/v3/kv/lease/revoke"]),
     unary("/etcdserverpb.Lease/LeaseTimeToLive", call!(lease::time_to_live), &["/v3/lease/timetolive", "/v3/kv/lease/timetolive"]),
@@ -143,14 +143,14 @@ pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.Cluster/MemberList", call!(cluster::list), &["/v3/cluster/member/list"]),
     unary("/etcdserverpb.Cluster/MemberPromote", call!(cluster::promote), &["/v3/cluster/member/promote"]),
     unary("/etcdserverpb.Maintenance/Alarm", call!(maintenance::alarm), &["/v3/maintenance/alarm"]),
-    unary("/etcdserverpb.Maintenance/Status", call!(maintenance::status), &["/v3/maintenance/status"]).on_learners(),
+    unary("/etcdserverpb.Maintenance/Status", call!(maintenance::status), &["/v3/maintenance/status"]).allow_on_learners(),
     unary("/etcdserverpb.Maintenance/Hash", call!(maintenance::hash), &["/v3/maintenance/hash"]),
     unary("/etcdserverpb.Maintenance/HashKV", call!(maintenance::hash_kv), &["/v3/maintenance/hashkv"]),
     unary("/etcdserverpb.Maintenance/Defragment", call!(maintenance::defragment), &["/v3/maintenance/defragment"]),
     unary("/etcdserverpb.Maintenance/MoveLeader", call!(maintenance::move_leader), &["/v3/maintenance/transfer-leadership"]),
     unary("/etcdserverpb.Maintenance/Downgrade", call!(maintenance::downgrade), &["/v3/maintenance/downgrade"]),
-    unary("/etcdserverpb.Maintenance/Overview", call!(maintenance::overview), &["/v3/maintenance/overview"]).on_learners(),
-    transfer("/etcdserverpb.Maintenance/Snapshot", stream!(maintenance::snapshot), &["/v3/maintenance/snapshot"]).on_learners(),
+    unary("/etcdserverpb.Maintenance/Overview", call!(maintenance::overview), &["/v3/maintenance/overview"]).allow_on_learners(),
+    transfer("/etcdserverpb.Maintenance/Snapshot", stream!(maintenance::snapshot), &["/v3/maintenance/snapshot"]).allow_on_learners(),
     unary("/v3lockpb.Lock/Lock", call!(lock::lock), &["/v3/lock/lock"]),
     unary("/v3lockpb.Lock/Unlock", call!(lock::unlock), &["/v3/lock/unlock"]),
     unary("/v3electionpb.Election/Campaign", call!(election::campaign), &["/v3/election/campaign"]),
@@ -175,18 +175,18 @@ pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.Auth/RoleDelete", call!(auth::role_delete), &["/v3/auth/role/delete"]),
     unary("/etcdserverpb.Auth/RoleGrantPermission", call!(auth::role_grant_permission), &["/v3/auth/role/grant"]),
     unary("/etcdserverpb.Auth/RoleRevokePermission", call!(auth::role_revoke_permission), &["/v3/auth/role/revoke"]),
-    unary("/grpc.health.v1.Health/Check", call!(health::check), &[]).on_learners(),
-    streaming("/grpc.health.v1.Health/Watch", stream!(health::watch), &[]).on_learners(),
+    unary("/grpc.health.v1.Health/Check", call!(health::check), &[]).allow_on_learners(),
+    streaming("/grpc.health.v1.Health/Watch", stream!(health::watch), &[]).allow_on_learners(),
     streaming(WATCH, stream!(watch::run), &["/v3/watch"]),
-    streaming("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stream!(reflection::run), &[]).on_learners(),
-    streaming("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", stream!(reflection::run), &[]).on_learners(),
+    streaming("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", stream!(reflection::run), &[]).allow_on_learners(),
+    streaming("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", stream!(reflection::run), &[]).allow_on_learners(),
 ];
 
 /// The method of this path.
 pub(super) fn find(path: &str) -> Option<&'static Method> {
     static REST: OnceLock<HashMap<&str, &Method>> = OnceLock::new();
-    let (frequent, rest) = METHODS.split_at(FREQUENT);
-    frequent.iter().find(|method| method.path == path).or_else(|| {
+    let (hot, rest) = METHODS.split_at(HOT_METHODS);
+    hot.iter().find(|method| method.path == path).or_else(|| {
         let rest = REST.get_or_init(|| rest.iter().map(|method| (method.path, method)).collect());
         rest.get(path).copied()
     })
@@ -195,10 +195,10 @@ pub(super) fn find(path: &str) -> Option<&'static Method> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{etcd::descriptors::Descriptors, net::transport::service::Flow};
+    use crate::{etcd::descriptors::Descriptors, net::transport::service::RpcType};
 
     #[test]
-    fn every_method_of_the_wire_definitions_has_one_row_of_its_kind() {
+    fn table_matches_descriptors() {
         for method in METHODS {
             assert!(
                 std::ptr::eq(find(method.path).unwrap(), method),
@@ -209,9 +209,9 @@ mod tests {
         let compiled = Descriptors::compiled().methods();
         assert_eq!(compiled.len(), METHODS.len());
         for method in compiled {
-            let row = find(&method.path).unwrap_or_else(|| panic!("{} has no row", method.path));
-            let is_unary = method.flow == Flow::Unary;
-            assert_eq!(row.kind == MethodKind::Unary, is_unary, "{}", method.path);
+            let entry = find(&method.path).unwrap_or_else(|| panic!("{} has no row", method.path));
+            let is_unary = method.rpc_type == RpcType::Unary;
+            assert_eq!(entry.kind == MethodKind::Unary, is_unary, "{}", method.path);
         }
         assert!(find("/etcdserverpb.KV/Nope").is_none());
     }

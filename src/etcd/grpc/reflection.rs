@@ -24,13 +24,14 @@ use crate::{
 
 /// Full names of the services of which this server has a method.
 pub(super) fn services() -> impl Iterator<Item = &'static str> {
-    let all = Descriptors::compiled();
+    let descriptors = Descriptors::compiled();
     let is_served = |service: &&'static String| {
-        all.methods()
+        descriptors
+            .methods()
             .iter()
             .any(|method| method.service == **service && methods::find(&method.path).is_some())
     };
-    all.services().iter().filter(is_served).map(String::as_str)
+    descriptors.services().iter().filter(is_served).map(String::as_str)
 }
 
 /// Answers each request of a stream.
@@ -41,30 +42,32 @@ pub(super) async fn run(
     _context: CallContext,
 ) -> Result<(), Status> {
     while let Some(request) = requests.recv().await {
-        if responses.send(encode(&answer(decode(request)?))).await.is_err() {
+        if responses.send(encode(&respond(decode(request)?))).await.is_err() {
             break;
         }
     }
     Ok(())
 }
 
-fn answer(request: ServerReflectionRequest) -> ServerReflectionResponse {
-    let all = Descriptors::compiled();
+fn respond(request: ServerReflectionRequest) -> ServerReflectionResponse {
+    let descriptors = Descriptors::compiled();
     let response = match &request.message_request {
         Some(MessageRequest::ListServices(_)) => {
             let service = |name: &str| ServiceResponse { name: name.to_owned() };
             let service = services().map(service).collect();
             MessageResponse::ListServicesResponse(ListServiceResponse { service })
         }
-        Some(MessageRequest::FileByFilename(name)) => files(all.file(name), "file", name),
+        Some(MessageRequest::FileByFilename(name)) => files(descriptors.file(name), "file", name),
         Some(MessageRequest::FileContainingSymbol(symbol)) => {
-            files(all.file_of(symbol), "symbol", symbol)
+            files(descriptors.file_containing_symbol(symbol), "symbol", symbol)
         }
         // None of the definitions has extensions.
         Some(MessageRequest::FileContainingExtension(extension)) => {
             files(None, "extension of", &extension.containing_type)
         }
-        Some(MessageRequest::AllExtensionNumbersOfType(name)) if all.knows(name) => {
+        Some(MessageRequest::AllExtensionNumbersOfType(name))
+            if descriptors.contains_symbol(name) =>
+        {
             let base_type_name = name.clone();
             let numbers = ExtensionNumberResponse { base_type_name, extension_number: Vec::new() };
             MessageResponse::AllExtensionNumbersResponse(numbers)
@@ -79,14 +82,14 @@ fn answer(request: ServerReflectionRequest) -> ServerReflectionResponse {
     }
 }
 
-fn files(found: Option<Vec<Bytes>>, what: &str, name: &str) -> MessageResponse {
-    match found {
+fn files(descriptors: Option<Vec<Bytes>>, kind: &str, name: &str) -> MessageResponse {
+    match descriptors {
         Some(file_descriptor_proto) => {
             MessageResponse::FileDescriptorResponse(FileDescriptorResponse {
                 file_descriptor_proto,
             })
         }
-        None => error(Code::NotFound, format!("{what} not found: {name}")),
+        None => error(Code::NotFound, format!("{kind} not found: {name}")),
     }
 }
 

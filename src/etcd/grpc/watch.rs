@@ -19,19 +19,19 @@ use super::{
 };
 use crate::{
     client::{
-        Headers,
+        HeaderFactory,
         watch::{
             dispatcher::Filters,
-            mailbox::{Direct, Offer, SharedEvent},
+            mailbox::{DirectSender, EventBatch, SharedEvent},
             session::{Message, NO_WATCHER, Session, WatchRequest},
         },
     },
     etcd::convert,
-    net::transport::service::{CallContext, Status, Tap},
+    net::transport::service::{CallContext, OutboxWriter, Status},
 };
 
 /// An answer above this size waits until the client has taken all before it.
-const LARGE_ANSWER_BYTES: usize = 4 << 10;
+const LARGE_RESPONSE_BYTES: usize = 4 << 10;
 /// `WatchResponse.watch_id` on the wire.
 const WATCH_ID_FIELD: u32 = 2;
 /// `WatchResponse.events` on the wire.
@@ -50,27 +50,28 @@ pub(super) async fn run(
 ) -> Result<(), Status> {
     let interval = rpc.options.watch_progress_interval;
     let mut session = rpc.client.watch_session(interval);
-    if let Some(tap) = context.tap.clone() {
-        session.send_through(Box::new(Tapped { tap, headers: rpc.client.headers() }));
+    if let Some(tap) = context.direct_writer.clone() {
+        session
+            .set_direct_sender(Box::new(TapSender { tap, headers: rpc.client.header_factory() }));
     }
     let mut open = true;
     // Made once: a delivery only looks at them again.
     let closed = responses.closed();
     tokio::pin!(closed);
-    let mut answers = Vec::new();
+    let mut encoded_responses = Vec::new();
     loop {
         tokio::select! {
             request = requests.recv(), if open => match request {
                 Some(request) => {
-                    session.act_for(rpc.caller(&context).await);
-                    control(&mut session, decode(request)?);
+                    session.set_caller(rpc.caller(&context).await);
+                    handle_request(&mut session, decode(request)?);
                 }
                 None => open = false,
             },
             message = session.next() => {
-                write_answers(&rpc, message, &mut answers);
-                for answer in answers.drain(..) {
-                    if !send(&responses, answer).await {
+                encode_message(&rpc, message, &mut encoded_responses);
+                for response in encoded_responses.drain(..) {
+                    if !send(&responses, response).await {
                         return Ok(());
                     }
                 }
@@ -82,18 +83,20 @@ pub(super) async fn run(
 
 /// Sends an answer; false when the client is gone. A large one goes alone, so that a client who
 /// does not read holds one of them and not a whole channel full.
-async fn send(responses: &mpsc::Sender<Bytes>, answer: Bytes) -> bool {
-    if answer.len() <= LARGE_ANSWER_BYTES {
-        return match responses.try_send(answer) {
+async fn send(responses: &mpsc::Sender<Bytes>, response: Bytes) -> bool {
+    if response.len() <= LARGE_RESPONSE_BYTES {
+        return match responses.try_send(response) {
             Ok(()) => true,
-            Err(mpsc::error::TrySendError::Full(answer)) => responses.send(answer).await.is_ok(),
+            Err(mpsc::error::TrySendError::Full(response)) => {
+                responses.send(response).await.is_ok()
+            }
             Err(mpsc::error::TrySendError::Closed(_)) => false,
         };
     }
     match responses.reserve_many(responses.max_capacity()).await {
-        Ok(mut places) => {
-            if let Some(place) = places.next() {
-                place.send(answer);
+        Ok(mut permits) => {
+            if let Some(permit) = permits.next() {
+                permit.send(response);
             }
             true
         }
@@ -101,7 +104,7 @@ async fn send(responses: &mpsc::Sender<Bytes>, answer: Bytes) -> bool {
     }
 }
 
-fn control(session: &mut Session, request: pb::WatchRequest) {
+fn handle_request(session: &mut Session, request: pb::WatchRequest) {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => session.create(watch_request(create)),
         Some(RequestUnion::CancelRequest(cancel)) => session.cancel(cancel.watch_id),
@@ -127,16 +130,16 @@ fn watch_request(create: pb::WatchCreateRequest) -> WatchRequest {
 }
 
 /// One message of the session as wire messages: one, or several fragments.
-fn write_answers(rpc: &Shared, message: Message, answers: &mut Vec<Bytes>) {
+fn encode_message(rpc: &Shared, message: Message, encoded_responses: &mut Vec<Bytes>) {
     let head = |revision| header(rpc.client.header(revision));
-    let answer = match message {
+    let response = match message {
         Message::Created { watch_id, revision } => pb::WatchResponse {
             header: head(revision),
             watch_id,
             created: true,
             ..Default::default()
         },
-        Message::Refused { revision, reason } => pb::WatchResponse {
+        Message::Rejected { revision, reason } => pb::WatchResponse {
             header: head(revision),
             watch_id: NO_WATCHER,
             created: true,
@@ -158,78 +161,81 @@ fn write_answers(rpc: &Shared, message: Message, answers: &mut Vec<Bytes>) {
             let limit = if fragment { rpc.options.watch_fragment_bytes } else { usize::MAX };
             let envelope =
                 pb::WatchResponse { header: head(revision), watch_id, ..Default::default() };
-            return event_answers(envelope, &events, prev_kvs, limit, answers);
+            return encode_fragments(envelope, &events, prev_kvs, limit, encoded_responses);
         }
     };
-    answers.push(encode(&answer));
+    encoded_responses.push(encode(&response));
 }
 
 /// Encodes `events` under `envelope`, starting a new fragment before `limit` bytes would be
 /// passed; every fragment but the last says so.
-fn event_answers(
+fn encode_fragments(
     mut envelope: pb::WatchResponse,
     events: &[Arc<SharedEvent>],
     prev_kvs: Vec<Option<KeyValue>>,
     limit: usize,
-    answers: &mut Vec<Bytes>,
+    encoded_responses: &mut Vec<Bytes>,
 ) {
     if let ([shared], []) = (events, prev_kvs.as_slice()) {
-        return answers.push(answer_with_events(&envelope, &[shared_bytes(shared)]));
+        return encoded_responses.push(encode_with_events(&envelope, &[shared_bytes(shared)]));
     }
-    let own: Vec<Bytes> = (events.iter().zip(prev_kvs))
+    let with_prev_kv: Vec<Bytes> = (events.iter().zip(prev_kvs))
         .map(|(shared, prev_kv)| encode(&event(&shared.event, prev_kv)))
         .collect();
-    let encoded: Vec<&Bytes> = if own.is_empty() {
+    let encoded: Vec<&Bytes> = if with_prev_kv.is_empty() {
         events.iter().map(|shared| shared_bytes(shared)).collect()
     } else {
-        own.iter().collect()
+        with_prev_kv.iter().collect()
     };
     let (mut start, mut size) = (0, 0);
     envelope.fragment = true;
-    for (at, bytes) in encoded.iter().enumerate() {
-        if at > start && size + bytes.len() > limit {
-            answers.push(answer_with_events(&envelope, &encoded[start..at]));
-            (start, size) = (at, 0);
+    for (index, bytes) in encoded.iter().enumerate() {
+        if index > start && size + bytes.len() > limit {
+            encoded_responses.push(encode_with_events(&envelope, &encoded[start..index]));
+            (start, size) = (index, 0);
         }
         size += bytes.len();
     }
     envelope.fragment = false;
-    answers.push(answer_with_events(&envelope, &encoded[start..]));
+    encoded_responses.push(encode_with_events(&envelope, &encoded[start..]));
 }
 
 /// The way of small events around their stream: many watchers of a key get bytes that differ in
 /// the watcher's id only.
 #[derive(Debug)]
-struct Tapped {
-    tap: Arc<Tap>,
-    headers: Headers,
+struct TapSender {
+    tap: Arc<OutboxWriter>,
+    headers: HeaderFactory,
 }
 
-impl Direct for Tapped {
-    fn send(&self, watch_id: i64, offer: &Offer<'_>) -> bool {
-        let (before, after) = offer
-            .wire
-            .get_or_init(|| around_id(header(self.headers.at(offer.revision)), offer.events));
-        after.len() <= LARGE_ANSWER_BYTES
-            && self.tap.leave(|out| put_around_id(watch_id, before, after, out))
+impl DirectSender for TapSender {
+    fn send(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool {
+        let (prefix, suffix) = batch.wire.get_or_init(|| {
+            encode_shared_parts(header(self.headers.at_revision(batch.revision)), batch.events)
+        });
+        suffix.len() <= LARGE_RESPONSE_BYTES
+            && self.tap.try_send(|out| put_response(watch_id, prefix, suffix, out))
     }
 }
 
 /// What comes before and after the watcher's id in an answer with `events`.
-fn around_id(header: Option<pb::ResponseHeader>, events: &[Arc<SharedEvent>]) -> (Bytes, Bytes) {
+fn encode_shared_parts(
+    header: Option<pb::ResponseHeader>,
+    events: &[Arc<SharedEvent>],
+) -> (Bytes, Bytes) {
     let events: Vec<&Bytes> = events.iter().map(|shared| shared_bytes(shared)).collect();
-    let before = pb::WatchResponse { header, ..Default::default() };
-    (encode(&before), answer_with_events(&pb::WatchResponse::default(), &events))
+    let prefix = pb::WatchResponse { header, ..Default::default() };
+    (encode(&prefix), encode_with_events(&pb::WatchResponse::default(), &events))
 }
 
 /// Adds a whole answer to `out`. An id of 0 is left out, as everywhere in protobuf.
-fn put_around_id(watch_id: i64, before: &[u8], after: &[u8], out: &mut Vec<u8>) {
-    out.reserve(before.len() + 1 + MAX_VARINT_BYTES + after.len());
-    out.extend_from_slice(before);
+fn put_response(watch_id: i64, prefix: &[u8], suffix: &[u8], out: &mut Vec<u8>) {
+    out.reserve(prefix.len() + 1 + MAX_VARINT_BYTES + suffix.len());
+    out.extend_from_slice(prefix);
     if watch_id != 0 {
         prost::encoding::int64::encode(WATCH_ID_FIELD, &watch_id, out);
     }
-    out.extend_from_slice(after);
+    out.extend_from_slice(suffix);
 }
 
 /// The encoding of an event without the version before it, made for the first who needs it.
@@ -238,7 +244,7 @@ fn shared_bytes(shared: &SharedEvent) -> &Bytes {
 }
 
 /// Appends already encoded events to an encoded envelope: protobuf fields concatenate.
-fn answer_with_events(envelope: &pb::WatchResponse, events: &[&Bytes]) -> Bytes {
+fn encode_with_events(envelope: &pb::WatchResponse, events: &[&Bytes]) -> Bytes {
     let event_bytes: usize =
         events.iter().map(|event| 1 + encoded_len_varint(event.len() as u64) + event.len()).sum();
     let mut out = BytesMut::with_capacity(envelope.encoded_len() + event_bytes);
@@ -278,13 +284,16 @@ mod tests {
     }
 
     /// The answer as the whole message that its parts must add up to.
-    fn plain(envelope: &pb::WatchResponse, events: Vec<mvccpb::Event>) -> pb::WatchResponse {
+    fn reference_response(
+        envelope: &pb::WatchResponse,
+        events: Vec<mvccpb::Event>,
+    ) -> pb::WatchResponse {
         pb::WatchResponse { events, ..envelope.clone() }
     }
 
     proptest! {
         #[test]
-        fn shared_encodings_make_the_messages_that_plain_encoding_makes(
+        fn shared_encoding_matches_prost(
             kvs in prop::collection::vec((key_value(), any::<bool>()), 1..6),
             prev in prop::option::of(prop::option::of(key_value())),
             limit in prop::option::of(0_usize..300),
@@ -302,32 +311,32 @@ mod tests {
                 pb::WatchResponse { header: Some(header), watch_id, ..Default::default() };
             let limit = limit.unwrap_or(usize::MAX);
             if prev_kvs.is_empty() {
-                let (before, after) = around_id(envelope.header, &events);
-                let mut around = vec![];
-                put_around_id(watch_id, &before, &after, &mut around);
-                let whole = events.iter().map(|shared| event(&shared.event, None)).collect();
-                prop_assert_eq!(around, encode(&plain(&envelope, whole)));
+                let (prefix, suffix) = encode_shared_parts(envelope.header, &events);
+                let mut assembled = vec![];
+                put_response(watch_id, &prefix, &suffix, &mut assembled);
+                let all_events = events.iter().map(|shared| event(&shared.event, None)).collect();
+                prop_assert_eq!(assembled, encode(&reference_response(&envelope, all_events)));
             }
             // Twice, since the first time fills what is shared.
             for _ in 0..2 {
-                let mut answers = vec![];
-                event_answers(envelope.clone(), &events, prev_kvs.clone(), limit, &mut answers);
-                let mut wanted = events.iter().enumerate().map(|(at, shared)| {
-                    event(&shared.event, prev_kvs.get(at).cloned().flatten())
+                let mut encoded_responses = vec![];
+                encode_fragments(envelope.clone(), &events, prev_kvs.clone(), limit, &mut encoded_responses);
+                let mut expected = events.iter().enumerate().map(|(index, shared)| {
+                    event(&shared.event, prev_kvs.get(index).cloned().flatten())
                 }).peekable();
-                let last = answers.len() - 1;
-                for (at, answer) in answers.into_iter().enumerate() {
-                    let got = pb::WatchResponse::decode(answer.clone()).unwrap();
-                    let part: Vec<_> = wanted.by_ref().take(got.events.len()).collect();
+                let last = encoded_responses.len() - 1;
+                for (index, response) in encoded_responses.into_iter().enumerate() {
+                    let got = pb::WatchResponse::decode(response.clone()).unwrap();
+                    let part: Vec<_> = expected.by_ref().take(got.events.len()).collect();
                     let bytes: usize = part.iter().map(prost::Message::encoded_len).sum();
                     prop_assert!(part.len() == 1 || bytes <= limit);
-                    if let Some(next) = wanted.peek() {
+                    if let Some(next) = expected.peek() {
                         prop_assert!(bytes + next.encoded_len() > limit, "split too early");
                     }
-                    let want = pb::WatchResponse { fragment: at < last, ..plain(&envelope, part) };
-                    prop_assert_eq!(answer, encode(&want));
+                    let want = pb::WatchResponse { fragment: index < last, ..reference_response(&envelope, part) };
+                    prop_assert_eq!(response, encode(&want));
                 }
-                prop_assert!(wanted.next().is_none());
+                prop_assert!(expected.next().is_none());
             }
         }
     }

@@ -14,7 +14,7 @@ use super::*;
 use crate::{
     Tripod,
     etcd::proto::etcdserverpb::watch_request::RequestUnion,
-    net::transport::outlet::{Outlet, Tap},
+    net::transport::outbox::{Outbox, OutboxWriter},
 };
 
 /// A stream and its transport, which keeps the rules of `outlet`.
@@ -22,22 +22,22 @@ struct Stream {
     requests: mpsc::Sender<Bytes>,
     responses: mpsc::Receiver<Bytes>,
     call: LocalBoxFuture<'static, Result<(), Status>>,
-    outlet: Arc<Outlet>,
-    tap: Option<Arc<Tap>>,
+    outlet: Arc<Outbox>,
+    tap: Option<Arc<OutboxWriter>>,
     seen: Vec<pb::WatchResponse>,
     /// How many came around the call.
-    around: usize,
+    direct_count: usize,
 }
 
 impl Stream {
     fn open(rpc: &Rpc, is_tapped: bool) -> Self {
         let (requests, from_client) = mpsc::channel(64);
         let (to_client, responses) = mpsc::channel(4);
-        let outlet = Arc::<Outlet>::default();
-        let tap = is_tapped.then(|| Tap::new(Arc::clone(&outlet), 1, None));
-        let context = CallContext { tap: tap.clone(), ..CallContext::default() };
+        let outlet = Arc::<Outbox>::default();
+        let tap = is_tapped.then(|| OutboxWriter::new(Arc::clone(&outlet), 1, None));
+        let context = CallContext { direct_writer: tap.clone(), ..CallContext::default() };
         let call = rpc.streaming("/etcdserverpb.Watch/Watch", from_client, to_client, context);
-        Self { requests, responses, call, outlet, tap, seen: vec![], around: 0 }
+        Self { requests, responses, call, outlet, tap, seen: vec![], direct_count: 0 }
     }
 
     fn request(&self, union: RequestUnion) {
@@ -46,18 +46,18 @@ impl Stream {
     }
 
     /// Runs until the client has seen what it waits for.
-    async fn until(&mut self, seen: impl Fn(&[pb::WatchResponse]) -> bool) {
+    async fn run_until(&mut self, seen: impl Fn(&[pb::WatchResponse]) -> bool) {
         let run = poll_fn(|context| {
             self.outlet.register(context.waker());
-            if let Some(left) = self.outlet.take() {
-                for (_, message) in left.iter() {
+            if let Some(queued) = self.outlet.take() {
+                for (_, message) in queued.iter() {
                     self.seen.push(pb::WatchResponse::decode(message).unwrap());
-                    self.around += 1;
+                    self.direct_count += 1;
                 }
             }
             assert!(self.call.as_mut().poll(context).is_pending(), "the stream ended");
-            while let Poll::Ready(Some(answer)) = self.responses.poll_recv(context) {
-                self.seen.push(pb::WatchResponse::decode(answer).unwrap());
+            while let Poll::Ready(Some(response)) = self.responses.poll_recv(context) {
+                self.seen.push(pb::WatchResponse::decode(response).unwrap());
             }
             if let Some(tap) = &self.tap {
                 tap.set_open(true);
@@ -72,13 +72,13 @@ impl Stream {
     async fn catch_up(&mut self) {
         let before = self.seen.len();
         self.request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-        self.until(|seen| seen[before..].iter().any(is_progress)).await;
-        for at in 0..self.seen.len() {
-            if is_progress(&self.seen[at]) {
-                let revision = self.seen[at].header.unwrap().revision;
+        self.run_until(|seen| seen[before..].iter().any(is_progress)).await;
+        for index in 0..self.seen.len() {
+            if is_progress(&self.seen[index]) {
+                let revision = self.seen[index].header.unwrap().revision;
                 // A watcher made later may read what was before.
-                let after = self.seen[at..].iter().take_while(|answer| !answer.created);
-                let late = after.flat_map(|answer| &answer.events);
+                let after = self.seen[index..].iter().take_while(|response| !response.created);
+                let late = after.flat_map(|response| &response.events);
                 assert!(late.into_iter().all(|e| e.kv.as_ref().unwrap().mod_revision > revision));
             }
         }
@@ -87,59 +87,63 @@ impl Stream {
     /// What each watcher saw, in order; answers with several events taken apart.
     fn by_watcher(&self) -> BTreeMap<i64, Vec<String>> {
         let mut by_watcher = BTreeMap::<i64, Vec<String>>::new();
-        for answer in self.seen.iter().filter(|answer| !is_progress(answer)) {
-            let seen = by_watcher.entry(answer.watch_id).or_default();
-            if answer.created || answer.canceled {
-                seen.push(format!("created {} canceled {}", answer.created, answer.canceled));
+        for response in self.seen.iter().filter(|response| !is_progress(response)) {
+            let seen = by_watcher.entry(response.watch_id).or_default();
+            if response.created || response.canceled {
+                seen.push(format!("created {} canceled {}", response.created, response.canceled));
             }
-            seen.extend(answer.events.iter().map(|event| format!("{event:?}")));
+            seen.extend(response.events.iter().map(|event| format!("{event:?}")));
         }
         by_watcher
     }
 }
 
-fn is_progress(answer: &pb::WatchResponse) -> bool {
-    answer.watch_id == -1 && !answer.canceled
+fn is_progress(response: &pb::WatchResponse) -> bool {
+    response.watch_id == -1 && !response.canceled
 }
 
 /// Repeatable numbers: a linear congruential generator, read at its better end.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 33) % end
     }
 }
 
-fn create(watch_id: i64, key: &'static str, more: pb::WatchCreateRequest) -> RequestUnion {
-    RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, key: key.into(), ..more })
+fn create(watch_id: i64, key: &'static str, options: pb::WatchCreateRequest) -> RequestUnion {
+    RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, key: key.into(), ..options })
 }
 
-fn creates() -> Vec<RequestUnion> {
-    let plain = pb::WatchCreateRequest::default;
-    let range = || pb::WatchCreateRequest { range_end: "z".into(), ..plain() };
+fn create_requests() -> Vec<RequestUnion> {
+    let default = pb::WatchCreateRequest::default;
+    let range = || pb::WatchCreateRequest { range_end: "z".into(), ..default() };
     vec![
-        create(1, "a", plain()),
+        create(1, "a", default()),
         create(2, "a", range()),
         create(3, "a", pb::WatchCreateRequest { prev_kv: true, ..range() }),
         create(4, "b", pb::WatchCreateRequest { filters: vec![1], ..range() }),
         create(5, "a", pb::WatchCreateRequest { filters: vec![0], ..range() }),
-        create(6, "b", pb::WatchCreateRequest { fragment: true, progress_notify: true, ..plain() }),
+        create(
+            6,
+            "b",
+            pb::WatchCreateRequest { fragment: true, progress_notify: true, ..default() },
+        ),
         create(7, "a", pb::WatchCreateRequest { start_revision: 2, ..range() }),
     ]
 }
 
-async fn change(client: &Client, dice: &mut Dice) {
-    let mut key = || match dice.below(4) {
+async fn random_write(client: &Client, rng: &mut Lcg) {
+    let mut key = || match rng.below(4) {
         0 => "a",
         1 => "b",
         2 => "c",
         _ => "d",
     };
     let (first, second) = (key(), key());
-    let value = vec![b'v'; if dice.below(8) == 0 { 5000 } else { 10 }];
-    match dice.below(4) {
+    let value = vec![b'v'; if rng.below(8) == 0 { 5000 } else { 10 }];
+    match rng.below(4) {
         0 => drop(client.delete(first).await.unwrap()),
         1 if first != second => {
             let put = |key: &'static str| tripod_storage::command::TxnOp::Put(put(key, &value));
@@ -159,7 +163,7 @@ fn put(key: &'static str, value: &[u8]) -> tripod_storage::command::Put {
 }
 
 #[tokio::test]
-async fn a_tapped_stream_shows_its_client_what_another_one_does() {
+async fn fast_path_delivers_same_responses() {
     let store = Tripod::builder().in_memory().start().await.unwrap();
     let local = tokio::task::LocalSet::new();
     local.run_until(check(&store)).await;
@@ -169,7 +173,7 @@ async fn a_tapped_stream_shows_its_client_what_another_one_does() {
 
 async fn check(store: &Tripod) {
     let seed = RandomState::new().hash_one(0);
-    let mut dice = Dice(seed);
+    let mut rng = Lcg(seed);
     let client = store.client().fork();
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());
@@ -182,22 +186,22 @@ async fn check(store: &Tripod) {
     let mut streams = [true, false].map(|is_tapped| Stream::open(&rpc, is_tapped));
     for round in 0..6 {
         for stream in &mut streams {
-            creates().into_iter().for_each(|create| stream.request(create));
-            let made = (round + 1) * creates().len();
-            stream.until(|seen| seen.iter().filter(|a| a.created).count() == made).await;
+            create_requests().into_iter().for_each(|create| stream.request(create));
+            let created = (round + 1) * create_requests().len();
+            stream.run_until(|seen| seen.iter().filter(|a| a.created).count() == created).await;
         }
-        for _ in 0..dice.below(40) {
-            change(store.client(), &mut dice).await;
+        for _ in 0..rng.below(40) {
+            random_write(store.client(), &mut rng).await;
             // At times the streams fall behind, at times they see each change.
-            if dice.below(2) == 0 {
-                streams[0].until(|_| true).await;
+            if rng.below(2) == 0 {
+                streams[0].run_until(|_| true).await;
             }
         }
         for stream in &mut streams {
             stream.catch_up().await;
         }
-        for _ in 0..dice.below(10) {
-            change(store.client(), &mut dice).await;
+        for _ in 0..rng.below(10) {
+            random_write(store.client(), &mut rng).await;
         }
         for stream in &mut streams {
             stream.catch_up().await;
@@ -205,10 +209,10 @@ async fn check(store: &Tripod) {
                 let cancel = pb::WatchCancelRequest { watch_id };
                 stream.request(RequestUnion::CancelRequest(cancel));
             }
-            let ended = (round + 1) * 7;
-            stream.until(|seen| seen.iter().filter(|a| a.canceled).count() == ended).await;
+            let canceled = (round + 1) * 7;
+            stream.run_until(|seen| seen.iter().filter(|a| a.canceled).count() == canceled).await;
         }
         assert_eq!(streams[0].by_watcher(), streams[1].by_watcher(), "seed {seed}");
     }
-    assert!(streams[0].around > 0 && streams[1].around == 0, "seed {seed}");
+    assert!(streams[0].direct_count > 0 && streams[1].direct_count == 0, "seed {seed}");
 }

@@ -20,11 +20,11 @@ const fn engine(alphabet: &Alphabet, padding: DecodePaddingMode) -> GeneralPurpo
 }
 
 const PADDED: DecodePaddingMode = DecodePaddingMode::RequireCanonical;
-const BARE: DecodePaddingMode = DecodePaddingMode::RequireNone;
+const UNPADDED: DecodePaddingMode = DecodePaddingMode::RequireNone;
 static STANDARD_PADDED: GeneralPurpose = engine(&alphabet::STANDARD, PADDED);
-static STANDARD_BARE: GeneralPurpose = engine(&alphabet::STANDARD, BARE);
+static STANDARD_UNPADDED: GeneralPurpose = engine(&alphabet::STANDARD, UNPADDED);
 static URL_PADDED: GeneralPurpose = engine(&alphabet::URL_SAFE, PADDED);
-static URL_BARE: GeneralPurpose = engine(&alphabet::URL_SAFE, BARE);
+static URL_UNPADDED: GeneralPurpose = engine(&alphabet::URL_SAFE, UNPADDED);
 
 /// Appends the decoded bytes of `text` with their length in front. False, with `out` as it
 /// was, when `text` is no base64.
@@ -36,9 +36,9 @@ pub(super) fn decode_delimited(text: &[u8], out: &mut Vec<u8>) -> bool {
     let url_safe = text.iter().any(|b| matches!(b, b'-' | b'_'));
     let engine = match (url_safe, text.last() == Some(&b'=')) {
         (false, true) => &STANDARD_PADDED,
-        (false, false) => &STANDARD_BARE,
+        (false, false) => &STANDARD_UNPADDED,
         (true, true) => &URL_PADDED,
-        (true, false) => &URL_BARE,
+        (true, false) => &URL_UNPADDED,
     };
     decode_with(engine, &text, out)
 }
@@ -52,9 +52,9 @@ fn decode_with(engine: &GeneralPurpose, text: &[u8], out: &mut Vec<u8>) -> bool 
     // The decoder may write whole blocks past the end of the value.
     out.resize(content + ::base64::decoded_len_estimate(text.len()), 0);
     let decoded = engine.decode_slice(text, &mut out[content..]);
-    let whole = decoded == Ok(length);
-    out.truncate(if whole { content + length } else { start });
-    whole
+    let is_valid = decoded == Ok(length);
+    out.truncate(if is_valid { content + length } else { start });
+    is_valid
 }
 
 /// Appends `bytes` as standard padded base64.

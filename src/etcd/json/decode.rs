@@ -44,8 +44,8 @@ impl Schema {
             schema: self,
             reader: Reader::new(text),
             out: Vec::with_capacity(text.len()),
-            moves: moves_max(text),
-            removals: moves_max(text),
+            move_budget: moves_max(text),
+            removal_budget: moves_max(text),
         };
         decoder.reader.skip_space();
         match decoder.reader.peek() {
@@ -53,7 +53,7 @@ impl Schema {
             Ok(b'n') => decoder.reader.literal("null")?,
             Ok(_) => decoder.object(self.table(id), 0)?,
         }
-        Ok(Decoded { wire: decoder.out, consumed: decoder.reader.at })
+        Ok(Decoded { wire: decoder.out, consumed: decoder.reader.offset })
     }
 }
 
@@ -66,9 +66,9 @@ struct Decoder<'s, 'a> {
     reader: Reader<'a>,
     out: Vec<u8>,
     /// Bytes that closing a record may still move.
-    moves: usize,
+    move_budget: usize,
     /// Bytes that a repeated member may still move; beyond it the text is refused.
-    removals: usize,
+    removal_budget: usize,
 }
 
 /// What an object has shown so far, by position of the field in its message.
@@ -86,7 +86,7 @@ const _: () = assert!(FIELDS_MAX <= u32::BITS as usize, "one bit per field");
 
 /// Under which of its two names a field was met.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Spelling {
+enum NameStyle {
     Proto,
     Camel,
 }
@@ -95,31 +95,31 @@ impl Decoder<'_, '_> {
     /// Reads an object into the output, without a tag or length.
     fn object(&mut self, message: &MessageTable, depth: usize) -> Result<(), JsonError> {
         if depth > MESSAGE_DEPTH_MAX {
-            return Err(JsonError::TooDeep { at: self.reader.at });
+            return Err(JsonError::TooDeep { offset: self.reader.offset });
         }
-        if !self.reader.take(b'{') {
-            let at = self.reader.at;
+        if !self.reader.consume(b'{') {
+            let offset = self.reader.offset;
             self.reader.skip_value()?;
-            return Err(JsonError::NotAnObject { at });
+            return Err(JsonError::NotAnObject { offset });
         }
         self.reader.skip_space();
-        if self.reader.take(b'}') {
+        if self.reader.consume(b'}') {
             return Ok(());
         }
         let mut members = Members::default();
         loop {
             let key = self.reader.key()?;
             match find(message, key) {
-                Some((position, spelling)) => {
-                    self.member(message, position, spelling, &mut members, depth)?;
+                Some((position, style)) => {
+                    self.member(message, position, style, &mut members, depth)?;
                 }
                 None => self.reader.skip_value()?,
             }
             self.reader.skip_space();
-            if self.reader.take(b'}') {
+            if self.reader.consume(b'}') {
                 return Ok(());
             }
-            if !self.reader.take(b',') {
+            if !self.reader.consume(b',') {
                 return self.reader.unexpected("',' or '}'");
             }
             self.reader.skip_space();
@@ -131,20 +131,20 @@ impl Decoder<'_, '_> {
         &mut self,
         message: &MessageTable,
         position: usize,
-        spelling: Spelling,
+        style: NameStyle,
         members: &mut Members,
         depth: usize,
     ) -> Result<(), JsonError> {
         let field = &message.fields[position];
-        match spelling {
-            Spelling::Proto if members.camel & 1 << position != 0 => {
+        match style {
+            NameStyle::Proto if members.camel & 1 << position != 0 => {
                 return self.reader.skip_value();
             }
-            Spelling::Proto => {}
-            Spelling::Camel => members.camel |= 1 << position,
+            NameStyle::Proto => {}
+            NameStyle::Camel => members.camel |= 1 << position,
         }
         let moved = members.remove(position, &mut self.out);
-        self.removed(moved)?;
+        self.charge_removal(moved)?;
         if self.reader.peek()? == b'n' {
             return self.reader.literal("null");
         }
@@ -156,26 +156,29 @@ impl Decoder<'_, '_> {
         }
         members.add(position, (start, self.out.len()));
         if field.oneof.is_some() {
-            let moved = members.settle_oneof(message, position, &mut self.out);
-            self.removed(moved)?;
+            let moved = members.resolve_oneof(message, position, &mut self.out);
+            self.charge_removal(moved)?;
         }
         Ok(())
     }
 
     /// Pays for bytes that a removed member moved.
-    fn removed(&mut self, moved: usize) -> Result<(), JsonError> {
-        let at = self.reader.at;
-        self.removals = self.removals.checked_sub(moved).ok_or(JsonError::Repetitive { at })?;
+    fn charge_removal(&mut self, moved: usize) -> Result<(), JsonError> {
+        let offset = self.reader.offset;
+        self.removal_budget = self
+            .removal_budget
+            .checked_sub(moved)
+            .ok_or(JsonError::TooManyDuplicates { offset })?;
         Ok(())
     }
 
     /// Reads an array into as many records as it has elements, or one packed record.
     fn list(&mut self, field: &Field, depth: usize) -> Result<(), JsonError> {
-        if !self.reader.take(b'[') {
+        if !self.reader.consume(b'[') {
             return self.wrong_type(field, "an array");
         }
         self.reader.skip_space();
-        if self.reader.take(b']') {
+        if self.reader.consume(b']') {
             return Ok(());
         }
         let packed =
@@ -192,16 +195,16 @@ impl Decoder<'_, '_> {
                 self.value(field, true, depth)?;
             }
             self.reader.skip_space();
-            if self.reader.take(b']') {
+            if self.reader.consume(b']') {
                 break;
             }
-            if !self.reader.take(b',') {
+            if !self.reader.consume(b',') {
                 return self.reader.unexpected("',' or ']'");
             }
             self.reader.skip_space();
         }
         if let Some(mark) = packed {
-            wire::close(&mut self.out, &mark, &mut self.moves);
+            wire::close(&mut self.out, &mark, &mut self.move_budget);
         }
         Ok(())
     }
@@ -213,7 +216,7 @@ impl Decoder<'_, '_> {
             Kind::Message(id) => {
                 let mark = wire::open(&mut self.out, &field.tag, self.reader.remaining());
                 self.object(self.schema.table(id), depth + 1)?;
-                wire::close(&mut self.out, &mark, &mut self.moves);
+                wire::close(&mut self.out, &mark, &mut self.move_budget);
                 return Ok(());
             }
             Kind::Bytes => {
@@ -226,7 +229,7 @@ impl Decoder<'_, '_> {
                     return self.wrong_type(field, "a string");
                 }
                 let text = self.reader.string()?.resolve();
-                put_text(&mut self.out, &text, &mut self.moves);
+                put_text(&mut self.out, &text, &mut self.move_budget);
             }
             _ => {
                 self.out.extend_from_slice(&field.tag);
@@ -244,14 +247,14 @@ impl Decoder<'_, '_> {
 
     /// Reads base64 text or, as 3.5 does, an array of byte values; writes length and bytes.
     fn bytes_value(&mut self, field: &Field) -> Result<(), JsonError> {
-        let at = self.reader.at;
+        let offset = self.reader.offset;
         match self.reader.peek()? {
             b'"' => {
                 let text = self.reader.string()?.resolve();
                 if base64::decode_delimited(&text, &mut self.out) {
                     Ok(())
                 } else {
-                    Err(JsonError::Base64 { field: name_of(field), at })
+                    Err(JsonError::Base64 { field: field_name(field), offset })
                 }
             }
             b'[' => self.byte_list(field),
@@ -260,10 +263,10 @@ impl Decoder<'_, '_> {
     }
 
     fn byte_list(&mut self, field: &Field) -> Result<(), JsonError> {
-        self.reader.at += 1;
+        self.reader.offset += 1;
         let mark = wire::open(&mut self.out, &[], self.reader.remaining());
         self.reader.skip_space();
-        let mut more = !self.reader.take(b']');
+        let mut more = !self.reader.consume(b']');
         while more {
             let byte = match self.reader.peek()? {
                 b'n' => self.reader.literal("null").map(|()| 0)?,
@@ -276,14 +279,14 @@ impl Decoder<'_, '_> {
             };
             self.out.push(byte);
             self.reader.skip_space();
-            more = self.reader.take(b',');
+            more = self.reader.consume(b',');
             if more {
                 self.reader.skip_space();
-            } else if !self.reader.take(b']') {
+            } else if !self.reader.consume(b']') {
                 return self.reader.unexpected("',' or ']'");
             }
         }
-        wire::close(&mut self.out, &mark, &mut self.moves);
+        wire::close(&mut self.out, &mark, &mut self.move_budget);
         Ok(())
     }
 
@@ -353,7 +356,7 @@ impl Decoder<'_, '_> {
                 let known = values.iter().find(|(name, _)| name.as_bytes() == &*text);
                 let number = known.map(|&(_, number)| i64::from(number).cast_unsigned());
                 number.ok_or_else(|| JsonError::UnknownEnumName {
-                    field: name_of(field),
+                    field: field_name(field),
                     value: String::from_utf8_lossy(&text[..text.len().min(NAME_IN_ERROR_MAX)])
                         .into_owned(),
                 })
@@ -364,7 +367,7 @@ impl Decoder<'_, '_> {
     }
 
     fn mismatch(&self, field: &Field, expected: &'static str) -> JsonError {
-        JsonError::WrongType { field: name_of(field), at: self.reader.at, expected }
+        JsonError::WrongType { field: field_name(field), offset: self.reader.offset, expected }
     }
 
     /// The value that comes next does not fit; broken grammar is the better complaint.
@@ -402,7 +405,7 @@ impl Members {
     }
 
     /// Of two members of one oneof the one declared later stays, as in 3.5; how many bytes moved.
-    fn settle_oneof(&mut self, message: &MessageTable, added: usize, out: &mut Vec<u8>) -> usize {
+    fn resolve_oneof(&mut self, message: &MessageTable, added: usize, out: &mut Vec<u8>) -> usize {
         let mut moved = 0;
         let oneof = message.fields[added].oneof;
         for position in 0..message.fields.len() {
@@ -418,13 +421,13 @@ impl Members {
 }
 
 /// The field a member names, by either of its names.
-fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, Spelling)> {
+fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, NameStyle)> {
     let key = key.resolve();
     message.fields.iter().enumerate().find_map(|(position, field)| {
         if *field.camel == *key {
-            Some((position, Spelling::Camel))
+            Some((position, NameStyle::Camel))
         } else if *field.name == *key {
-            Some((position, Spelling::Proto))
+            Some((position, NameStyle::Proto))
         } else {
             None
         }
@@ -445,7 +448,7 @@ fn quoted_integer(text: &[u8]) -> Option<Integer> {
 }
 
 /// Writes a string field: length and text, with each byte that is no UTF-8 as U+FFFD.
-fn put_text(out: &mut Vec<u8>, text: &[u8], moves: &mut usize) {
+fn put_text(out: &mut Vec<u8>, text: &[u8], move_budget: &mut usize) {
     let mark = wire::open(out, &[], text.len());
     let mut rest = text;
     loop {
@@ -459,9 +462,9 @@ fn put_text(out: &mut Vec<u8>, text: &[u8], moves: &mut usize) {
             }
         }
     }
-    wire::close(out, &mark, moves);
+    wire::close(out, &mark, move_budget);
 }
 
-fn name_of(field: &Field) -> String {
+fn field_name(field: &Field) -> String {
     String::from_utf8_lossy(&field.name).into_owned()
 }

@@ -55,7 +55,7 @@ impl Documents {
             None => None,
             Some(b'{') => self.object_end(),
             Some(b'n') => (self.buffer.len() >= b"null".len()).then_some(b"null".len()),
-            Some(_) => return Err(JsonError::NotAnObject { at: 0 }),
+            Some(_) => return Err(JsonError::NotAnObject { offset: 0 }),
         };
         if length.unwrap_or(self.buffer.len()) > self.limit {
             return Err(JsonError::TooLarge { limit: self.limit });
@@ -67,7 +67,7 @@ impl Documents {
     }
 
     /// Whether a document has begun and is not complete.
-    pub fn is_begun(&self) -> bool {
+    pub fn has_partial(&self) -> bool {
         !self.buffer.is_empty()
     }
 
@@ -76,7 +76,7 @@ impl Documents {
     /// # Errors
     /// [`JsonError::UnexpectedEnd`] inside a document.
     pub fn finish(&self) -> Result<(), JsonError> {
-        if self.is_begun() { Err(JsonError::UnexpectedEnd) } else { Ok(()) }
+        if self.has_partial() { Err(JsonError::UnexpectedEnd) } else { Ok(()) }
     }
 
     /// Goes on looking for the end of the object at the start of the buffer.

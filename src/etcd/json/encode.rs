@@ -34,8 +34,8 @@ impl Schema {
     /// [`WireError`] for bytes that are no such message; `out` then ends in a partial object.
     pub fn encode(&self, id: MessageId, wire: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
         // Base64 and names take more room than the wire; a reserve for short messages.
-        const NAMES: usize = 192;
-        out.reserve(wire.len() + wire.len() / 2 + NAMES);
+        const FIELD_NAME_BYTES: usize = 192;
+        out.reserve(wire.len() + wire.len() / 2 + FIELD_NAME_BYTES);
         Encoder { schema: self, out }.message(self.table(id), wire, 0)
     }
 }
@@ -47,8 +47,8 @@ struct Encoder<'s, 'o> {
 
 /// The list whose elements are being printed, and whether a comma is due.
 #[derive(Default)]
-struct Progress {
-    any: bool,
+struct ObjectState {
+    needs_comma: bool,
     list: Option<usize>,
 }
 
@@ -63,18 +63,18 @@ impl Encoder<'_, '_> {
             return Err(WireError::TooDeep);
         }
         self.out.push(b'{');
-        let mut progress = Progress::default();
+        let mut state = ObjectState::default();
         if is_in_order(message, wire)? {
             let mut rest = wire;
             while let Some((number, value)) = wire::take_field(&mut rest)? {
                 if let Some(position) = message.by_number(number) {
-                    self.field(message, position, value, &mut progress, depth)?;
+                    self.field(message, position, value, &mut state, depth)?;
                 }
             }
         } else {
-            self.in_declaration_order(message, wire, &mut progress, depth)?;
+            self.in_declaration_order(message, wire, &mut state, depth)?;
         }
-        if progress.list.is_some() {
+        if state.list.is_some() {
             self.out.push(b']');
         }
         self.out.push(b'}');
@@ -86,36 +86,36 @@ impl Encoder<'_, '_> {
         &mut self,
         message: &MessageTable,
         wire: &[u8],
-        progress: &mut Progress,
+        state: &mut ObjectState,
         depth: usize,
     ) -> Result<(), WireError> {
-        let mut found = Vec::new();
+        let mut fields = Vec::new();
         let mut rest = wire;
         while let Some((number, value)) = wire::take_field(&mut rest)? {
             if let Some(position) = message.by_number(number) {
-                found.push((position, value));
+                fields.push((position, value));
             }
         }
-        drop_overridden(message, &mut found);
-        found.sort_by_key(|&(position, _)| position);
-        for same in found.chunk_by(|a, b| a.0 == b.0) {
-            let (position, last) = same[same.len() - 1];
+        drop_overridden(message, &mut fields);
+        fields.sort_by_key(|&(position, _)| position);
+        for occurrences in fields.chunk_by(|a, b| a.0 == b.0) {
+            let (position, last) = occurrences[occurrences.len() - 1];
             let field = &message.fields[position];
             if field.repeated {
-                for &(_, value) in same {
-                    self.field(message, position, value, progress, depth)?;
+                for &(_, value) in occurrences {
+                    self.field(message, position, value, state, depth)?;
                 }
-            } else if matches!(field.kind, Kind::Message(_)) && same.len() > 1 {
+            } else if matches!(field.kind, Kind::Message(_)) && occurrences.len() > 1 {
                 // Messages that come several times merge, which is what their bytes do when
                 // read one after the other.
                 let mut merged = Vec::new();
-                for (_, value) in same {
+                for (_, value) in occurrences {
                     merged.extend_from_slice(delimited(*value)?);
                 }
                 let merged = Value::Delimited(&merged);
-                self.field(message, position, merged, progress, depth)?;
+                self.field(message, position, merged, state, depth)?;
             } else {
-                self.field(message, position, last, progress, depth)?;
+                self.field(message, position, last, state, depth)?;
             }
         }
         Ok(())
@@ -127,7 +127,7 @@ impl Encoder<'_, '_> {
         message: &MessageTable,
         position: usize,
         value: Value<'_>,
-        progress: &mut Progress,
+        state: &mut ObjectState,
         depth: usize,
     ) -> Result<(), WireError> {
         let field = &message.fields[position];
@@ -135,41 +135,41 @@ impl Encoder<'_, '_> {
             if field.oneof.is_none() && is_default(field, value) {
                 return Ok(());
             }
-            self.label(field, progress);
+            self.label(field, state);
             return self.value(field, value, depth);
         }
         if let (true, Value::Delimited(mut packed)) = (field.packed(), value) {
             while !packed.is_empty() {
                 let element = Value::Varint(wire::take_varint(&mut packed)?);
-                self.element(field, position, progress);
+                self.element(field, position, state);
                 self.value(field, element, depth)?;
             }
             return Ok(());
         }
-        self.element(field, position, progress);
+        self.element(field, position, state);
         self.value(field, value, depth)
     }
 
     /// Prints the comma and name before a value.
-    fn label(&mut self, field: &Field, progress: &mut Progress) {
-        if progress.list.take().is_some() {
+    fn label(&mut self, field: &Field, state: &mut ObjectState) {
+        if state.list.take().is_some() {
             self.out.push(b']');
         }
-        if progress.any {
+        if state.needs_comma {
             self.out.push(b',');
         }
-        progress.any = true;
+        state.needs_comma = true;
         self.out.extend_from_slice(&field.label);
     }
 
     /// Prints what stands before an element of a list.
-    fn element(&mut self, field: &Field, position: usize, progress: &mut Progress) {
-        if progress.list == Some(position) {
+    fn element(&mut self, field: &Field, position: usize, state: &mut ObjectState) {
+        if state.list == Some(position) {
             self.out.push(b',');
         } else {
-            self.label(field, progress);
+            self.label(field, state);
             self.out.push(b'[');
-            progress.list = Some(position);
+            state.list = Some(position);
         }
     }
 
@@ -224,13 +224,13 @@ fn is_in_order(message: &MessageTable, wire: &[u8]) -> Result<bool, WireError> {
     while let Some((number, _)) = wire::take_field(&mut rest)? {
         let Some(position) = message.by_number(number) else { continue };
         let field = &message.fields[position];
-        let fits = match last {
+        let in_order = match last {
             Some(last) if last == position => field.repeated,
             Some(last) => last < position,
             None => true,
         };
         let oneof = field.oneof.map_or(0, |oneof| 1_u32.rotate_left(oneof.cast_unsigned()));
-        if !fits || oneofs & oneof != 0 {
+        if !in_order || oneofs & oneof != 0 {
             return Ok(false);
         }
         oneofs |= oneof;
@@ -240,10 +240,10 @@ fn is_in_order(message: &MessageTable, wire: &[u8]) -> Result<bool, WireError> {
 }
 
 /// Drops oneof members that a later member of the same oneof overrides.
-fn drop_overridden(message: &MessageTable, found: &mut Vec<(usize, Value<'_>)>) {
+fn drop_overridden(message: &MessageTable, fields: &mut Vec<(usize, Value<'_>)>) {
     let mut winners: Vec<(i32, usize, bool)> = Vec::new();
-    let mut keep = vec![true; found.len()];
-    for (index, &(position, _)) in found.iter().enumerate().rev() {
+    let mut keep = vec![true; fields.len()];
+    for (index, &(position, _)) in fields.iter().enumerate().rev() {
         let Some(oneof) = message.fields[position].oneof else { continue };
         match winners.iter_mut().find(|winner| winner.0 == oneof) {
             None => winners.push((oneof, position, false)),
@@ -254,7 +254,7 @@ fn drop_overridden(message: &MessageTable, found: &mut Vec<(usize, Value<'_>)>) 
         }
     }
     let mut keep = keep.into_iter();
-    found.retain(|_| keep.next().unwrap_or(true));
+    fields.retain(|_| keep.next().unwrap_or(true));
 }
 
 fn is_default(field: &Field, value: Value<'_>) -> bool {
@@ -323,39 +323,39 @@ pub(in crate::etcd) fn put_string(out: &mut Vec<u8>, text: &[u8]) {
 
 fn put_escaped(out: &mut Vec<u8>, text: &str) {
     let bytes = text.as_bytes();
-    let mut plain = 0;
-    let mut at = 0;
-    while at < bytes.len() {
-        let (length, escape) = match bytes[at] {
+    let mut run_start = 0;
+    let mut index = 0;
+    while index < bytes.len() {
+        let (length, escape) = match bytes[index] {
             b'"' => (1, Some(b"\\\"".as_slice())),
             b'\\' => (1, Some(b"\\\\".as_slice())),
             b'\n' => (1, Some(b"\\n".as_slice())),
             b'\r' => (1, Some(b"\\r".as_slice())),
             b'\t' => (1, Some(b"\\t".as_slice())),
             0..0x20 | b'<' | b'>' | b'&' => (1, None),
-            0xe2 if bytes[at..].starts_with("\u{2028}".as_bytes()) => {
+            0xe2 if bytes[index..].starts_with("\u{2028}".as_bytes()) => {
                 (3, Some(b"\\u2028".as_slice()))
             }
-            0xe2 if bytes[at..].starts_with("\u{2029}".as_bytes()) => {
+            0xe2 if bytes[index..].starts_with("\u{2029}".as_bytes()) => {
                 (3, Some(b"\\u2029".as_slice()))
             }
             _ => {
-                at += 1;
+                index += 1;
                 continue;
             }
         };
-        out.extend_from_slice(&bytes[plain..at]);
+        out.extend_from_slice(&bytes[run_start..index]);
         match escape {
             Some(escape) => out.extend_from_slice(escape),
             None => {
                 const HEX: &[u8; 16] = b"0123456789abcdef";
-                let (high, low) = (bytes[at] >> 4, bytes[at] & 0xf);
+                let (high, low) = (bytes[index] >> 4, bytes[index] & 0xf);
                 out.extend_from_slice(b"\\u00");
                 out.extend([HEX[usize::from(high)], HEX[usize::from(low)]]);
             }
         }
-        at += length;
-        plain = at;
+        index += length;
+        run_start = index;
     }
-    out.extend_from_slice(&bytes[plain..]);
+    out.extend_from_slice(&bytes[run_start..]);
 }

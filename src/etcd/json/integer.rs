@@ -42,12 +42,12 @@ fn decimal(digits: impl IntoIterator<Item = u8>) -> Option<u64> {
 /// `12.50e2`: the digits without the point, scaled by what is left of the exponent.
 fn scientific(text: &[u8]) -> Option<u64> {
     let (mantissa, exponent) = match text.iter().position(|b| matches!(b, b'e' | b'E')) {
-        Some(at) => (&text[..at], exponent(&text[at + 1..])),
+        Some(index) => (&text[..index], exponent(&text[index + 1..])),
         None => (text, 0),
     };
-    let whole = mantissa.iter().position(|&b| b == b'.').unwrap_or(mantissa.len());
-    let fraction = mantissa.get(whole + 1..).unwrap_or_default();
-    let mut digits = [&mantissa[..whole], fraction].concat();
+    let point = mantissa.iter().position(|&b| b == b'.').unwrap_or(mantissa.len());
+    let fraction = mantissa.get(point + 1..).unwrap_or_default();
+    let mut digits = [&mantissa[..point], fraction].concat();
     let mut scale = exponent - i64::try_from(fraction.len()).ok()?;
     while digits.last() == Some(&b'0') {
         digits.pop();
@@ -76,7 +76,7 @@ mod tests {
     use super::Integer;
 
     #[test]
-    fn whole_numbers_of_any_spelling_are_read() {
+    fn parses_all_integer_notations() {
         let cases = [
             ("0", Some(0)),
             ("-0", Some(0)),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn unsigned_numbers_take_no_sign() {
+    fn checks_unsigned_range() {
         let read = |text: &str| Integer::parse(text.as_bytes()).and_then(Integer::to_u64);
         assert_eq!(read("18446744073709551615"), Some(u64::MAX));
         assert_eq!(read("18446744073709551616"), None);

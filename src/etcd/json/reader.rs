@@ -12,36 +12,36 @@ pub enum JsonError {
     #[error("unexpected EOF")]
     UnexpectedEnd,
     /// A byte that the grammar does not allow here.
-    #[error("invalid character at byte {at}: expected {expected}")]
+    #[error("invalid character at byte {offset}: expected {expected}")]
     Unexpected {
         /// Where.
-        at: usize,
+        offset: usize,
         /// What could have stood here.
         expected: &'static str,
     },
     /// A value of another type than the field's.
-    #[error("wrong value for field {field:?} at byte {at}: expected {expected}")]
+    #[error("wrong value for field {field:?} at byte {offset}: expected {expected}")]
     WrongType {
         /// The field, by its proto name.
         field: String,
         /// Where the value starts.
-        at: usize,
+        offset: usize,
         /// What the field takes.
         expected: &'static str,
     },
     /// The value is no object.
-    #[error("wrong value at byte {at}: expected an object")]
+    #[error("wrong value at byte {offset}: expected an object")]
     NotAnObject {
         /// Where the value starts.
-        at: usize,
+        offset: usize,
     },
     /// Bytes that are no base64.
-    #[error("illegal base64 data in field {field:?} at byte {at}")]
+    #[error("illegal base64 data in field {field:?} at byte {offset}")]
     Base64 {
         /// The field, by its proto name.
         field: String,
         /// Where the value starts.
-        at: usize,
+        offset: usize,
     },
     /// An enum has no value of that name.
     #[error("unknown value {value:?} for enum field {field:?}")]
@@ -52,16 +52,16 @@ pub enum JsonError {
         value: String,
     },
     /// Nested too deeply.
-    #[error("exceeded max depth at byte {at}")]
+    #[error("exceeded max depth at byte {offset}")]
     TooDeep {
         /// Where.
-        at: usize,
+        offset: usize,
     },
     /// Members are given again and again, each time to be moved out of the way.
-    #[error("members are repeated too often at byte {at}")]
-    Repetitive {
+    #[error("members are repeated too often at byte {offset}")]
+    TooManyDuplicates {
         /// Where.
-        at: usize,
+        offset: usize,
     },
     /// One document of a stream is larger than the bound.
     #[error("a message is larger than {limit} bytes of JSON")]
@@ -74,7 +74,7 @@ pub enum JsonError {
 /// A position in a JSON text.
 pub(super) struct Reader<'a> {
     text: &'a [u8],
-    pub(super) at: usize,
+    pub(super) offset: usize,
 }
 
 /// A string as it stands between its quotes; checked, escapes not yet resolved.
@@ -86,48 +86,48 @@ pub(super) struct RawString<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(text: &'a [u8]) -> Self {
-        Self { text, at: 0 }
+        Self { text, offset: 0 }
     }
 
     /// Bytes left.
     pub(super) fn remaining(&self) -> usize {
-        self.text.len() - self.at
+        self.text.len() - self.offset
     }
 
     /// The text from `start` up to the current position.
     pub(super) fn since(&self, start: usize) -> &'a [u8] {
-        &self.text[start..self.at]
+        &self.text[start..self.offset]
     }
 
     pub(super) fn skip_space(&mut self) {
-        while let Some(b' ' | b'\n' | b'\t' | b'\r') = self.text.get(self.at) {
-            self.at += 1;
+        while let Some(b' ' | b'\n' | b'\t' | b'\r') = self.text.get(self.offset) {
+            self.offset += 1;
         }
     }
 
     /// The next byte, without taking it.
     pub(super) fn peek(&self) -> Result<u8, JsonError> {
-        self.text.get(self.at).copied().ok_or(JsonError::UnexpectedEnd)
+        self.text.get(self.offset).copied().ok_or(JsonError::UnexpectedEnd)
     }
 
     pub(super) fn unexpected<T>(&self, expected: &'static str) -> Result<T, JsonError> {
-        match self.text.get(self.at) {
-            Some(_) => Err(JsonError::Unexpected { at: self.at, expected }),
+        match self.text.get(self.offset) {
+            Some(_) => Err(JsonError::Unexpected { offset: self.offset, expected }),
             None => Err(JsonError::UnexpectedEnd),
         }
     }
 
     /// Takes `byte` if it is next.
-    pub(super) fn take(&mut self, byte: u8) -> bool {
-        let next = self.text.get(self.at) == Some(&byte);
-        self.at += usize::from(next);
+    pub(super) fn consume(&mut self, byte: u8) -> bool {
+        let next = self.text.get(self.offset) == Some(&byte);
+        self.offset += usize::from(next);
         next
     }
 
     /// Takes one of the words `true`, `false`, `null`.
     pub(super) fn literal(&mut self, word: &'static str) -> Result<(), JsonError> {
         for byte in word.bytes() {
-            if !self.take(byte) {
+            if !self.consume(byte) {
                 return self.unexpected(word);
             }
         }
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
         }
         let key = self.string()?;
         self.skip_space();
-        if !self.take(b':') {
+        if !self.consume(b':') {
             return self.unexpected("':'");
         }
         self.skip_space();
@@ -150,25 +150,25 @@ impl<'a> Reader<'a> {
 
     /// Takes a string; the next byte is its opening quote.
     pub(super) fn string(&mut self) -> Result<RawString<'a>, JsonError> {
-        self.at += 1;
-        let start = self.at;
+        self.offset += 1;
+        let start = self.offset;
         let mut escaped = false;
         loop {
-            let rest = &self.text[self.at..];
-            let Some(plain) = rest.iter().position(|&byte| ENDS_PLAIN_RUN[usize::from(byte)])
+            let rest = &self.text[self.offset..];
+            let Some(run_len) = rest.iter().position(|&byte| ENDS_PLAIN_RUN[usize::from(byte)])
             else {
                 return Err(JsonError::UnexpectedEnd);
             };
-            self.at += plain;
-            match rest[plain] {
+            self.offset += run_len;
+            match rest[run_len] {
                 b'"' => {
                     let raw = self.since(start);
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(RawString { raw, escaped });
                 }
                 b'\\' => {
                     escaped = true;
-                    self.at += 1;
+                    self.offset += 1;
                     self.escape()?;
                 }
                 _ => return self.unexpected("no control character in a string"),
@@ -179,14 +179,14 @@ impl<'a> Reader<'a> {
     /// Checks what follows a backslash.
     fn escape(&mut self) -> Result<(), JsonError> {
         match self.peek()? {
-            b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => self.at += 1,
+            b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => self.offset += 1,
             b'u' => {
-                self.at += 1;
+                self.offset += 1;
                 for _ in 0..4 {
                     if !self.peek()?.is_ascii_hexdigit() {
                         return self.unexpected("a hexadecimal digit");
                     }
-                    self.at += 1;
+                    self.offset += 1;
                 }
             }
             _ => return self.unexpected("an escape sequence"),
@@ -196,17 +196,17 @@ impl<'a> Reader<'a> {
 
     /// Takes a number and returns its text; the next byte is a digit or a minus.
     pub(super) fn number(&mut self) -> Result<&'a [u8], JsonError> {
-        let start = self.at;
-        self.take(b'-');
-        if !self.take(b'0') {
+        let start = self.offset;
+        self.consume(b'-');
+        if !self.consume(b'0') {
             self.digits()?;
         }
-        if self.take(b'.') {
+        if self.consume(b'.') {
             self.digits()?;
         }
-        if self.take(b'e') || self.take(b'E') {
-            if !self.take(b'+') {
-                self.take(b'-');
+        if self.consume(b'e') || self.consume(b'E') {
+            if !self.consume(b'+') {
+                self.consume(b'-');
             }
             self.digits()?;
         }
@@ -214,9 +214,9 @@ impl<'a> Reader<'a> {
     }
 
     fn digits(&mut self) -> Result<(), JsonError> {
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        self.at += digits;
+        self.offset += digits;
         if digits == 0 { self.unexpected("a digit") } else { Ok(()) }
     }
 
@@ -232,11 +232,11 @@ impl<'a> Reader<'a> {
                 b'f' => self.literal("false")?,
                 b'n' => self.literal("null")?,
                 bracket @ (b'{' | b'[') => {
-                    self.at += 1;
+                    self.offset += 1;
                     self.skip_space();
-                    if !self.take(bracket + 2) {
+                    if !self.consume(bracket + 2) {
                         if open.len() == SKIP_DEPTH_MAX {
-                            return Err(JsonError::TooDeep { at: self.at });
+                            return Err(JsonError::TooDeep { offset: self.offset });
                         }
                         open.push(bracket);
                         if bracket == b'{' {
@@ -258,7 +258,7 @@ impl<'a> Reader<'a> {
     fn after_value(&mut self, open: &mut Vec<u8>) -> Result<bool, JsonError> {
         while let Some(&bracket) = open.last() {
             self.skip_space();
-            if self.take(b',') {
+            if self.consume(b',') {
                 if bracket == b'{' {
                     self.skip_space();
                     self.key()?;
@@ -266,7 +266,7 @@ impl<'a> Reader<'a> {
                 return Ok(false);
             }
             // In ASCII each closing bracket stands two places after its opening one.
-            if !self.take(bracket + 2) {
+            if !self.consume(bracket + 2) {
                 return self.unexpected("',' or a closing bracket");
             }
             open.pop();
@@ -315,12 +315,12 @@ fn unescape(raw: &[u8]) -> Vec<u8> {
             b't' => out.push(b'\t'),
             b'u' => {
                 let unit = code_unit(&mut rest);
-                let letter = match unit {
-                    0xd800..=0xdbff => pair(unit, &mut rest),
+                let character = match unit {
+                    0xd800..=0xdbff => surrogate_pair(unit, &mut rest),
                     _ => char::from_u32(unit),
                 };
-                let letter = letter.unwrap_or(char::REPLACEMENT_CHARACTER);
-                out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
+                out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
             }
             other => out.push(other),
         }
@@ -336,7 +336,7 @@ fn code_unit(rest: &mut &[u8]) -> u32 {
 }
 
 /// Takes the second half of a surrogate pair, if there is one.
-fn pair(high: u32, rest: &mut &[u8]) -> Option<char> {
+fn surrogate_pair(high: u32, rest: &mut &[u8]) -> Option<char> {
     let mut ahead = rest.strip_prefix(b"\\u")?;
     let low = code_unit(&mut ahead);
     if !(0xdc00..=0xdfff).contains(&low) {

@@ -18,7 +18,7 @@ pub(super) const FIELDS_MAX: usize = 16;
 const FIELD_NUMBER_MAX: usize = 1023;
 
 /// Fields of etcd 3.6 that JSON leaves out: its clients compare whole answers with those of 3.5.
-const LATER_FIELDS: [(&str, &str); 2] = [
+const OMITTED_FIELDS: [(&str, &str); 2] = [
     ("etcdserverpb.StatusResponse", "storageVersion"),
     ("etcdserverpb.SnapshotResponse", "version"),
 ];
@@ -147,20 +147,20 @@ impl Schema {
     /// not use; [`SchemaError::Descriptors`] for other bytes.
     pub fn from_descriptors(descriptors: &[u8]) -> Result<Self, SchemaError> {
         let set = FileDescriptorSet::decode(descriptors)?;
-        let mut found = Found::default();
+        let mut types = TypeIndex::default();
         for file in &set.file {
             let package = format!(".{}", file.package());
-            found.enums(&package, &file.enum_type);
-            found.messages(&package, &file.message_type);
+            types.add_enums(&package, &file.enum_type);
+            types.add_messages(&package, &file.message_type);
         }
-        let messages = found
+        let messages = types
             .messages
             .iter()
-            .map(|(name, message)| message_table(name, message, &found))
+            .map(|(name, message)| message_table(name, message, &types))
             .collect::<Result<_, _>>()?;
-        let methods = methods(&set, &found)?;
-        let enums = found.enums.into_iter().map(enum_table).collect();
-        Ok(Self { messages, enums, message_names: found.message_names, methods })
+        let methods = methods(&set, &types)?;
+        let enums = types.enums.into_iter().map(enum_table).collect();
+        Ok(Self { messages, enums, message_names: types.message_names, methods })
     }
 
     /// The message type called `name`, for example `etcdserverpb.PutRequest`.
@@ -189,25 +189,25 @@ impl Schema {
 
 /// All types of the set by full name (with a leading dot), before the tables are built.
 #[derive(Default)]
-struct Found<'a> {
+struct TypeIndex<'a> {
     messages: Vec<(String, &'a DescriptorProto)>,
     enums: Vec<&'a EnumDescriptorProto>,
     message_names: HashMap<String, MessageId>,
     enum_names: HashMap<String, usize>,
 }
 
-impl<'a> Found<'a> {
-    fn messages(&mut self, scope: &str, messages: &'a [DescriptorProto]) {
+impl<'a> TypeIndex<'a> {
+    fn add_messages(&mut self, scope: &str, messages: &'a [DescriptorProto]) {
         for message in messages {
             let name = format!("{scope}.{}", message.name());
-            self.enums(&name, &message.enum_type);
-            self.messages(&name, &message.nested_type);
+            self.add_enums(&name, &message.enum_type);
+            self.add_messages(&name, &message.nested_type);
             self.message_names.insert(name.clone(), MessageId(self.messages.len()));
             self.messages.push((name, message));
         }
     }
 
-    fn enums(&mut self, scope: &str, enums: &'a [EnumDescriptorProto]) {
+    fn add_enums(&mut self, scope: &str, enums: &'a [EnumDescriptorProto]) {
         for enumeration in enums {
             let name = format!("{scope}.{}", enumeration.name());
             self.enum_names.insert(name, self.enums.len());
@@ -223,16 +223,16 @@ fn unsupported(name: &str, problem: &'static str) -> SchemaError {
 fn message_table(
     name: &str,
     message: &DescriptorProto,
-    found: &Found<'_>,
+    types: &TypeIndex<'_>,
 ) -> Result<MessageTable, SchemaError> {
     if message.field.len() > FIELDS_MAX {
         return Err(unsupported(name, "too many fields"));
     }
     let mut table = MessageTable { fields: Vec::new(), by_number: Vec::new() };
-    let is_known = |field: &&FieldDescriptorProto| {
-        !LATER_FIELDS.contains(&(name.trim_start_matches('.'), field.name()))
+    let is_included = |field: &&FieldDescriptorProto| {
+        !OMITTED_FIELDS.contains(&(name.trim_start_matches('.'), field.name()))
     };
-    for (position, descriptor) in (0_u8..).zip(message.field.iter().filter(is_known)) {
+    for (position, descriptor) in (0_u8..).zip(message.field.iter().filter(is_included)) {
         let name = format!("{name}.{}", descriptor.name());
         let number = usize::try_from(descriptor.number())
             .ok()
@@ -242,7 +242,7 @@ fn message_table(
             table.by_number.resize(number + 1, None);
         }
         table.by_number[number] = Some(position);
-        table.fields.push(field(&name, number, descriptor, found)?);
+        table.fields.push(field(&name, number, descriptor, types)?);
     }
     Ok(table)
 }
@@ -251,7 +251,7 @@ fn field(
     name: &str,
     number: usize,
     descriptor: &FieldDescriptorProto,
-    found: &Found<'_>,
+    types: &TypeIndex<'_>,
 ) -> Result<Field, SchemaError> {
     let type_name = descriptor.type_name();
     let kind = match descriptor.r#type() {
@@ -263,10 +263,10 @@ fn field(
         Type::Bytes => Kind::Bytes,
         Type::String => Kind::String,
         Type::Enum => Kind::Enum(
-            *found.enum_names.get(type_name).ok_or_else(|| unsupported(name, "unknown enum"))?,
+            *types.enum_names.get(type_name).ok_or_else(|| unsupported(name, "unknown enum"))?,
         ),
         Type::Message => Kind::Message(
-            *found
+            *types
                 .message_names
                 .get(type_name)
                 .ok_or_else(|| unsupported(name, "unknown message"))?,
@@ -313,20 +313,20 @@ fn enum_table(descriptor: &EnumDescriptorProto) -> EnumTable {
 
 fn methods(
     set: &FileDescriptorSet,
-    found: &Found<'_>,
+    types: &TypeIndex<'_>,
 ) -> Result<HashMap<String, Method>, SchemaError> {
     let mut methods = HashMap::new();
     for file in &set.file {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let known = |name: &str| {
-                    let id = found.message_names.get(name).copied();
+                let resolve = |name: &str| {
+                    let id = types.message_names.get(name).copied();
                     id.ok_or_else(|| unsupported(&path, "unknown message"))
                 };
                 let entry = Method {
-                    input: known(method.input_type())?,
-                    output: known(method.output_type())?,
+                    input: resolve(method.input_type())?,
+                    output: resolve(method.output_type())?,
                     client_streaming: method.client_streaming(),
                     server_streaming: method.server_streaming(),
                 };

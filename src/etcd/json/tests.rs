@@ -33,7 +33,7 @@ const RANGE: &str = "etcdserverpb.RangeRequest";
 const TXN: &str = "etcdserverpb.TxnRequest";
 
 #[test]
-fn texts_are_read_as_etcd_reads_them() {
+fn decodes_like_etcd() {
     let key = |key: &'static [u8]| pb::RangeRequest { key: key.into(), ..Default::default() };
     let limit = |limit| pb::RangeRequest { limit, ..key(b"a") };
     let sorted = |sort_order| pb::RangeRequest { sort_order, ..key(b"a") };
@@ -93,7 +93,7 @@ fn texts_are_read_as_etcd_reads_them() {
 }
 
 #[test]
-fn texts_that_etcd_refuses_are_refused() {
+fn rejects_input_that_etcd_rejects() {
     let texts = [
         "{",
         "}",
@@ -175,7 +175,7 @@ fn texts_that_etcd_refuses_are_refused() {
 }
 
 #[test]
-fn of_two_members_of_a_oneof_the_one_declared_later_stands() {
+fn last_declared_oneof_member_wins() {
     let put = r#""request_put":{"key":"cA=="}"#;
     let range = r#""request_range":{"key":"cg=="}"#;
     for text in [
@@ -194,7 +194,7 @@ fn of_two_members_of_a_oneof_the_one_declared_later_stands() {
 }
 
 #[test]
-fn lists_and_messages_replace_what_came_before() {
+fn duplicate_lists_and_messages_are_replaced() {
     let twice = r#"{"success":[{"request_put":{"key":"YQ=="}},{}],"failure":[null],"success":[]}"#;
     let txn: pb::TxnRequest = read(TXN, twice);
     assert_eq!(
@@ -220,7 +220,7 @@ fn lists_and_messages_replace_what_came_before() {
 }
 
 #[test]
-fn text_fields_become_utf_8_as_in_go() {
+fn converts_strings_to_utf8_like_go() {
     let name = |json: &[u8]| {
         let decoded = Schema::etcd().decode(id("etcdserverpb.AuthUserGetRequest"), json).unwrap();
         pb::AuthUserGetRequest::decode(&*decoded.wire).unwrap().name
@@ -239,7 +239,7 @@ fn text_fields_become_utf_8_as_in_go() {
 }
 
 #[test]
-fn depth_is_bounded_and_costs_no_stack() {
+fn limits_nesting_depth() {
     let nested = |levels: usize| {
         let open = r#"{"success":[{"request_txn":"#.repeat(levels);
         format!("{open}{{}}{}", "}]}".repeat(levels))
@@ -270,7 +270,7 @@ fn depth_is_bounded_and_costs_no_stack() {
 }
 
 #[test]
-fn messages_are_printed_as_etcd_prints_them() {
+fn encodes_like_etcd() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, revision: -5, ..Default::default() };
     let kv =
         mvccpb::KeyValue { key: "a".into(), version: 1, value: "1".into(), ..Default::default() };
@@ -326,7 +326,7 @@ fn messages_are_printed_as_etcd_prints_them() {
 }
 
 #[test]
-fn fields_out_of_order_follow_protobufs_rules() {
+fn out_of_order_fields_follow_protobuf_rules() {
     let put = |wire: &[u8]| encode("etcdserverpb.PutRequest", wire);
     assert_eq!(put(b"\x12\x01v\x0a\x01k"), r#"{"key":"aw==","value":"dg=="}"#, "order");
     assert_eq!(put(b"\x18\x01\x18\x02\x18\x00"), "{}", "the last scalar wins");
@@ -354,13 +354,13 @@ fn fields_out_of_order_follow_protobufs_rules() {
 }
 
 #[test]
-fn documents_are_found_in_pieces_of_any_size() {
+fn splits_documents_at_any_chunk_size() {
     let text = br#" {"a":"}\"{","b":[{}]}null{"c":1} "#;
     for size in 1..=text.len() {
         let mut documents = Documents::new(64);
         let mut found = Vec::new();
-        for piece in text.chunks(size) {
-            documents.push(piece);
+        for chunk in text.chunks(size) {
+            documents.push(chunk);
             while let Some(document) = documents.next_document().unwrap() {
                 found.push(document);
             }
@@ -371,7 +371,7 @@ fn documents_are_found_in_pieces_of_any_size() {
 }
 
 #[test]
-fn broken_and_oversized_documents_are_refused() {
+fn rejects_malformed_and_oversized_documents() {
     let next = |text: &[u8]| {
         let mut documents = Documents::new(8);
         documents.push(text);
@@ -479,7 +479,7 @@ fn deep_put(depth: usize, value: &[u8]) -> pb::TxnRequest {
 }
 
 #[test]
-fn deep_and_long_text_is_read_in_time_linear_in_its_length() {
+fn decodes_deep_input_in_linear_time() {
     // Each level's content has a length of two bytes where there was room for four.
     let chain =
         format!("{}{}{}", r#"{"success":[{"request_txn":"#.repeat(140), "{}", "}]}".repeat(140));
@@ -495,7 +495,7 @@ fn deep_and_long_text_is_read_in_time_linear_in_its_length() {
 }
 
 #[test]
-fn padded_lengths_are_read_by_others() {
+fn prost_accepts_padded_lengths() {
     let value = vec![b'v'; 600_000];
     let want = deep_put(40, &value);
     let text = encode(TXN, &want.encode_to_vec());
@@ -506,32 +506,32 @@ fn padded_lengths_are_read_by_others() {
 }
 
 #[test]
-fn a_member_repeated_without_end_is_refused() {
+fn rejects_excessive_duplicate_fields() {
     // The small member is taken out from before the large one each time.
     let big = format!(r#""failure":[{{"request_put":{{"value":"{}"}}}}]"#, "AAAA".repeat(100_000));
     let open = r#"{"compare":[{}],"success":[{"request_txn":"#.repeat(60);
     let close = r#"}],"compare":[{}]}"#.repeat(60);
     let text = format!("{open}{{{big}}}{close}");
-    let refused = Schema::etcd().decode(id(TXN), text.as_bytes());
-    assert!(matches!(refused, Err(JsonError::Repetitive { .. })), "{:?}", refused.is_ok());
+    let result = Schema::etcd().decode(id(TXN), text.as_bytes());
+    assert!(matches!(result, Err(JsonError::TooManyDuplicates { .. })), "{:?}", result.is_ok());
 }
 
 proptest! {
     #[test]
-    fn messages_survive_the_way_through_json(txn in txn(), watch in watch(), member in member()) {
+    fn messages_round_trip(txn in txn(), watch in watch(), member in member()) {
         prop_assert_eq!(&round_trip(TXN, &txn), &txn);
         prop_assert_eq!(&round_trip("etcdserverpb.WatchCreateRequest", &watch), &watch);
         prop_assert_eq!(&round_trip("etcdserverpb.Member", &member), &member);
     }
 
     #[test]
-    fn wire_from_json_is_the_wire_that_prost_writes(txn in txn()) {
+    fn decoded_bytes_match_prost(txn in txn()) {
         let wire = txn.encode_to_vec();
         prop_assert_eq!(decode(TXN, &encode(TXN, &wire)).unwrap(), wire);
     }
 
     #[test]
-    fn arbitrary_bytes_print_to_something_that_reads_back_or_fail(bytes in vec(any::<u8>(), 0..80)) {
+    fn arbitrary_bytes_round_trip_or_fail(bytes in vec(any::<u8>(), 0..80)) {
         for id in Schema::etcd().messages() {
             let (mut first, mut second) = (Vec::new(), Vec::new());
             if Schema::etcd().encode(id, &bytes, &mut first).is_ok() {
@@ -543,7 +543,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_text_is_read_or_refused(
+    fn arbitrary_text_does_not_panic(
         text in r#"([{}\[\],:" ]|"key"|"limit"|"success"|"request_txn"|"filters"|null|true|-?[0-9.eE]{1,4}|"[A-Za-z+/=_\\u-]{0,8}"|.){0,40}"#
     ) {
         for id in Schema::etcd().messages() {
@@ -555,12 +555,12 @@ proptest! {
     }
 
     #[test]
-    fn a_broken_valid_text_is_read_or_refused(txn in txn(), at: prop::sample::Index, byte: u8) {
+    fn mutated_text_does_not_panic(txn in txn(), position: prop::sample::Index, byte: u8) {
         let mut text = encode(TXN, &txn.encode_to_vec()).into_bytes();
-        let at = at.index(text.len());
-        text[at] = byte;
+        let position = position.index(text.len());
+        text[position] = byte;
         let _ = Schema::etcd().decode(id(TXN), &text);
-        text.truncate(at);
+        text.truncate(position);
         let _ = Schema::etcd().decode(id(TXN), &text);
     }
 }

@@ -31,15 +31,15 @@ pub(super) fn varint_len(value: usize) -> usize {
 /// Returns a mark for [`close`].
 pub(super) fn open(out: &mut Vec<u8>, tag: &[u8], hint: usize) -> Mark {
     out.extend_from_slice(tag);
-    let at = out.len();
+    let offset = out.len();
     let reserved = varint_len(hint);
-    out.resize(at + reserved, 0);
-    Mark { at, reserved }
+    out.resize(offset + reserved, 0);
+    Mark { offset, reserved }
 }
 
 /// Where the length of an open record goes.
 pub(super) struct Mark {
-    at: usize,
+    offset: usize,
     reserved: usize,
 }
 
@@ -47,8 +47,8 @@ pub(super) struct Mark {
 ///
 /// `moves` is how many bytes may still be moved. Past it a length that is too short for its place
 /// is padded, which every decoder reads: else each level of a deep message moves its content.
-pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, moves: &mut usize) {
-    let content = mark.at + mark.reserved;
+pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, move_budget: &mut usize) {
+    let content = mark.offset + mark.reserved;
     let length = out.len() - content;
     let mut prefix = [0; VARINT_BYTES_MAX];
     let mut used = 0;
@@ -61,15 +61,15 @@ pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, moves: &mut usize) {
     prefix[used] = low_byte(rest as u64);
     used += 1;
     if used == mark.reserved {
-        out[mark.at..content].copy_from_slice(&prefix[..used]);
-    } else if length > *moves && used < mark.reserved && mark.reserved <= VARINT_BYTES_MAX {
+        out[mark.offset..content].copy_from_slice(&prefix[..used]);
+    } else if length > *move_budget && used < mark.reserved && mark.reserved <= VARINT_BYTES_MAX {
         prefix[used - 1] |= 0x80;
         prefix[used..mark.reserved - 1].fill(0x80);
         prefix[mark.reserved - 1] = 0;
-        out[mark.at..content].copy_from_slice(&prefix[..mark.reserved]);
+        out[mark.offset..content].copy_from_slice(&prefix[..mark.reserved]);
     } else {
-        *moves = moves.saturating_sub(length);
-        out.splice(mark.at..content, prefix[..used].iter().copied());
+        *move_budget = move_budget.saturating_sub(length);
+        out.splice(mark.offset..content, prefix[..used].iter().copied());
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) fn take_varint(wire: &mut &[u8]) -> Result<u64, WireError> {
 
 fn take_bytes<'a>(wire: &mut &'a [u8], length: u64) -> Result<&'a [u8], WireError> {
     let length = usize::try_from(length).map_err(|_| WireError::Truncated)?;
-    let (taken, rest) = wire.split_at_checked(length).ok_or(WireError::Truncated)?;
+    let (bytes, rest) = wire.split_at_checked(length).ok_or(WireError::Truncated)?;
     *wire = rest;
-    Ok(taken)
+    Ok(bytes)
 }

@@ -6,7 +6,7 @@ use super::{kv_json, params::Params};
 use crate::etcd::proto::mvccpb::KeyValue;
 
 #[test]
-fn parameters_are_known_or_refused() {
+fn validates_query_parameters() {
     let get = &Method::GET;
     let params = Params::parse(get, "prefix&rev=7&limit=3&keys_only=true&serializable=1").unwrap();
     let want = Params {
@@ -41,7 +41,7 @@ fn parameters_are_known_or_refused() {
 }
 
 #[test]
-fn pairs_that_are_no_text_are_base64_and_lines_are_addresses() {
+fn encodes_binary_keys_and_values() {
     let mut kv = KeyValue {
         key: "a\n".into(),
         value: (&[0xff_u8, 0][..]).into(),

@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, Interval, MissedTickBehavior},
 };
 
-use super::{Answered, Call, Gateway, Refusal, answer, kv_json, set};
+use super::{Call, Gateway, KvError, KvResult, kv_json, response, set_header};
 use crate::{
     etcd::{
         json::put_string,
@@ -43,11 +43,11 @@ use crate::{
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Time between comments that keep proxies from closing a silent stream.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Gateway {
     /// Starts a watch and answers once it is set up.
-    pub(super) async fn kv_watch(&self, call: &Call) -> Answered {
+    pub(super) async fn kv_watch(&self, call: &Call) -> KvResult {
         let start_revision = start_revision(&call.headers, call.params.revision)?;
         let (key, range_end) = call.range();
         let create =
@@ -55,7 +55,7 @@ impl Gateway {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let (requests, receiver) = mpsc::channel(STREAM_REQUESTS_MAX);
         let (responses, mut received) = mpsc::channel(STREAM_RESPONSES_MAX);
-        let (report, mut end) = oneshot::channel::<Status>();
+        let (status_tx, mut status_rx) = oneshot::channel::<Status>();
         let (services, context) = (Rc::clone(&self.services), call.context.clone());
         let first = Bytes::from(request.encode_to_vec());
         tokio::task::spawn_local(run(
@@ -64,28 +64,36 @@ impl Gateway {
             (requests, receiver),
             first,
             responses,
-            report,
+            status_tx,
         ));
         let Some(wire) = received.recv().await else {
             let text = "the watch did not start: try again";
-            let unavailable = Refusal(StatusCode::SERVICE_UNAVAILABLE, text.to_owned());
-            return Err(end.try_recv().map_or(unavailable, Refusal::from));
+            let unavailable = KvError(StatusCode::SERVICE_UNAVAILABLE, text.to_owned());
+            return Err(status_rx.try_recv().map_or(unavailable, KvError::from));
         };
         let created = pb::WatchResponse::decode(wire).map_err(super::malformed)?;
         if created.canceled && created.compact_revision == 0 {
-            return Err(refused(&created.cancel_reason));
+            return Err(cancel_error(&created.cancel_reason));
         }
         let revision = created.header.map_or(0, |header| header.revision);
-        let mut keep_alive = tokio::time::interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
+        let mut keep_alive =
+            tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Whoever comes back before the first event has missed nothing either.
-        let seen = if start_revision > 0 { start_revision - 1 } else { revision };
-        let mut first = format!(": watching at revision {revision}\nid: {seen}\n\n").into_bytes();
-        let over = put_message(&mut first, &created);
-        let events = Events { received, end: Some(end), first: Some(first), over, keep_alive };
-        let response = answer::with_body(StatusCode::OK, events.boxed_unsync());
-        let mut response = answer::endless(response);
-        set(&mut response, "x-revision", revision);
+        let last_id = if start_revision > 0 { start_revision - 1 } else { revision };
+        let mut first =
+            format!(": watching at revision {revision}\nid: {last_id}\n\n").into_bytes();
+        let is_done = put_message(&mut first, &created);
+        let events = Events {
+            received,
+            status_rx: Some(status_rx),
+            first: Some(first),
+            is_done,
+            keep_alive,
+        };
+        let response = response::with_body(StatusCode::OK, events.boxed_unsync());
+        let mut response = response::long_lived(response);
+        set_header(&mut response, "x-revision", revision);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -100,7 +108,7 @@ async fn run(
     (requests, receiver): (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>),
     first: Bytes,
     responses: mpsc::Sender<Bytes>,
-    mut report: oneshot::Sender<Status>,
+    mut status_tx: oneshot::Sender<Status>,
 ) {
     if requests.send(first).await.is_err() {
         return;
@@ -110,40 +118,42 @@ async fn run(
     let call = services.streaming(WATCH, receiver, responses, context);
     tokio::select! {
         biased;
-        () = report.closed() => {}
-        end = call => {
-            if let Err(status) = end {
+        () = status_tx.closed() => {}
+        result = call => {
+            if let Err(status) = result {
                 // Nobody may want to know any more.
-                let _ = report.send(status);
+                let _ = status_tx.send(status);
             }
         }
     }
 }
 
 /// The refusal of a watch, from the reason that the stream gave.
-fn refused(reason: &str) -> Refusal {
+fn cancel_error(reason: &str) -> KvError {
     let status = match reason {
         _ if reason.contains("permission denied") => StatusCode::FORBIDDEN,
         _ if reason.contains("auth") => StatusCode::UNAUTHORIZED,
         _ => StatusCode::BAD_REQUEST,
     };
-    Refusal(status, reason.to_owned())
+    KvError(status, reason.to_owned())
 }
 
 /// Where to begin: after the last event the client has seen, at the revision it names, or now.
-fn start_revision(headers: &HeaderMap, revision: Option<i64>) -> Result<i64, Refusal> {
+fn start_revision(headers: &HeaderMap, revision: Option<i64>) -> Result<i64, KvError> {
     let Some(last) = headers.get("last-event-id") else { return Ok(revision.unwrap_or(0)) };
     let last = std::str::from_utf8(last.as_bytes()).ok().and_then(|last| last.parse().ok());
     let next = last.and_then(|last: i64| last.checked_add(1)).filter(|next| *next > 0);
-    next.ok_or_else(|| Refusal::bad("Last-Event-ID is the revision that an event gave as its id"))
+    next.ok_or_else(|| {
+        KvError::bad_request("Last-Event-ID is the revision that an event gave as its id")
+    })
 }
 
 /// The body of the answer.
 struct Events {
     received: mpsc::Receiver<Bytes>,
-    end: Option<oneshot::Receiver<Status>>,
+    status_rx: Option<oneshot::Receiver<Status>>,
     first: Option<Vec<u8>>,
-    over: bool,
+    is_done: bool,
     keep_alive: Interval,
 }
 
@@ -158,25 +168,27 @@ impl Body for Events {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first.into()))));
         }
-        if self.over {
+        if self.is_done {
             return Poll::Ready(None);
         }
         let mut chunk = Vec::new();
         while chunk.is_empty() {
             match self.received.poll_recv(context) {
                 Poll::Ready(Some(wire)) => {
-                    self.over = match pb::WatchResponse::decode(wire) {
+                    self.is_done = match pb::WatchResponse::decode(wire) {
                         Ok(message) => put_message(&mut chunk, &message),
                         Err(error) => put_error(&mut chunk, &error.to_string(), 0),
                     };
-                    if self.over && chunk.is_empty() {
+                    if self.is_done && chunk.is_empty() {
                         return Poll::Ready(None);
                     }
                 }
                 Poll::Ready(None) => {
-                    self.over = true;
-                    let end = self.end.take().and_then(|mut end| end.try_recv().ok());
-                    let text = end.map_or_else(|| "the server stops".to_owned(), |end| end.message);
+                    self.is_done = true;
+                    let status_rx =
+                        self.status_rx.take().and_then(|mut status_rx| status_rx.try_recv().ok());
+                    let text = status_rx
+                        .map_or_else(|| "the server stops".to_owned(), |status| status.message);
                     put_error(&mut chunk, &text, 0);
                 }
                 Poll::Pending => {
@@ -192,8 +204,8 @@ impl Body for Events {
 
 /// Appends what a message says; true where it is the last one.
 fn put_message(out: &mut Vec<u8>, message: &pb::WatchResponse) -> bool {
-    for (at, event) in message.events.iter().enumerate() {
-        let next = message.events.get(at + 1);
+    for (index, event) in message.events.iter().enumerate() {
+        let next = message.events.get(index + 1);
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         put_event(out, event, next.is_none_or(|next| revision(next) != revision(event)));
     }

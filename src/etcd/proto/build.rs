@@ -56,9 +56,9 @@ fn unary_methods(descriptors: &FileDescriptorSet) -> String {
         for service in &file.service {
             for method in service.method.iter().filter(|method| !method.server_streaming()) {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let (request, answer) = (rust(method.input_type()), rust(method.output_type()));
+                let (request, response) = (rust(method.input_type()), rust(method.output_type()));
                 code += &format!(
-                    "impl Unary for {request} {{ const PATH: &str = {path:?}; type Answer = {answer}; }}\n"
+                    "impl Unary for {request} {{ const PATH: &str = {path:?}; type Response = {response}; }}\n"
                 );
             }
         }

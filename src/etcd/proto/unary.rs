@@ -16,7 +16,7 @@ pub trait Unary: Message {
     /// gRPC path of the method.
     const PATH: &str;
     /// What the method answers.
-    type Answer: Message + Default;
+    type Response: Message + Default;
 }
 
 include!(concat!(env!("OUT_DIR"), "/unary.rs"));
@@ -28,7 +28,7 @@ include!(concat!(env!("OUT_DIR"), "/unary.rs"));
 pub async fn send<R: Unary>(
     connection: InterceptedService<Channel, impl Interceptor>,
     request: &R,
-) -> Result<R::Answer, Status> {
+) -> Result<R::Response, Status> {
     decode(exchange(connection, R::PATH, request.encode_to_vec().into()).await?.into_inner())
 }
 
@@ -45,22 +45,22 @@ pub async fn exchange(
     grpc.ready()
         .await
         .map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
-    grpc.unary(Request::new(request), PathAndQuery::from_static(path), Verbatim).await
+    grpc.unary(Request::new(request), PathAndQuery::from_static(path), BytesCodec).await
 }
 
 /// The message in an answer of [`exchange`].
 ///
 /// # Errors
 /// `Internal` where it is no such message.
-pub fn decode<T: Message + Default>(answer: Bytes) -> Result<T, Status> {
-    T::decode(answer).map_err(|error| Status::internal(error.to_string()))
+pub fn decode<T: Message + Default>(response: Bytes) -> Result<T, Status> {
+    T::decode(response).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Leaves messages as they are.
 #[derive(Clone, Copy, Debug)]
-pub struct Verbatim;
+pub struct BytesCodec;
 
-impl Codec for Verbatim {
+impl Codec for BytesCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -75,7 +75,7 @@ impl Codec for Verbatim {
     }
 }
 
-impl Encoder for Verbatim {
+impl Encoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -85,7 +85,7 @@ impl Encoder for Verbatim {
     }
 }
 
-impl Decoder for Verbatim {
+impl Decoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -3,14 +3,14 @@
 
 use hyper::{Method, Response, StatusCode};
 
-use super::{Head, answer, split_first};
-use crate::{etcd::gateway::answer::json, net::transport::service::HttpBody};
+use super::{Head, response, split_first};
+use crate::{etcd::gateway::response::json, net::transport::service::HttpBody};
 
 const ROOT: &str =
     "{\"role\":\"root\",\"permissions\":{\"kv\":{\"read\":[\"/*\"],\"write\":[\"/*\"]}}}";
 
 /// Answers a request; `rest` is the path after `/v2/auth/`.
-pub(super) fn answer(head: &Head<'_>, rest: &[u8]) -> Response<HttpBody> {
+pub(super) fn serve(head: &Head<'_>, rest: &[u8]) -> Response<HttpBody> {
     let (first, name) = split_first(rest);
     let name = String::from_utf8_lossy(name.unwrap_or_default()).into_owned();
     match (first, name.as_str()) {
@@ -22,47 +22,58 @@ pub(super) fn answer(head: &Head<'_>, rest: &[u8]) -> Response<HttpBody> {
         }
         (b"roles", "root") if head.method == Method::DELETE => {
             let text = "auth: Cannot modify role root: is root role.";
-            answer::message(StatusCode::FORBIDDEN, text)
+            response::message(StatusCode::FORBIDDEN, text)
         }
         (b"users" | b"roles", name) if name.contains('/') => {
-            answer::message(StatusCode::BAD_REQUEST, "Invalid path")
+            response::message(StatusCode::BAD_REQUEST, "Invalid path")
         }
-        (b"users", name) => one(head.method, "User", name, "does not exist"),
-        (b"roles", name) => one(head.method, "Role", name, "doesn't exist."),
-        _ => answer::not_found(),
+        (b"users", name) => missing_entry(head.method, "User", name, "does not exist"),
+        (b"roles", name) => missing_entry(head.method, "Role", name, "doesn't exist."),
+        _ => response::not_found(),
     }
 }
 
 fn enable(method: &Method) -> Response<HttpBody> {
     match *method {
         Method::GET => json(StatusCode::OK, "{\"enabled\":false}\n"),
-        Method::PUT => {
-            answer::message(StatusCode::CONFLICT, "auth: No root user available, please create one")
-        }
-        Method::DELETE => answer::message(StatusCode::CONFLICT, "auth: already disabled"),
-        _ => answer::wrong_method("GET,PUT,DELETE"),
+        Method::PUT => response::message(
+            StatusCode::CONFLICT,
+            "auth: No root user available, please create one",
+        ),
+        Method::DELETE => response::message(StatusCode::CONFLICT, "auth: already disabled"),
+        _ => response::method_not_allowed("GET,PUT,DELETE"),
     }
 }
 
 fn list(method: &Method, body: String) -> Response<HttpBody> {
-    if method == Method::GET { json(StatusCode::OK, body) } else { answer::wrong_method("GET") }
+    if method == Method::GET {
+        json(StatusCode::OK, body)
+    } else {
+        response::method_not_allowed("GET")
+    }
 }
 
 /// A user or role that is not there; `gone` is etcd's wording when it is to be deleted.
-fn one(method: &Method, kind: &str, name: &str, gone: &str) -> Response<HttpBody> {
+fn missing_entry(
+    method: &Method,
+    kind: &str,
+    name: &str,
+    delete_message: &str,
+) -> Response<HttpBody> {
     match *method {
         Method::GET => {
             let text = format!("auth: {kind} {name} does not exist.");
-            answer::message(StatusCode::NOT_FOUND, &text)
+            response::message(StatusCode::NOT_FOUND, &text)
         }
-        Method::DELETE => {
-            answer::message(StatusCode::NOT_FOUND, &format!("auth: {kind} {name} {gone}"))
-        }
-        Method::PUT => answer::message(
+        Method::DELETE => response::message(
+            StatusCode::NOT_FOUND,
+            &format!("auth: {kind} {name} {delete_message}"),
+        ),
+        Method::PUT => response::message(
             StatusCode::NOT_IMPLEMENTED,
             "v2 users and roles are not kept here: use v3 authentication, which closes the v2 API \
              while it is on",
         ),
-        _ => answer::wrong_method("GET,PUT,DELETE"),
+        _ => response::method_not_allowed("GET,PUT,DELETE"),
     }
 }

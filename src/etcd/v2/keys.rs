@@ -4,16 +4,16 @@ use hyper::{Method, Response, StatusCode, header};
 use tripod_storage::v2::{Error, ErrorCode};
 
 use super::{
-    Head, V2, answer,
-    request::{self, Ask},
-    wait,
+    Head, V2,
+    request::{self, KeyRequest},
+    response, wait,
 };
 use crate::{
     etcd::gateway::{
-        answer::json,
         body,
         body::BodyError,
         form::{Form, is_form},
+        response::json,
     },
     net::transport::service::HttpBody,
 };
@@ -32,42 +32,42 @@ impl V2 {
         mut body: HttpBody,
     ) -> Response<HttpBody> {
         let cluster_id = self.client.identity().cluster_id;
-        let known = [Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE];
-        if !known.contains(head.method) {
-            return answer::wrong_method("HEAD,GET,PUT,POST,DELETE");
+        let allowed = [Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE];
+        if !allowed.contains(head.method) {
+            return response::method_not_allowed("HEAD,GET,PUT,POST,DELETE");
         }
-        let asked = match self.form(head, &mut body).await {
+        let parsed = match self.form(head, &mut body).await {
             Ok(form) => request::parse(head.method, key, &form),
-            Err(cause) => Err(Error::of_request(ErrorCode::InvalidForm, cause)),
+            Err(cause) => Err(Error::new(ErrorCode::InvalidForm, cause)),
         };
-        let asked = match asked {
-            Ok(asked) => asked,
-            Err(error) => return answer::error(&error, Some(cluster_id)),
+        let parsed = match parsed {
+            Ok(parsed) => parsed,
+            Err(error) => return response::error(&error, Some(cluster_id)),
         };
-        let (event, position, bare) = match asked {
-            Ask::Wait { key, recursive, stream, index } => {
+        let (event, position, omit_nodes) = match parsed {
+            KeyRequest::Wait { key, recursive, stream, index } => {
                 return match self.client.v2_watch(&key, recursive, stream, index) {
-                    Ok((watch, position)) => wait::answer(watch, stream, cluster_id, position),
-                    Err(error) => answer::failure(error, cluster_id),
+                    Ok((watch, position)) => wait::serve(watch, stream, cluster_id, position),
+                    Err(error) => response::failure(error, cluster_id),
                 };
             }
-            Ask::Get { key, recursive, quorum } => {
+            KeyRequest::Get { key, recursive, quorum } => {
                 match self.client.v2_get(&key, recursive, quorum).await {
                     Ok((event, position)) => (event, position, false),
-                    Err(error) => return answer::failure(error, cluster_id),
+                    Err(error) => return response::failure(error, cluster_id),
                 }
             }
-            Ask::Write { write, bare } => match self.client.v2_write(write).await {
+            KeyRequest::Write { write, omit_nodes } => match self.client.v2_write(write).await {
                 Ok((event, position)) => {
-                    let bare = bare && answer::can_be_bare(event.action);
-                    (event, position, bare)
+                    let omit_nodes = omit_nodes && response::can_omit_nodes(event.action);
+                    (event, position, omit_nodes)
                 }
-                Err(error) => return answer::failure(error, cluster_id),
+                Err(error) => return response::failure(error, cluster_id),
             },
         };
         let status = if event.is_created() { StatusCode::CREATED } else { StatusCode::OK };
-        let response = json(status, answer::event_line(&event, bare));
-        answer::with_position(response, cluster_id, position)
+        let response = json(status, response::event_line(&event, omit_nodes));
+        response::with_position(response, cluster_id, position)
     }
 
     /// The form of a request: fields of the body before those of the query. A body that is no form is read
@@ -83,22 +83,24 @@ impl V2 {
         let result = match is_form(kind.map_or(b"", |kind| kind.as_bytes())) {
             Ok(true) => self.body_fields(&mut form, body).await,
             Ok(false) if is_read => Ok(()),
-            Ok(false) => body::in_time(body::skip(body)).await.map_err(|error| error.to_string()),
+            Ok(false) => {
+                body::with_timeout(body::skip(body)).await.map_err(|error| error.to_string())
+            }
             Err(error) => Err(error.to_owned()),
         };
-        let of_query = form.add(head.uri.query().unwrap_or_default().as_bytes());
-        result.and(of_query).map(|()| form)
+        let query_result = form.add(head.uri.query().unwrap_or_default().as_bytes());
+        result.and(query_result).map(|()| form)
     }
 
     async fn body_fields(&self, form: &mut Form, body: &mut HttpBody) -> Result<(), String> {
         let limit = self.max_request_bytes.saturating_mul(FORM_EXPANSION) + FORM_OVERHEAD_BYTES;
-        match body::in_time(body::collect(body, limit)).await {
+        match body::with_timeout(body::collect(body, limit)).await {
             Ok(text) => form.add(&text),
             Err(BodyError::TooLarge(_)) => {
                 body::discard(body).await;
                 Err("http: POST too large".to_owned())
             }
-            Err(BodyError::Broken(error)) => Err(error.to_string()),
+            Err(BodyError::Io(error)) => Err(error.to_string()),
         }
     }
 }

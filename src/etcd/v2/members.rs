@@ -3,15 +3,15 @@
 use hyper::{Method, Response, StatusCode, header};
 use serde::Deserialize;
 
-use super::{Head, V2, answer};
+use super::{Head, V2, response};
 use crate::{
-    client::{Error, MemberInfo, MemberRefused},
+    client::{Error, MemberInfo, MembershipError},
     config::{UrlError, Urls},
     etcd::{
         gateway::{
-            answer::{empty, json, plain},
             body,
             body::BodyError,
+            response::{empty, json, plain},
         },
         json::put_string,
     },
@@ -41,22 +41,22 @@ impl V2 {
             Method::GET => match name.as_str() {
                 "" => self.list(),
                 "leader" => self.leader(),
-                _ => answer::message(StatusCode::NOT_FOUND, "Not found"),
+                _ => response::message(StatusCode::NOT_FOUND, "Not found"),
             },
             Method::POST => match peer_urls(head, &mut body).await {
                 Ok(urls) => match self.client.member_add(urls, false).await {
-                    Ok((_, (added, _))) => with_line(StatusCode::CREATED, member_json(&added)),
-                    Err(error) => refusal(&error, &name),
+                    Ok((_, (added, _))) => json_line(StatusCode::CREATED, member_json(&added)),
+                    Err(error) => error_response(&error, &name),
                 },
                 Err(response) => response,
             },
-            Method::DELETE | Method::PUT if name.is_empty() => answer::wrong_method(""),
+            Method::DELETE | Method::PUT if name.is_empty() => response::method_not_allowed(""),
             Method::DELETE | Method::PUT => {
                 let Some(id) = member_id(&name) else { return no_such_member(&name) };
                 let is_removal = head.method == Method::DELETE;
-                let done = if is_removal {
-                    if let Err(error) = body::in_time(body::skip(&mut body)).await {
-                        return answer::message(StatusCode::BAD_REQUEST, &error.to_string());
+                let result = if is_removal {
+                    if let Err(error) = body::with_timeout(body::skip(&mut body)).await {
+                        return response::message(StatusCode::BAD_REQUEST, &error.to_string());
                     }
                     self.client.member_remove(id).await
                 } else {
@@ -65,46 +65,46 @@ impl V2 {
                         Err(response) => return response,
                     }
                 };
-                match done {
+                match result {
                     Ok(_) => empty(StatusCode::NO_CONTENT),
-                    Err(Error::Member(MemberRefused::NotFound))
+                    Err(Error::Member(MembershipError::NotFound))
                         if is_removal && self.client.node().was_removed(id) =>
                     {
                         let text = format!("Member permanently removed: {id:x}");
-                        answer::message(StatusCode::GONE, &text)
+                        response::message(StatusCode::GONE, &text)
                     }
-                    Err(error) => refusal(&error, &format!("{id:x}")),
+                    Err(error) => error_response(&error, &format!("{id:x}")),
                 }
             }
-            _ => answer::wrong_method("GET,POST,DELETE,PUT"),
+            _ => response::method_not_allowed("GET,POST,DELETE,PUT"),
         }
     }
 
     fn list(&self) -> Response<HttpBody> {
         let mut out = b"{\"members\":[".to_vec();
-        for (at, member) in self.client.members().iter().enumerate() {
-            if at > 0 {
+        for (index, member) in self.client.members().iter().enumerate() {
+            if index > 0 {
                 out.push(b',');
             }
             out.extend_from_slice(&member_json(member));
         }
         out.extend_from_slice(b"]}");
-        with_line(StatusCode::OK, out)
+        json_line(StatusCode::OK, out)
     }
 
     fn leader(&self) -> Response<HttpBody> {
         let leader = self.service.leader().0;
         let members = self.client.members();
         match members.iter().find(|member| Some(member.id) == leader) {
-            Some(member) => with_line(StatusCode::OK, member_json(member)),
-            None => answer::message(StatusCode::SERVICE_UNAVAILABLE, "During election"),
+            Some(member) => json_line(StatusCode::OK, member_json(member)),
+            None => response::message(StatusCode::SERVICE_UNAVAILABLE, "During election"),
         }
     }
 
     /// Client URLs of all members.
     pub(super) fn machines(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET && head.method != Method::HEAD {
-            return answer::wrong_method("GET,HEAD");
+            return response::method_not_allowed("GET,HEAD");
         }
         let members = self.client.members();
         let mut urls: Vec<&str> =
@@ -114,7 +114,7 @@ impl V2 {
     }
 }
 
-fn with_line(status: StatusCode, mut body: Vec<u8>) -> Response<HttpBody> {
+fn json_line(status: StatusCode, mut body: Vec<u8>) -> Response<HttpBody> {
     body.push(b'\n');
     json(status, body)
 }
@@ -124,8 +124,8 @@ fn member_json(member: &MemberInfo) -> Vec<u8> {
     put_string(&mut out, member.name.as_bytes());
     for (name, urls) in [("peerURLs", &member.peer_urls), ("clientURLs", &member.client_urls)] {
         out.extend_from_slice(format!(",\"{name}\":[").as_bytes());
-        for (at, url) in urls.iter().enumerate() {
-            if at > 0 {
+        for (index, url) in urls.iter().enumerate() {
+            if index > 0 {
                 out.push(b',');
             }
             put_string(&mut out, url.as_bytes());
@@ -143,21 +143,21 @@ fn member_id(text: &str) -> Option<u64> {
 }
 
 fn no_such_member(name: &str) -> Response<HttpBody> {
-    answer::message(StatusCode::NOT_FOUND, &format!("No such member: {name}"))
+    response::message(StatusCode::NOT_FOUND, &format!("No such member: {name}"))
 }
 
-fn refusal(error: &Error, name: &str) -> Response<HttpBody> {
+fn error_response(error: &Error, name: &str) -> Response<HttpBody> {
     match error {
-        Error::Member(MemberRefused::PeerUrlExists) => {
-            answer::message(StatusCode::CONFLICT, "membership: peerURL exists")
+        Error::Member(MembershipError::PeerUrlExists) => {
+            response::message(StatusCode::CONFLICT, "membership: peerURL exists")
         }
-        Error::Member(MemberRefused::IdExists) => {
-            answer::message(StatusCode::CONFLICT, "membership: ID exists")
+        Error::Member(MembershipError::IdExists) => {
+            response::message(StatusCode::CONFLICT, "membership: ID exists")
         }
-        Error::Member(MemberRefused::NotFound) => no_such_member(name),
+        Error::Member(MembershipError::NotFound) => no_such_member(name),
         other => {
             tracing::warn!(error = %other, "a change of members by the v2 API failed");
-            answer::message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
+            response::message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
         }
     }
 }
@@ -175,22 +175,24 @@ async fn peer_urls(
     }
     if kind != "application/json" {
         let text = format!("Bad Content-Type {kind}, accept application/json");
-        return Err(answer::message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
+        return Err(response::message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
-    let bad = |text: &str| answer::message(StatusCode::BAD_REQUEST, text);
-    let text = match body::in_time(body::collect(body, REQUEST_BYTES_MAX)).await {
+    let bad_request = |text: &str| response::message(StatusCode::BAD_REQUEST, text);
+    let text = match body::with_timeout(body::collect(body, REQUEST_BYTES_MAX)).await {
         Ok(text) => text,
-        Err(BodyError::TooLarge(_)) => return Err(bad("the request is too large")),
-        Err(BodyError::Broken(error)) => return Err(bad(&error.to_string())),
+        Err(BodyError::TooLarge(_)) => return Err(bad_request("the request is too large")),
+        Err(BodyError::Io(error)) => return Err(bad_request(&error.to_string())),
     };
     // `null` is an empty request, as in Go.
     let request: Option<MemberRequest> = serde_json::from_slice(&text)
-        .map_err(|error| bad(&format!("invalid character or field in JSON: {error}")))?;
+        .map_err(|error| bad_request(&format!("invalid character or field in JSON: {error}")))?;
     let urls: Result<Urls, UrlError> =
         request.and_then(|request| request.peer_urls).unwrap_or_default().join(",").parse();
     match urls {
-        Ok(urls) if urls.texts().next().is_some() => Ok(urls.texts().map(str::to_owned).collect()),
-        Ok(_) => Err(bad("no valid URLs given")),
-        Err(error) => Err(bad(&error.to_string())),
+        Ok(urls) if urls.iter_strs().next().is_some() => {
+            Ok(urls.iter_strs().map(str::to_owned).collect())
+        }
+        Ok(_) => Err(bad_request("no valid URLs given")),
+        Err(error) => Err(bad_request(&error.to_string())),
     }
 }

@@ -8,7 +8,7 @@ use crate::{client::v2::V2Write, etcd::gateway::form::Form};
 
 /// A request to a key.
 #[derive(Debug)]
-pub(super) enum Ask {
+pub(super) enum KeyRequest {
     /// Read.
     Get { key: Bytes, recursive: bool, quorum: bool },
     /// Wait for events.
@@ -17,7 +17,7 @@ pub(super) enum Ask {
     Write {
         write: V2Write,
         /// Leave the nodes out of the answer.
-        bare: bool,
+        omit_nodes: bool,
     },
 }
 
@@ -25,7 +25,7 @@ pub(super) enum Ask {
 ///
 /// # Errors
 /// Errors with index 0.
-pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<Ask, Error> {
+pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<KeyRequest, Error> {
     let key = path::clean(key);
     let prev_index = number(form, "prevIndex")?;
     let wait_index = number(form, "waitIndex")?;
@@ -37,31 +37,32 @@ pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<Ask, Err
     let stream = flag(form, "stream")?;
     if wait && method != Method::GET {
         let cause = "\"wait\" can only be used with GET requests";
-        return Err(Error::of_request(ErrorCode::InvalidField, cause));
+        return Err(Error::new(ErrorCode::InvalidField, cause));
     }
     let prev_value = form.value("prevValue");
     if form.first("prevValue").is_some() && prev_value.is_empty() {
         let cause = "\"prevValue\" cannot be empty";
-        return Err(Error::of_request(ErrorCode::PrevValueRequired, cause));
+        return Err(Error::new(ErrorCode::PrevValueRequired, cause));
     }
-    let bare = flag(form, "noValueOnSuccess")?;
+    let omit_nodes = flag(form, "noValueOnSuccess")?;
     let ttl_s = match form.first("ttl") {
         None | Some(b"") => None,
-        Some(text) => Some(unsigned(text).ok_or_else(|| {
-            Error::of_request(ErrorCode::TtlNotANumber, "invalid value for \"ttl\"")
-        })?),
+        Some(text) => Some(
+            unsigned(text)
+                .ok_or_else(|| Error::new(ErrorCode::TtlNotANumber, "invalid value for \"ttl\""))?,
+        ),
     };
-    let prev_exist = option(form, "prevExist")?;
-    let refresh = option(form, "refresh")?.unwrap_or(false);
+    let prev_exist = optional_flag(form, "prevExist")?;
+    let refresh = optional_flag(form, "refresh")?.unwrap_or(false);
     let value = form.value("value");
     if refresh {
         if !value.is_empty() {
             let cause = "A value was provided on a refresh";
-            return Err(Error::of_request(ErrorCode::RefreshValue, cause));
+            return Err(Error::new(ErrorCode::RefreshValue, cause));
         }
         if ttl_s.is_none() {
             let cause = "No TTL value set";
-            return Err(Error::of_request(ErrorCode::RefreshTtlRequired, cause));
+            return Err(Error::new(ErrorCode::RefreshTtlRequired, cause));
         }
     }
     let condition = Condition { value: prev_value, index: prev_index };
@@ -77,10 +78,14 @@ pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<Ask, Err
         Method::DELETE if has_condition => Op::CompareAndDelete { condition },
         Method::DELETE => Op::Delete { dir, recursive },
         // A quorum read is one, whatever else it asks for.
-        _ if wait && !quorum => return Ok(Ask::Wait { key, recursive, stream, index: wait_index }),
-        _ => return Ok(Ask::Get { key, recursive, quorum: quorum && method == Method::GET }),
+        _ if wait && !quorum => {
+            return Ok(KeyRequest::Wait { key, recursive, stream, index: wait_index });
+        }
+        _ => {
+            return Ok(KeyRequest::Get { key, recursive, quorum: quorum && method == Method::GET });
+        }
     };
-    Ok(Ask::Write { write: V2Write { key, op, ttl_s, refresh }, bare })
+    Ok(KeyRequest::Write { write: V2Write { key, op, ttl_s, refresh }, omit_nodes })
 }
 
 fn unsigned(text: &[u8]) -> Option<u64> {
@@ -92,12 +97,12 @@ fn unsigned(text: &[u8]) -> Option<u64> {
 fn number(form: &Form, name: &str) -> Result<u64, Error> {
     let Some(text) = form.first(name) else { return Ok(0) };
     unsigned(text).ok_or_else(|| {
-        Error::of_request(ErrorCode::IndexNotANumber, format!("invalid value for {name:?}"))
+        Error::new(ErrorCode::IndexNotANumber, format!("invalid value for {name:?}"))
     })
 }
 
 /// What Go takes for a truth value.
-fn truth(text: &[u8]) -> Option<bool> {
+fn parse_bool(text: &[u8]) -> Option<bool> {
     match text {
         b"1" | b"t" | b"T" | b"TRUE" | b"true" | b"True" => Some(true),
         b"0" | b"f" | b"F" | b"FALSE" | b"false" | b"False" => Some(false),
@@ -108,19 +113,18 @@ fn truth(text: &[u8]) -> Option<bool> {
 /// A truth value; false where there is none.
 fn flag(form: &Form, name: &str) -> Result<bool, Error> {
     let Some(text) = form.first(name) else { return Ok(false) };
-    truth(text).ok_or_else(|| {
-        Error::of_request(ErrorCode::InvalidField, format!("invalid value for {name:?}"))
-    })
+    parse_bool(text)
+        .ok_or_else(|| Error::new(ErrorCode::InvalidField, format!("invalid value for {name:?}")))
 }
 
 /// A truth value that may be left out.
-fn option(form: &Form, name: &str) -> Result<Option<bool>, Error> {
+fn optional_flag(form: &Form, name: &str) -> Result<Option<bool>, Error> {
     let Some(text) = form.first(name) else { return Ok(None) };
-    match truth(text) {
+    match parse_bool(text) {
         Some(value) => Ok(Some(value)),
         None => {
             let cause = format!("invalid value for {name}");
-            Err(Error::of_request(ErrorCode::InvalidField, cause))
+            Err(Error::new(ErrorCode::InvalidField, cause))
         }
     }
 }

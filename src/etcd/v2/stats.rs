@@ -2,10 +2,10 @@
 
 use hyper::{Method, Response, StatusCode};
 
-use super::{Head, V2, answer, time};
+use super::{Head, V2, response, time};
 use crate::{
     client::v2::now_ns,
-    etcd::{gateway::answer::json, json::put_string},
+    etcd::{gateway::response::json, json::put_string},
     net::transport::service::HttpBody,
 };
 
@@ -13,7 +13,7 @@ impl V2 {
     /// Who this member is, who leads, and since when.
     pub(super) fn self_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
-            return answer::wrong_method("GET");
+            return response::method_not_allowed("GET");
         }
         let identity = self.client.identity();
         let node = self.client.node();
@@ -22,7 +22,8 @@ impl V2 {
         let started = time::rfc3339(self.service.started_ns());
         let (leader, since_ns) = self.service.leader();
         let leader = leader.map_or_else(String::new, |id| format!("{id:x}"));
-        let (uptime, since) = (time::span(now_ns(node) - since_ns), time::rfc3339(since_ns));
+        let (uptime, since) =
+            (time::format_duration(now_ns(node) - since_ns), time::rfc3339(since_ns));
         // A batch of requests is one message to each follower.
         let sent =
             if is_leader && node.status().members.len() > 1 { node.metrics().batches } else { 0 };
@@ -45,11 +46,11 @@ impl V2 {
     /// How often the tree was asked for what.
     pub(super) fn store_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
-            return answer::wrong_method("GET");
+            return response::method_not_allowed("GET");
         }
         let stats = self.client.v2_stats();
         let mut body = String::from("{");
-        for (name, [good, bad]) in [
+        for (name, [successes, failures]) in [
             ("gets", stats.gets),
             ("sets", stats.sets),
             ("delete", stats.deletes),
@@ -58,7 +59,7 @@ impl V2 {
             ("compareAndSwap", stats.swaps),
             ("compareAndDelete", stats.compare_deletes),
         ] {
-            body.push_str(&format!("\"{name}Success\":{good},\"{name}Fail\":{bad},"));
+            body.push_str(&format!("\"{name}Success\":{successes},\"{name}Fail\":{failures},"));
         }
         let (expired, watchers) = (stats.expired, stats.watchers);
         body.push_str(&format!("\"expireCount\":{expired},\"watchers\":{watchers}}}"));
@@ -68,15 +69,15 @@ impl V2 {
     /// How far the followers are; only the leader knows.
     pub(super) fn leader_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
-            return answer::wrong_method("GET");
+            return response::method_not_allowed("GET");
         }
         let node = self.client.node();
         if !node.is_leader() {
-            return answer::message(StatusCode::FORBIDDEN, "not current leader");
+            return response::message(StatusCode::FORBIDDEN, "not current leader");
         }
-        let own = self.client.identity().member_id;
+        let local_id = self.client.identity().member_id;
         let status = node.status();
-        let followers = status.members.iter().filter(|(id, _)| **id != own);
+        let followers = status.members.iter().filter(|(id, _)| **id != local_id);
         let followers = followers.map(|(id, member)| {
             let matched = member.match_index.unwrap_or(0);
             let ago = member.acknowledged_ago;
@@ -84,7 +85,8 @@ impl V2 {
             format!("\"{id:x}\":{{\"matchIndex\":{matched},\"acknowledgedAgoMs\":{ago}}}")
         });
         let followers: Vec<_> = followers.collect();
-        let body = format!("{{\"leader\":\"{own:x}\",\"followers\":{{{}}}}}", followers.join(","));
+        let body =
+            format!("{{\"leader\":\"{local_id:x}\",\"followers\":{{{}}}}}", followers.join(","));
         json(StatusCode::OK, body)
     }
 }

@@ -5,13 +5,13 @@ use hyper::Method;
 use tripod_storage::v2::{Action, Error, Event, NodeView, Op};
 
 use super::{
-    answer::event_line,
-    request::{Ask, parse},
+    request::{KeyRequest, parse},
+    response::event_line,
     split_first, v2_allowed,
 };
 use crate::etcd::gateway::form::Form;
 
-fn asked(method: &Method, form: &str) -> Result<Ask, Error> {
+fn parse_form(method: &Method, form: &str) -> Result<KeyRequest, Error> {
     let mut fields = Form::default();
     fields.add(form.as_bytes()).unwrap();
     parse(method, b"/k", &fields)
@@ -19,8 +19,8 @@ fn asked(method: &Method, form: &str) -> Result<Ask, Error> {
 
 /// The operation of a write, in short.
 fn op(method: &Method, form: &str) -> String {
-    match asked(method, form) {
-        Ok(Ask::Write { write, bare }) => {
+    match parse_form(method, form) {
+        Ok(KeyRequest::Write { write, omit_nodes }) => {
             let op = match write.op {
                 Op::Set { dir, value } => format!("set {dir} {value:?}"),
                 Op::Create { dir, value, unique } => format!("create {dir} {value:?} {unique}"),
@@ -35,10 +35,10 @@ fn op(method: &Method, form: &str) -> String {
             };
             let ttl = write.ttl_s.map(|ttl_s| format!(" ttl {ttl_s}")).unwrap_or_default();
             let refresh = if write.refresh { " refresh" } else { "" };
-            format!("{op}{ttl}{refresh}{}", if bare { " bare" } else { "" })
+            format!("{op}{ttl}{refresh}{}", if omit_nodes { " bare" } else { "" })
         }
-        Ok(Ask::Get { recursive, quorum, .. }) => format!("get {recursive} {quorum}"),
-        Ok(Ask::Wait { recursive, stream, index, .. }) => {
+        Ok(KeyRequest::Get { recursive, quorum, .. }) => format!("get {recursive} {quorum}"),
+        Ok(KeyRequest::Wait { recursive, stream, index, .. }) => {
             format!("wait {recursive} {stream} {index}")
         }
         Err(error) => {
@@ -49,7 +49,7 @@ fn op(method: &Method, form: &str) -> String {
 }
 
 #[test]
-fn requests_are_read_as_by_etcd() {
+fn parses_requests_like_etcd() {
     let put = Method::PUT;
     for (method, form, want) in [
         (&put, "value=1", "set false b\"1\""),
@@ -89,7 +89,7 @@ fn requests_are_read_as_by_etcd() {
 }
 
 #[test]
-fn events_are_written_as_by_etcd() {
+fn encodes_events_like_etcd() {
     let node = NodeView {
         key: "/d".into(),
         dir: true,
@@ -118,14 +118,14 @@ fn events_are_written_as_by_etcd() {
 }
 
 #[test]
-fn nothing_is_allowed_while_authentication_is_on() {
+fn rejects_requests_when_auth_is_enabled() {
     assert!(v2_allowed(false).is_ok());
     let error = v2_allowed(true).unwrap_err();
     assert_eq!((error.code.describe().0, error.code.describe().2), (110, 401));
 }
 
 #[test]
-fn paths_are_parted_at_their_first_slash() {
+fn splits_path_at_first_slash() {
     assert_eq!(split_first(b"keys"), (&b"keys"[..], None));
     assert_eq!(split_first(b"keys/"), (&b"keys"[..], Some(&b""[..])));
     assert_eq!(split_first(b"keys/a/b"), (&b"keys"[..], Some(&b"a/b"[..])));

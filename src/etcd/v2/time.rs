@@ -1,6 +1,6 @@
 //! Times as Go prints them.
 
-const NS_OF_S: i64 = 1_000_000_000;
+const NANOS_PER_SEC: i64 = 1_000_000_000;
 
 /// RFC 3339 in UTC, with as many digits of the nanoseconds as are not zero.
 pub(super) fn rfc3339(ns: i64) -> String {
@@ -17,12 +17,12 @@ fn fraction(nanos: i64) -> String {
 }
 
 /// A time span: "1h2m3.5s", "2m0s", "350ms".
-pub(super) fn span(ns: i64) -> String {
+pub(super) fn format_duration(ns: i64) -> String {
     let ns = ns.max(0);
     if ns == 0 {
         return "0s".to_owned();
     }
-    if ns < NS_OF_S {
+    if ns < NANOS_PER_SEC {
         let (unit, scale, digits) = match ns {
             0..1_000 => ("ns", 1, 0),
             1_000..1_000_000 => ("\u{b5}s", 1_000, 3),
@@ -33,9 +33,9 @@ pub(super) fn span(ns: i64) -> String {
         let dot = if rest.is_empty() { "" } else { "." };
         return format!("{}{dot}{rest}{unit}", ns / scale);
     }
-    let seconds = ns / NS_OF_S;
+    let seconds = ns / NANOS_PER_SEC;
     let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let rest = format!("{}{}s", seconds % 60, fraction(ns % NS_OF_S));
+    let rest = format!("{}{}s", seconds % 60, fraction(ns % NANOS_PER_SEC));
     match (hours, minutes) {
         (0, 0) => rest,
         (0, minutes) => format!("{minutes}m{rest}"),
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_printed_as_by_go() {
+    fn formats_like_go() {
         for (ns, want) in [
             (0, "1970-01-01T00:00:00Z"),
             (1_000_000_000_050_000_000, "2001-09-09T01:46:40.05Z"),
@@ -68,7 +68,7 @@ mod tests {
             (120_000_000_000, "2m0s"),
             (3_723_500_000_000, "1h2m3.5s"),
         ] {
-            assert_eq!(span(ns), want);
+            assert_eq!(format_duration(ns), want);
         }
     }
 }

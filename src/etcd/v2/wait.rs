@@ -14,16 +14,17 @@ use hyper::{
 };
 use tripod_storage::v2::Watch;
 
-use super::answer;
+use super::response;
 use crate::{
-    client::v2::V2Position, etcd::gateway::answer as http_answer, net::transport::service::HttpBody,
+    client::v2::V2Position, etcd::gateway::response as http_response,
+    net::transport::service::HttpBody,
 };
 
 /// Lines of JSON as events come; dropped with the connection, and the watcher with it.
 struct Lines {
     watch: Watch,
     stream: bool,
-    over: bool,
+    is_done: bool,
 }
 
 impl Body for Lines {
@@ -34,25 +35,25 @@ impl Body for Lines {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if self.over {
+        if self.is_done {
             return Poll::Ready(None);
         }
         self.watch.poll_next(context).map(|event| {
-            self.over = event.is_none() || !self.stream;
-            event.map(|event| Ok(Frame::data(answer::event_line(&event, false))))
+            self.is_done = event.is_none() || !self.stream;
+            event.map(|event| Ok(Frame::data(response::event_line(&event, false))))
         })
     }
 }
 
 /// Starts the answer.
-pub(super) fn answer(
+pub(super) fn serve(
     watch: Watch,
     stream: bool,
     cluster_id: u64,
     position: V2Position,
 ) -> Response<HttpBody> {
-    let lines = Lines { watch, stream, over: false };
-    let response = http_answer::stream(StatusCode::OK, lines.boxed_unsync());
-    let response = http_answer::endless(response);
-    answer::with_position(response, cluster_id, position)
+    let lines = Lines { watch, stream, is_done: false };
+    let response = http_response::stream(StatusCode::OK, lines.boxed_unsync());
+    let response = http_response::long_lived(response);
+    response::with_position(response, cluster_id, position)
 }

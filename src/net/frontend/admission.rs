@@ -22,19 +22,19 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) fn connections_max() -> usize {
     let files = getrlimit(Resource::Nofile).current;
     files.map_or(CONNECTIONS_MAX_DEFAULT, |files| {
-        within_files(usize::try_from(files).unwrap_or(usize::MAX))
+        limit_for_open_files(usize::try_from(files).unwrap_or(usize::MAX))
     })
 }
 
 /// Connections that leave [`FILES_RESERVED`] of `files`, or half of them where they are few.
-fn within_files(files: usize) -> usize {
-    let left = files.saturating_sub(FILES_RESERVED).max(files / 2);
-    left.clamp(1, CONNECTIONS_MAX_DEFAULT)
+fn limit_for_open_files(files: usize) -> usize {
+    let available = files.saturating_sub(FILES_RESERVED).max(files / 2);
+    available.clamp(1, CONNECTIONS_MAX_DEFAULT)
 }
 
 /// The bounds, and what is open. Shared by all that accept.
 pub(super) struct Admission {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     per_source_max: usize,
     sources: Mutex<Sources>,
 }
@@ -42,62 +42,65 @@ pub(super) struct Admission {
 #[derive(Default)]
 struct Sources {
     open: HashMap<IpAddr, usize>,
-    refused: u64,
-    logged: Option<Instant>,
+    rejected: u64,
+    last_logged: Option<Instant>,
 }
 
 /// A connection's place; gives it back when dropped.
-pub(super) struct Place {
+pub(super) struct ConnectionPermit {
     admission: Arc<Admission>,
     source: IpAddr,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A source's share, before there is a place.
-struct Share<'a> {
+struct SourceReservation<'a> {
     admission: &'a Arc<Admission>,
     source: IpAddr,
-    kept: bool,
+    committed: bool,
 }
 
 impl Admission {
     pub(super) fn new(connections_max: usize, per_source_max: usize) -> Arc<Self> {
-        let places = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
-        Arc::new(Self { places, per_source_max, sources: Mutex::default() })
+        let permits = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
+        Arc::new(Self { permits, per_source_max, sources: Mutex::default() })
     }
 
     /// Waits for a place; at once `None` where the source has too many already.
-    pub(super) async fn admit(self: &Arc<Self>, remote: SocketAddr) -> Option<Place> {
-        let source = source_of(remote.ip());
-        if !self.sources.lock().take(source, self.per_source_max, remote) {
+    pub(super) async fn admit(self: &Arc<Self>, remote: SocketAddr) -> Option<ConnectionPermit> {
+        let source = source_key(remote.ip());
+        if !self.sources.lock().try_acquire(source, self.per_source_max, remote) {
             return None;
         }
-        let mut share = Share { admission: self, source, kept: false };
-        let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
-        share.kept = true;
-        Some(Place { admission: Arc::clone(self), source, _place: place })
+        let mut reservation = SourceReservation { admission: self, source, committed: false };
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        reservation.committed = true;
+        Some(ConnectionPermit { admission: Arc::clone(self), source, _permit: permit })
     }
 }
 
 impl Sources {
     /// Counts a connection, unless there are `max` from this source.
-    fn take(&mut self, source: IpAddr, max: usize, remote: SocketAddr) -> bool {
+    fn try_acquire(&mut self, source: IpAddr, max: usize, remote: SocketAddr) -> bool {
         let open = self.open.entry(source).or_default();
         if *open < max {
             *open += 1;
             return true;
         }
-        self.refused += 1;
+        self.rejected += 1;
         let now = Instant::now();
-        if self.logged.is_none_or(|logged| now.duration_since(logged) >= LOG_INTERVAL) {
-            self.logged = Some(now);
-            let count = std::mem::take(&mut self.refused);
+        if self
+            .last_logged
+            .is_none_or(|last_logged| now.duration_since(last_logged) >= LOG_INTERVAL)
+        {
+            self.last_logged = Some(now);
+            let count = std::mem::take(&mut self.rejected);
             tracing::warn!(%remote, max, count, "refused client connections: too many of one source");
         }
         false
     }
 
-    fn give_back(&mut self, source: IpAddr) {
+    fn release(&mut self, source: IpAddr) {
         if let Some(open) = self.open.get_mut(&source) {
             *open -= 1;
             if *open == 0 {
@@ -107,22 +110,22 @@ impl Sources {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.admission.sources.lock().give_back(self.source);
+        self.admission.sources.lock().release(self.source);
     }
 }
 
-impl Drop for Share<'_> {
+impl Drop for SourceReservation<'_> {
     fn drop(&mut self) {
-        if !self.kept {
-            self.admission.sources.lock().give_back(self.source);
+        if !self.committed {
+            self.admission.sources.lock().release(self.source);
         }
     }
 }
 
 /// What counts as one source: an IPv4 address, or the /64 that a host of IPv6 is given.
-fn source_of(address: IpAddr) -> IpAddr {
+fn source_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
         IpAddr::V6(address) => {
@@ -141,15 +144,15 @@ mod tests {
     }
 
     #[test]
-    fn files_are_left_for_data_and_peers() {
+    fn reserves_file_descriptors() {
         let cases = [(0, 1), (2, 1), (256, 128), (1024, 512), (20_000, 19_488), (1 << 20, 65_536)];
         for (files, want) in cases {
-            assert_eq!(within_files(files), want, "{files}");
+            assert_eq!(limit_for_open_files(files), want, "{files}");
         }
     }
 
     #[tokio::test]
-    async fn one_source_leaves_places_for_others_and_gets_its_own_back() {
+    async fn enforces_per_source_limit() {
         let admission = Admission::new(10, 2);
         let flood = remote("10.0.0.1");
         let first = admission.admit(flood).await;
@@ -173,14 +176,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_stops_waiting_for_a_place_gives_its_share_back() {
+    async fn canceled_wait_releases_reservation() {
         let admission = Admission::new(1, 5);
-        let only = admission.admit(remote("10.0.0.1")).await;
+        let permit = admission.admit(remote("10.0.0.1")).await;
         {
             let waiting = admission.admit(remote("10.0.0.2"));
             assert!(futures::FutureExt::now_or_never(waiting).is_none());
         }
-        drop(only);
+        drop(permit);
         assert!(admission.sources.lock().open.is_empty());
     }
 }

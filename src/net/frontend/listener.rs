@@ -9,39 +9,42 @@ use std::{
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{
-    Error,
-    file::{self, SocketFile, listen_at_file},
-    socket,
+    Error, socket,
+    unix::{self, UnixSocketGuard, listen_unix},
 };
 
 /// Connections the kernel keeps for us to accept.
 const BACKLOG: i32 = 1024;
 
 /// Listeners of one address.
-pub(super) struct Bound {
+pub(super) struct BoundListeners {
     /// The address; none of a socket file, which has no port to be chosen.
     pub address: Option<SocketAddr>,
     /// The socket file.
-    pub file: Option<SocketFile>,
-    pub listeners: Vec<socket::Bound>,
+    pub file: Option<UnixSocketGuard>,
+    pub listeners: Vec<socket::StdListener>,
 }
 
 /// Opens `count` listeners that share `address`, with other processes too if `shared`.
-pub(super) fn bind(address: &socket::Address, count: usize, shared: bool) -> Result<Bound, Error> {
+pub(super) fn bind(
+    address: &socket::Address,
+    count: usize,
+    shared: bool,
+) -> Result<BoundListeners, Error> {
     let bound = match address {
         socket::Address::Tcp(address) => bind_tcp(*address, count, shared),
-        socket::Address::File(path) => bind_file(path, count),
+        socket::Address::Unix(path) => bind_unix(path, count),
     };
     bound.map_err(|source| {
         let hint = match address {
             socket::Address::Tcp(_) => hint(&source),
-            socket::Address::File(_) => file::hint(&source),
+            socket::Address::Unix(_) => unix::hint(&source),
         };
         Error::Listen { address: address.clone(), hint, source }
     })
 }
 
-fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<Bound> {
+fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<BoundListeners> {
     if count > 1 && address.port() != 0 && !shared {
         // Shared ports are shared with other processes of this user too: two members on one
         // port would each get half of the clients. A socket that does not share finds out.
@@ -50,20 +53,20 @@ fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<Bound
     let shared = shared || count > 1;
     let first = listen(address, shared)?;
     let address = first.local_addr()?;
-    let mut listeners = vec![socket::Bound::Tcp(first)];
+    let mut listeners = vec![socket::StdListener::Tcp(first)];
     for _ in 1..count {
-        listeners.push(socket::Bound::Tcp(listen(address, shared)?));
+        listeners.push(socket::StdListener::Tcp(listen(address, shared)?));
     }
-    Ok(Bound { address: Some(address), file: None, listeners })
+    Ok(BoundListeners { address: Some(address), file: None, listeners })
 }
 
-fn bind_file(path: &Path, count: usize) -> io::Result<Bound> {
-    let (first, file) = listen_at_file(path)?;
-    let mut listeners = vec![socket::Bound::File(first)];
+fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
+    let (first, file) = listen_unix(path)?;
+    let mut listeners = vec![socket::StdListener::Unix(first)];
     for _ in 1..count {
         listeners.push(listeners[0].try_clone()?);
     }
-    Ok(Bound { address: None, file: Some(file), listeners })
+    Ok(BoundListeners { address: None, file: Some(file), listeners })
 }
 
 /// Opens one listener that does not block; `shared` sets `SO_REUSEPORT`.

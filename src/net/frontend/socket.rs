@@ -11,23 +11,23 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// Something of TCP, or its counterpart of a socket file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Via<T, F> {
+pub enum TcpOrUnix<T, F> {
     /// Over TCP.
     Tcp(T),
     /// At a file.
-    File(F),
+    Unix(F),
 }
 
 /// Where a front end listens: an address with its port, or the path of a socket file.
-pub type Address = Via<SocketAddr, PathBuf>;
+pub type Address = TcpOrUnix<SocketAddr, PathBuf>;
 /// A listener that is bound and not watched yet.
-pub(super) type Bound = Via<StdTcpListener, StdUnixListener>;
+pub(super) type StdListener = TcpOrUnix<StdTcpListener, StdUnixListener>;
 /// A listener of the runtime that accepts at it.
-pub(super) type Incoming = Via<TcpListener, UnixListener>;
+pub(super) type AsyncListener = TcpOrUnix<TcpListener, UnixListener>;
 /// A connection of the runtime that serves it.
-pub(super) type Stream = Via<TcpStream, UnixStream>;
+pub(super) type Stream = TcpOrUnix<TcpStream, UnixStream>;
 /// A connection on its way to another thread's runtime.
-pub(super) type Moving = Via<StdTcpStream, StdUnixStream>;
+pub(super) type StdStream = TcpOrUnix<StdTcpStream, StdUnixStream>;
 
 impl From<SocketAddr> for Address {
     fn from(address: SocketAddr) -> Self {
@@ -39,57 +39,57 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
-            Self::File(path) => path.display().fmt(f),
+            Self::Unix(path) => path.display().fmt(f),
         }
     }
 }
 
-impl Bound {
+impl StdListener {
     pub(super) fn try_clone(&self) -> io::Result<Self> {
         Ok(match self {
             Self::Tcp(listener) => Self::Tcp(listener.try_clone()?),
-            Self::File(listener) => Self::File(listener.try_clone()?),
+            Self::Unix(listener) => Self::Unix(listener.try_clone()?),
         })
     }
 
     /// Has this thread's runtime watch it.
-    pub(super) fn watch(self) -> io::Result<Incoming> {
+    pub(super) fn into_async(self) -> io::Result<AsyncListener> {
         Ok(match self {
-            Self::Tcp(listener) => Via::Tcp(TcpListener::from_std(listener)?),
-            Self::File(listener) => Via::File(UnixListener::from_std(listener)?),
+            Self::Tcp(listener) => TcpOrUnix::Tcp(TcpListener::from_std(listener)?),
+            Self::Unix(listener) => TcpOrUnix::Unix(UnixListener::from_std(listener)?),
         })
     }
 }
 
-impl Incoming {
+impl AsyncListener {
     /// The next connection, and its address over TCP.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Option<SocketAddr>)> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                Ok((Via::Tcp(stream), Some(remote)))
+                Ok((TcpOrUnix::Tcp(stream), Some(remote)))
             }
-            Self::File(listener) => Ok((Via::File(listener.accept().await?.0), None)),
+            Self::Unix(listener) => Ok((TcpOrUnix::Unix(listener.accept().await?.0), None)),
         }
     }
 }
 
 impl Stream {
     /// Takes it from this thread's runtime.
-    pub(super) fn release(self) -> io::Result<Moving> {
+    pub(super) fn into_std(self) -> io::Result<StdStream> {
         Ok(match self {
-            Self::Tcp(stream) => Via::Tcp(stream.into_std()?),
-            Self::File(stream) => Via::File(stream.into_std()?),
+            Self::Tcp(stream) => TcpOrUnix::Tcp(stream.into_std()?),
+            Self::Unix(stream) => TcpOrUnix::Unix(stream.into_std()?),
         })
     }
 }
 
-impl Moving {
+impl StdStream {
     /// Has this thread's runtime take it over.
-    pub(super) fn arrive(self) -> io::Result<Stream> {
+    pub(super) fn into_async(self) -> io::Result<Stream> {
         Ok(match self {
-            Self::Tcp(stream) => Via::Tcp(TcpStream::from_std(stream)?),
-            Self::File(stream) => Via::File(UnixStream::from_std(stream)?),
+            Self::Tcp(stream) => TcpOrUnix::Tcp(TcpStream::from_std(stream)?),
+            Self::Unix(stream) => TcpOrUnix::Unix(UnixStream::from_std(stream)?),
         })
     }
 }

@@ -9,9 +9,9 @@ use futures::future::LocalBoxFuture;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, Response, StatusCode};
 
-use super::{Handlers, Serves};
+use super::{Handlers, Protocols};
 use crate::net::transport::{
-    connection::{Drain, Environment, HeldAccount, Http1Limits},
+    connection::{BufferAccount, Drain, Environment, Http1Limits},
     h2::Limits,
     service::{CallContext, HttpBody, HttpHandler, NoServices, Services},
 };
@@ -27,7 +27,7 @@ impl Environments {
     pub(super) fn new(handlers: Handlers, limits: Limits, http1: &Http1Limits) -> Self {
         let limits = Rc::new(limits);
         let drain = Rc::new(Drain::default());
-        let held = Rc::new(HeldAccount::default());
+        let buffered = Rc::new(BufferAccount::default());
         let environment = |services: Rc<dyn Services>, http: Rc<dyn HttpHandler>| {
             Rc::new(Environment {
                 services,
@@ -35,38 +35,38 @@ impl Environments {
                 limits: Rc::clone(&limits),
                 http1: http1.clone(),
                 drain: Rc::clone(&drain),
-                held: Rc::clone(&held),
+                buffered: Rc::clone(&buffered),
             })
         };
         let Handlers { services, http, .. } = handlers;
         Self {
             both: environment(Rc::clone(&services), Rc::clone(&http)),
-            grpc: environment(services, Rc::new(Elsewhere)),
-            http: environment(Rc::new(NoServices(GRPC_ELSEWHERE)), http),
+            grpc: environment(services, Rc::new(RejectHttp)),
+            http: environment(Rc::new(NoServices(HTTP_ONLY_MESSAGE)), http),
         }
     }
 
-    pub(super) fn of(&self, serves: Serves) -> &Rc<Environment> {
-        match serves {
-            Serves::Both => &self.both,
-            Serves::Grpc => &self.grpc,
-            Serves::Http => &self.http,
+    pub(super) fn get(&self, protocols: Protocols) -> &Rc<Environment> {
+        match protocols {
+            Protocols::Both => &self.both,
+            Protocols::Grpc => &self.grpc,
+            Protocols::Http => &self.http,
         }
     }
 
     /// Tells the connections of all of them to end.
     pub(super) fn begin_drain(&self) {
-        self.both.drain.begin();
+        self.both.drain.start();
     }
 }
 
 /// Refusal of gRPC where HTTP alone is served.
-const GRPC_ELSEWHERE: &str = "this port serves HTTP alone; gRPC is at --listen-client-urls";
+const HTTP_ONLY_MESSAGE: &str = "this port serves HTTP alone; gRPC is at --listen-client-urls";
 
 /// Answers HTTP on a listener of gRPC alone.
-struct Elsewhere;
+struct RejectHttp;
 
-impl HttpHandler for Elsewhere {
+impl HttpHandler for RejectHttp {
     fn handle(
         &self,
         _request: Request<HttpBody>,
@@ -74,8 +74,8 @@ impl HttpHandler for Elsewhere {
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
         let text = "this port serves gRPC alone; HTTP is at --listen-client-http-urls\n";
         let body = Full::new(Bytes::from_static(text.as_bytes())).map_err(|never| match never {});
-        let mut answer = Response::new(body.boxed_unsync());
-        *answer.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        Box::pin(std::future::ready(answer))
+        let mut response = Response::new(body.boxed_unsync());
+        *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        Box::pin(std::future::ready(response))
     }
 }

@@ -45,8 +45,8 @@ fn factory() -> HandlersFactory {
     })
 }
 
-fn loopback_listen() -> Listen {
-    Listen::from(SocketAddr::from(([127, 0, 0, 1], 0)))
+fn loopback_listen() -> ListenerConfig {
+    ListenerConfig::from(SocketAddr::from(([127, 0, 0, 1], 0)))
 }
 
 fn loopback() -> Frontend {
@@ -67,18 +67,18 @@ impl Client {
         Self(socket)
     }
 
-    fn ask(&mut self, path: &str) -> String {
+    fn get(&mut self, path: &str) -> String {
         write!(self.0, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
-        self.answer()
+        self.read_body()
     }
 
-    fn answer(&mut self) -> String {
+    fn read_body(&mut self) -> String {
         let mut text = String::new();
-        let mut piece = [0; 1024];
+        let mut chunk = [0; 1024];
         loop {
-            let length = self.0.read(&mut piece).unwrap();
+            let length = self.0.read(&mut chunk).unwrap();
             assert!(length > 0, "closed after {text:?}");
-            text.push_str(std::str::from_utf8(&piece[..length]).unwrap());
+            text.push_str(std::str::from_utf8(&chunk[..length]).unwrap());
             if let Some((_, body)) = text.split_once("\r\n\r\n")
                 && !body.is_empty()
             {
@@ -89,7 +89,7 @@ impl Client {
 }
 
 #[test]
-fn every_address_is_served_and_ports_are_reported() {
+fn serves_all_addresses() {
     let mut frontend = loopback();
     frontend.listen.push(loopback_listen());
     let handle = frontend.bind().unwrap().run(factory()).unwrap();
@@ -97,29 +97,32 @@ fn every_address_is_served_and_ports_are_reported() {
     assert!(addresses.len() == 2 && addresses[0].port() != addresses[1].port());
     for address in addresses {
         for _ in 0..20 {
-            assert!(Client::connect(address).ask("/").starts_with("tripod-front-"));
+            assert!(Client::connect(address).get("/").starts_with("tripod-front-"));
         }
     }
     handle.join().unwrap();
 }
 
 #[test]
-fn a_port_in_use_is_refused_with_advice() {
+fn port_in_use_fails_with_hint() {
     let other = loopback().bind().unwrap();
-    let taken = other.addresses()[0];
+    let bound_address = other.addresses()[0];
     for distribution in
         [Distribution::Shared, Distribution::Acceptor { home: None, home_connections_max: 0 }]
     {
-        let frontend = Frontend { listen: vec![taken.into()], distribution, ..loopback() };
-        let Err(error) = frontend.bind() else { panic!("bound {taken} twice") };
+        let frontend = Frontend { listen: vec![bound_address.into()], distribution, ..loopback() };
+        let Err(error) = frontend.bind() else { panic!("bound {bound_address} twice") };
         let text = error.to_string();
-        assert!(text.contains(&taken.to_string()) && text.contains("another process"), "{text}");
+        assert!(
+            text.contains(&bound_address.to_string()) && text.contains("another process"),
+            "{text}"
+        );
     }
     assert!(matches!(Frontend::default().bind(), Err(Error::NoAddress)));
 }
 
 #[test]
-fn the_acceptor_spreads_connections_and_fills_the_home_thread_first() {
+fn acceptor_fills_home_thread_then_balances() {
     // A thread that runs what it is given, as the consensus thread does.
     let (sender, mut tasks) = mpsc::channel::<LocalTask>(1);
     let home = thread::Builder::new().name("home".to_owned()).spawn(move || {
@@ -139,7 +142,7 @@ fn the_acceptor_spreads_connections_and_fills_the_home_thread_first() {
     let handle = Frontend { distribution, ..loopback() }.bind().unwrap().run(factory()).unwrap();
     let address = handle.addresses()[0];
     let mut clients: Vec<_> = (0..8).map(|_| Client::connect(address)).collect();
-    let mut names: Vec<_> = clients.iter_mut().map(|client| client.ask("/")).collect();
+    let mut names: Vec<_> = clients.iter_mut().map(|client| client.get("/")).collect();
     names[2..].sort();
     let workers = ["tripod-front-0", "tripod-front-1"];
     let want = [["home"; 2].as_slice(), &[workers[0]; 3], &[workers[1]; 3]].concat();
@@ -147,7 +150,7 @@ fn the_acceptor_spreads_connections_and_fills_the_home_thread_first() {
     // A place on the home thread is used again.
     drop(clients.swap_remove(0));
     let deadline = Instant::now() + Duration::from_secs(10);
-    while Client::connect(address).ask("/") != "home" {
+    while Client::connect(address).get("/") != "home" {
         assert!(Instant::now() < deadline, "the home thread gets no connection any more");
     }
     handle.join().unwrap();
@@ -155,7 +158,7 @@ fn the_acceptor_spreads_connections_and_fills_the_home_thread_first() {
 }
 
 #[test]
-fn connections_above_the_limit_wait_for_a_place() {
+fn connections_over_limit_wait() {
     let frontend =
         Frontend { connections_max: Some(4), connections_per_source_max: Some(8), ..loopback() };
     let handle = frontend.bind().unwrap().run(factory()).unwrap();
@@ -165,13 +168,13 @@ fn connections_above_the_limit_wait_for_a_place() {
         write!(client.0, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
     }
     // Silent connections count too, and each place that becomes free is given on.
-    let short = Some(Duration::from_millis(50));
+    let short_timeout = Some(Duration::from_millis(50));
     let mut served = 0;
     let mut waiting = clients;
     for round in 0..20 {
         let mut rest = Vec::new();
         for mut client in waiting {
-            client.0.set_read_timeout(short).unwrap();
+            client.0.set_read_timeout(short_timeout).unwrap();
             match client.0.read(&mut [0; 1024]) {
                 Ok(length) if length > 0 => served += 1,
                 _ => rest.push(client),
@@ -188,29 +191,29 @@ fn connections_above_the_limit_wait_for_a_place() {
 }
 
 #[test]
-fn connections_of_one_source_above_its_share_are_closed() {
+fn closes_connections_over_per_source_limit() {
     let frontend = Frontend { connections_max: Some(4), ..loopback() };
     let handle = frontend.bind().unwrap().run(factory()).unwrap();
     let address = handle.addresses()[0];
-    let mut kept: Vec<_> = (0..3).map(|_| Client::connect(address)).collect();
-    for client in &mut kept {
-        client.ask("/");
+    let mut admitted: Vec<_> = (0..3).map(|_| Client::connect(address)).collect();
+    for client in &mut admitted {
+        client.get("/");
     }
     for _ in 0..5 {
-        let mut refused = Client::connect(address);
+        let mut rejected = Client::connect(address);
         // The end of the stream, or a reset of it.
-        assert_eq!(refused.0.read(&mut [0; 16]).unwrap_or(0), 0);
+        assert_eq!(rejected.0.read(&mut [0; 16]).unwrap_or(0), 0);
     }
-    for client in &mut kept {
-        client.ask("/");
+    for client in &mut admitted {
+        client.get("/");
     }
-    drop(kept.pop());
+    drop(admitted.pop());
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        let mut again = Client::connect(address);
+        let mut client = Client::connect(address);
         // A refused one may be closed before or after these bytes.
-        let sent = write!(again.0, "GET / HTTP/1.1\r\nhost: a\r\n\r\n");
-        if sent.is_ok() && again.0.read(&mut [0; 1024]).is_ok_and(|length| length > 0) {
+        let sent = write!(client.0, "GET / HTTP/1.1\r\nhost: a\r\n\r\n");
+        if sent.is_ok() && client.0.read(&mut [0; 1024]).is_ok_and(|length| length > 0) {
             break;
         }
         assert!(Instant::now() < deadline, "the place that became free is not given on");
@@ -219,17 +222,17 @@ fn connections_of_one_source_above_its_share_are_closed() {
 }
 
 #[test]
-fn a_shutdown_finishes_requests_and_closes_the_port() {
+fn shutdown_drains_requests_and_closes_port() {
     let handle = loopback().bind().unwrap().run(factory()).unwrap();
     let address = handle.addresses()[0];
     let mut idle = Client::connect(address);
-    idle.ask("/");
+    idle.get("/");
     let mut silent = Client::connect(address);
     let mut busy = Client::connect(address);
     write!(busy.0, "GET /slow HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
     thread::sleep(Duration::from_millis(50));
     handle.begin_shutdown();
-    assert!(busy.answer().starts_with("tripod-front-"));
+    assert!(busy.read_body().starts_with("tripod-front-"));
     for client in [&mut idle, &mut silent, &mut busy] {
         assert_eq!(client.0.read(&mut [0; 16]).unwrap_or(0), 0);
     }
@@ -251,7 +254,7 @@ fn factories_run_once_per_thread() {
     });
     let handle = loopback().bind().unwrap().run(factory).unwrap();
     for _ in 0..20 {
-        Client::connect(handle.addresses()[0]).ask("/");
+        Client::connect(handle.addresses()[0]).get("/");
     }
     handle.join().unwrap();
     assert_eq!(built.load(Ordering::Relaxed), 2);

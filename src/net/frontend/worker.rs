@@ -22,73 +22,73 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 
 use super::{
-    Entrance, HandlersFactory, ListenerTls,
-    admission::{Admission, Place},
-    socket::{Bound, Incoming, Moving, Stream, Via},
+    HandlersFactory, ListenerOptions, ListenerTls,
+    admission::{Admission, ConnectionPermit},
+    socket::{AsyncListener, StdListener, StdStream, Stream, TcpOrUnix},
     split::Environments,
 };
 use crate::net::{
-    tls::{Facts, Handshake},
+    tls::{CertInfo, Handshake},
     transport::{
         connection,
         connection::{ConnectionInfo, Drain, Environment, Http1Limits},
         h2::Limits,
-        service::{CertificateOwner, Duplex},
+        service::{CertificateIdentity, Duplex},
     },
 };
 
 /// Pause after a failed accept: the system is short of descriptors or memory.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Silence after which the kernel asks whether the peer's machine is still there.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 /// What all connections at socket files count as the source of.
-const THIS_MACHINE: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
+const UNIX_SOCKET_SOURCE: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
 /// Time beyond the drain timeout before remaining connections are cut.
 pub(super) const DRAIN_GRACE: Duration = Duration::from_secs(2);
 
 /// Where a worker's connections come from.
 pub(super) enum Source {
     Listeners(Vec<Listener>),
-    Handed(mpsc::Receiver<Handed>),
+    Handoff(mpsc::Receiver<Handoff>),
 }
 
 /// A socket and what its connections are for.
 pub(super) struct Listener {
-    pub socket: Bound,
-    pub entrance: Entrance,
+    pub socket: StdListener,
+    pub options: ListenerOptions,
 }
 
 /// A connection on its way to a thread. Counts as open from the start.
-pub(super) struct Handed {
-    socket: Moving,
+pub(super) struct Handoff {
+    socket: StdStream,
     remote: Option<SocketAddr>,
-    entrance: Entrance,
-    counted: Counted,
+    options: ListenerOptions,
+    guard: ConnectionGuard,
 }
 
 /// A connection's share of the limits; gives it back when dropped.
-struct Counted {
-    _place: Place,
-    live: Arc<AtomicUsize>,
+struct ConnectionGuard {
+    _permit: ConnectionPermit,
+    active: Arc<AtomicUsize>,
 }
 
-impl Counted {
-    fn new(place: Place, live: &Arc<AtomicUsize>) -> Self {
-        live.fetch_add(1, Ordering::Relaxed);
-        Self { _place: place, live: Arc::clone(live) }
+impl ConnectionGuard {
+    fn new(permit: ConnectionPermit, active: &Arc<AtomicUsize>) -> Self {
+        active.fetch_add(1, Ordering::Relaxed);
+        Self { _permit: permit, active: Arc::clone(active) }
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.live.fetch_sub(1, Ordering::Relaxed);
+        self.active.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A thread the acceptor may choose.
 pub(super) struct Target {
-    pub sender: mpsc::Sender<Handed>,
-    pub live: Arc<AtomicUsize>,
+    pub sender: mpsc::Sender<Handoff>,
+    pub active: Arc<AtomicUsize>,
 }
 
 /// Hands connections to threads.
@@ -105,45 +105,45 @@ impl Acceptor {
     /// Accepts until the shutdown.
     pub(super) async fn run(self) {
         let shared = Rc::new(self);
-        for Listener { socket, entrance } in &shared.listeners {
-            let Ok(listener) = socket.try_clone().and_then(Bound::watch) else {
+        for Listener { socket, options } in &shared.listeners {
+            let Ok(listener) = socket.try_clone().and_then(StdListener::into_async) else {
                 tracing::error!("cannot watch a listening socket; it accepts nothing");
                 continue;
             };
-            let entrance = entrance.clone();
+            let options = options.clone();
             let acceptor = Rc::clone(&shared);
             tokio::task::spawn_local(async move {
                 let mut shutdown = acceptor.shutdown.clone();
                 tokio::select! {
-                    _ = shutdown.wait_for(|down| *down) => {}
-                    () = acceptor.accept(&listener, &entrance) => {}
+                    _ = shutdown.wait_for(|stopping| *stopping) => {}
+                    () = acceptor.accept(&listener, &options) => {}
                 }
             });
         }
     }
 
-    async fn accept(&self, listener: &Incoming, entrance: &Entrance) {
+    async fn accept(&self, listener: &AsyncListener, options: &ListenerOptions) {
         loop {
-            let (socket, remote, place) = accept(listener, &self.admission).await;
-            let target = self.choose(entrance);
-            let Ok(socket) = socket.release() else { continue };
-            let counted = Counted::new(place, &target.live);
-            let entrance = entrance.clone();
+            let (socket, remote, permit) = accept(listener, &self.admission).await;
+            let target = self.choose(options);
+            let Ok(socket) = socket.into_std() else { continue };
+            let guard = ConnectionGuard::new(permit, &target.active);
+            let options = options.clone();
             // Refused only by a thread that is gone; the connection closes then.
-            let _ = target.sender.send(Handed { socket, remote, entrance, counted }).await;
+            let _ = target.sender.send(Handoff { socket, remote, options, guard }).await;
         }
     }
 
     /// The home thread while it has room, then the thread with the fewest connections. The
     /// arithmetic of handshakes would delay the home thread's own work.
-    fn choose(&self, entrance: &Entrance) -> &Target {
-        let live = |target: &&Target| target.live.load(Ordering::Relaxed);
+    fn choose(&self, options: &ListenerOptions) -> &Target {
+        let active = |target: &&Target| target.active.load(Ordering::Relaxed);
         let home = self
             .home
             .as_ref()
-            .filter(|home| entrance.tls.is_none() && live(home) < self.home_connections_max);
-        home.or_else(|| self.targets.iter().min_by_key(live))
-            .expect("a front end has at least one worker")
+            .filter(|home| options.tls.is_none() && active(home) < self.home_connections_max);
+        home.or_else(|| self.targets.iter().min_by_key(active))
+            .expect("the frontend has at least one worker")
     }
 }
 
@@ -153,27 +153,27 @@ impl Acceptor {
 /// The wait comes second, so that a listener without clients holds no place; one accepted
 /// connection per listener may wait.
 async fn accept(
-    listener: &Incoming,
+    listener: &AsyncListener,
     admission: &Arc<Admission>,
-) -> (Stream, Option<SocketAddr>, Place) {
+) -> (Stream, Option<SocketAddr>, ConnectionPermit) {
     loop {
         match listener.accept().await {
             Ok((socket, remote)) => {
-                if let Some(place) = admission.admit(remote.unwrap_or(THIS_MACHINE)).await {
-                    return (socket, remote, place);
+                if let Some(permit) = admission.admit(remote.unwrap_or(UNIX_SOCKET_SOURCE)).await {
+                    return (socket, remote, permit);
                 }
             }
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client connection; trying again");
-                sleep(ACCEPT_RETRY).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// Whether an accept failed because of the client, who left in the meantime.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
@@ -181,7 +181,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 /// One serving thread.
 pub(super) struct Worker {
     pub source: Source,
-    pub live: Arc<AtomicUsize>,
+    pub active: Arc<AtomicUsize>,
     pub limits: Limits,
     pub http1: Http1Limits,
     pub admission: Arc<Admission>,
@@ -194,7 +194,7 @@ struct Tasks {
     environments: Environments,
     open: Cell<usize>,
     /// The same over all threads.
-    open_everywhere: Arc<AtomicUsize>,
+    open_total: Arc<AtomicUsize>,
     /// Told when the last one ends.
     empty: Notify,
 }
@@ -203,62 +203,62 @@ impl Worker {
     /// Serves until the shutdown, then waits for the connections to end.
     pub(super) async fn run(mut self) {
         let handlers = (self.factory)();
-        let open_everywhere = handlers.connections.clone();
+        let open_total = handlers.connections.clone();
         let drain_timeout = self.limits.drain_timeout;
         let tasks = Rc::new(Tasks {
             environments: Environments::new(handlers, self.limits, &self.http1),
             open: Cell::new(0),
-            open_everywhere,
+            open_total,
             empty: Notify::new(),
         });
-        let down = async {
+        let stopping = async {
             // An error says that the handle is gone, which is a shutdown too.
-            let _ = self.shutdown.wait_for(|down| *down).await;
+            let _ = self.shutdown.wait_for(|stopping| *stopping).await;
         };
         match self.source {
-            Source::Handed(receiver) => tokio::select! {
-                () = down => {}
-                () = take_handed(receiver, &tasks) => {}
+            Source::Handoff(receiver) => tokio::select! {
+                () = stopping => {}
+                () = receive_handoffs(receiver, &tasks) => {}
             },
             Source::Listeners(listeners) => {
                 let accepting = listeners
                     .into_iter()
-                    .map(|listener| accept_own(listener, &self.admission, &self.live, &tasks));
+                    .map(|listener| accept_loop(listener, &self.admission, &self.active, &tasks));
                 tokio::select! {
-                    () = down => {}
+                    () = stopping => {}
                     _ = futures::future::join_all(accepting) => {}
                 }
             }
         }
         tasks.environments.begin_drain();
-        let ended = async {
+        let drained = async {
             while tasks.open.get() > 0 {
                 tasks.empty.notified().await;
             }
         };
-        if timeout(drain_timeout + DRAIN_GRACE, ended).await.is_err() {
+        if timeout(drain_timeout + DRAIN_GRACE, drained).await.is_err() {
             tracing::warn!(open = tasks.open.get(), "cutting client connections that do not end");
         }
     }
 }
 
-async fn take_handed(mut receiver: mpsc::Receiver<Handed>, tasks: &Rc<Tasks>) {
-    while let Some(Handed { socket, remote, entrance, counted }) = receiver.recv().await {
-        match socket.arrive() {
-            Ok(socket) => tasks.serve(socket, remote, &entrance, counted),
+async fn receive_handoffs(mut receiver: mpsc::Receiver<Handoff>, tasks: &Rc<Tasks>) {
+    while let Some(Handoff { socket, remote, options, guard }) = receiver.recv().await {
+        match socket.into_async() {
+            Ok(socket) => tasks.serve(socket, remote, &options, guard),
             Err(error) => tracing::warn!(%error, "cannot take over a client connection"),
         }
     }
 }
 
-async fn accept_own(
+async fn accept_loop(
     listener: Listener,
     admission: &Arc<Admission>,
-    live: &Arc<AtomicUsize>,
+    active: &Arc<AtomicUsize>,
     tasks: &Rc<Tasks>,
 ) {
-    let Listener { socket, entrance } = listener;
-    let listener = match socket.watch() {
+    let Listener { socket, options } = listener;
+    let listener = match socket.into_async() {
         Ok(listener) => listener,
         Err(error) => {
             tracing::error!(%error, "cannot watch a listening socket; it accepts nothing");
@@ -266,19 +266,19 @@ async fn accept_own(
         }
     };
     loop {
-        let (socket, remote, place) = accept(&listener, admission).await;
-        tasks.serve(socket, remote, &entrance, Counted::new(place, live));
+        let (socket, remote, permit) = accept(&listener, admission).await;
+        tasks.serve(socket, remote, &options, ConnectionGuard::new(permit, active));
     }
 }
 
 /// Counts a task while it lives, whether it returns or panics.
-struct Open(Rc<Tasks>);
+struct TaskGuard(Rc<Tasks>);
 
-impl Drop for Open {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         let open = self.0.open.get() - 1;
         self.0.open.set(open);
-        self.0.open_everywhere.fetch_sub(1, Ordering::Relaxed);
+        self.0.open_total.fetch_sub(1, Ordering::Relaxed);
         if open == 0 {
             self.0.empty.notify_one();
         }
@@ -291,45 +291,45 @@ impl Tasks {
         self: &Rc<Self>,
         socket: Stream,
         remote: Option<SocketAddr>,
-        entrance: &Entrance,
-        counted: Counted,
+        options: &ListenerOptions,
+        guard: ConnectionGuard,
     ) {
-        let environment = Rc::clone(self.environments.of(entrance.serves));
+        let environment = Rc::clone(self.environments.get(options.protocols));
         let info = ConnectionInfo { remote, ..ConnectionInfo::default() };
         let socket: Box<dyn Duplex> = match socket {
-            Via::File(socket) => Box::new(socket),
-            Via::Tcp(socket) => {
+            TcpOrUnix::Unix(socket) => Box::new(socket),
+            TcpOrUnix::Tcp(socket) => {
                 // Neither is worth losing the connection for.
                 let _ = socket.set_nodelay(true);
                 let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
                 let _ = SockRef::from(&socket).set_tcp_keepalive(&keepalive);
-                if let Some(tls) = entrance.tls.clone() {
-                    return self.spawn(counted, unwrapped(tls, socket, info, environment));
+                if let Some(tls) = options.tls.clone() {
+                    return self.spawn(guard, serve_tls(tls, socket, info, environment));
                 }
                 Box::new(socket)
             }
         };
-        self.spawn(counted, connection::serve(socket, info, environment));
+        self.spawn(guard, connection::serve(socket, info, environment));
     }
 
     /// Counts a connection until the work on it ends.
-    fn spawn(self: &Rc<Self>, counted: Counted, work: impl Future<Output = ()> + 'static) {
+    fn spawn(self: &Rc<Self>, guard: ConnectionGuard, work: impl Future<Output = ()> + 'static) {
         self.open.set(self.open.get() + 1);
-        self.open_everywhere.fetch_add(1, Ordering::Relaxed);
-        let open = Open(Rc::clone(self));
-        tokio::task::spawn_local(work.map(move |()| drop((open, counted))));
+        self.open_total.fetch_add(1, Ordering::Relaxed);
+        let open = TaskGuard(Rc::clone(self));
+        tokio::task::spawn_local(work.map(move |()| drop((open, guard))));
     }
 }
 
 /// Serves a connection that is encrypted, or may be.
-async fn unwrapped(
+async fn serve_tls(
     tls: ListenerTls,
     socket: TcpStream,
     info: ConnectionInfo,
     environment: Rc<Environment>,
 ) {
     let (stream, info): (Box<dyn Duplex>, _) = if tls.is_optional
-        && speaks_cleartext(&socket, &environment).await
+        && is_cleartext(&socket, &environment).await
     {
         (Box::new(socket), info)
     } else if let Some((stream, info)) = handshake(&tls, socket, info, &environment.drain).await {
@@ -345,10 +345,10 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// Whether a client begins as none does that speaks TLS. One that says nothing gets the handshake's
 /// patience.
-async fn speaks_cleartext(socket: &TcpStream, environment: &Environment) -> bool {
+async fn is_cleartext(socket: &TcpStream, environment: &Environment) -> bool {
     let mut first = [0];
-    let peek = timeout(environment.http1.silence_max, socket.peek(&mut first));
-    let peeked = environment.drain.unless_begun(peek).await;
+    let peek = timeout(environment.http1.first_byte_timeout, socket.peek(&mut first));
+    let peeked = environment.drain.run_until_draining(peek).await;
     matches!(peeked, Some(Ok(Ok(1..)))) && first != [TLS_HANDSHAKE]
 }
 
@@ -360,12 +360,12 @@ async fn handshake(
     info: ConnectionInfo,
     drain: &Rc<Drain>,
 ) -> Option<(TlsStream<TcpStream>, ConnectionInfo)> {
-    match drain.unless_begun(tls.acceptor.accept(socket)).await? {
+    match drain.run_until_draining(tls.acceptor.accept(socket)).await? {
         Ok(Handshake { stream, client }) => {
             let has_certificate = client.is_some();
-            let certificate = client.filter(|_| tls.common_name_is_user).map(|facts| {
-                let Facts { common_name, organizations, .. } = facts;
-                Rc::new(CertificateOwner { common_name, organizations })
+            let certificate = client.filter(|_| tls.common_name_is_user).map(|cert_info| {
+                let CertInfo { common_name, organizations, .. } = cert_info;
+                Rc::new(CertificateIdentity { common_name, organizations })
             });
             let info = ConnectionInfo { certificate, has_certificate, is_tls: true, ..info };
             Some((stream, info))

@@ -4,9 +4,9 @@
 use std::{io, os::unix::net::UnixListener as StdListener};
 
 use tokio::net::{UnixListener, UnixStream};
-use tripod_raft::{Node, PeerIdentity, PeerStream};
+use tripod_raft::{PeerIdentity, PeerStream, RaftNode};
 
-use super::{ACCEPT_PAUSE, SocketFile};
+use super::{ACCEPT_BACKOFF, UnixSocketGuard};
 
 /// The socket file of a peer URL; none for one of another scheme.
 pub(super) fn path(url: &str) -> Option<&str> {
@@ -19,7 +19,12 @@ pub(super) async fn connect(path: &str) -> io::Result<Box<dyn PeerStream>> {
 }
 
 /// Serves peers for as long as the member runs; on the consensus thread.
-pub(super) async fn accept(node: Node, listener: StdListener, path: String, _file: SocketFile) {
+pub(super) async fn accept(
+    node: RaftNode,
+    listener: StdListener,
+    path: String,
+    _file: UnixSocketGuard,
+) {
     let listener = match UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, path, "cannot serve peers"),
@@ -29,13 +34,13 @@ pub(super) async fn accept(node: Node, listener: StdListener, path: String, _fil
             Ok((stream, _)) => {
                 let (node, address) = (node.clone(), path.clone());
                 tokio::task::spawn_local(async move {
-                    let identity = PeerIdentity { address, proof: None };
+                    let identity = PeerIdentity { address, certificate: None };
                     node.serve_peer(Box::new(stream), identity).await;
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, path, "cannot accept a peer connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -46,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn socket_files_are_named_by_the_whole_rest_of_the_url() {
+    fn parses_socket_path_from_url() {
         let cases = [
             ("unix:///run/a.sock", Some("/run/a.sock")),
             ("unix://localhost:2380", Some("localhost:2380")),

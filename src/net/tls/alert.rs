@@ -13,19 +13,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A dialed stream whose reads tell refusals in Go's words, too: with TLS 1.3 the other side judges our
 /// certificate when the handshake is over for us.
 #[derive(Debug)]
-pub struct Dialed<IO>(pub IO);
+pub struct ClientStream<IO>(pub IO);
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Dialed<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for ClientStream<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer).map_err(told)
+        Pin::new(&mut self.0).poll_read(context, buffer).map_err(translate)
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Dialed<IO> {
+impl<IO: AsyncWrite + Unpin> AsyncWrite for ClientStream<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -37,9 +37,9 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Dialed<IO> {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.0).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -56,7 +56,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Dialed<IO> {
 }
 
 /// The error of a connection, told in Go's words where it is an alert of the other side.
-pub(super) fn told(error: io::Error) -> io::Error {
+pub(super) fn translate(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(rustls::Error::AlertReceived(alert)) = tls else { return error };
     io::Error::new(error.kind(), format!("remote error: tls: {}", text(*alert)))
@@ -89,21 +89,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alerts_are_told_as_by_go_and_other_errors_as_they_are() {
-        let of = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    fn translates_only_alerts() {
+        let io_error = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         for (error, want) in [
             (
-                of(rustls::Error::AlertReceived(Alert::BadCertificate)),
+                io_error(rustls::Error::AlertReceived(Alert::BadCertificate)),
                 "remote error: tls: bad certificate",
             ),
             (
-                of(rustls::Error::AlertReceived(Alert::ExportRestriction)),
+                io_error(rustls::Error::AlertReceived(Alert::ExportRestriction)),
                 "remote error: tls: ExportRestriction",
             ),
-            (of(rustls::Error::DecryptError), "cannot decrypt peer's message"),
+            (io_error(rustls::Error::DecryptError), "cannot decrypt peer's message"),
             (io::ErrorKind::UnexpectedEof.into(), "unexpected end of file"),
         ] {
-            assert_eq!(told(error).to_string(), want);
+            assert_eq!(translate(error).to_string(), want);
         }
     }
 }

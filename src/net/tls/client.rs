@@ -12,9 +12,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    Error, Settings, alert, files, suites,
+    Error, Settings, alert, files,
+    reload::{RELOAD_INTERVAL, Reloadable},
+    suites,
     verify::{Pinned, ServerPolicy},
-    watched::{RELOAD_INTERVAL, Watched},
 };
 
 /// Whose certificates are believed.
@@ -25,14 +26,14 @@ pub enum Trust {
     /// Those the system's authorities signed.
     System,
     /// Anybody's: no protection against impostors.
-    Anyone,
+    Insecure,
 }
 
 impl Trust {
     /// What settings of a port say about the servers it dials.
-    fn of(settings: &Settings) -> Self {
+    fn from_settings(settings: &Settings) -> Self {
         if settings.self_signed {
-            Self::Anyone
+            Self::Insecure
         } else if settings.trusted_ca_file.as_os_str().is_empty() {
             Self::System
         } else {
@@ -44,7 +45,7 @@ impl Trust {
 /// Dials servers. Cheap to share behind an `Arc`.
 #[derive(Debug)]
 pub struct Connector {
-    watched: Watched<Arc<ClientConfig>>,
+    config: Reloadable<Arc<ClientConfig>>,
 }
 
 impl Connector {
@@ -52,8 +53,8 @@ impl Connector {
     ///
     /// # Errors
     /// [`Error`] for the first file that cannot be used.
-    pub fn of_port(settings: Settings) -> Result<Self, Error> {
-        let trust = Trust::of(&settings);
+    pub fn for_peers(settings: Settings) -> Result<Self, Error> {
+        let trust = Trust::from_settings(&settings);
         Self::with_interval(settings, trust, RELOAD_INTERVAL)
     }
 
@@ -76,8 +77,8 @@ impl Connector {
         if let Trust::File(path) = &trust {
             paths.push(path.clone());
         }
-        let load = Box::new(move || read(&settings, &trust));
-        Ok(Self { watched: Watched::new(paths, interval, Instant::now(), load)? })
+        let load = Box::new(move || load_config(&settings, &trust));
+        Ok(Self { config: Reloadable::new(paths, interval, Instant::now(), load)? })
     }
 
     /// Secures a connection to `host`, a name or an address. The caller has the deadline.
@@ -87,34 +88,37 @@ impl Connector {
     pub async fn connect(&self, socket: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let config = Arc::clone(&self.watched.current(Instant::now()));
-        TlsConnector::from(Arc::clone(&*config)).connect(name, socket).await.map_err(alert::told)
+        let config = Arc::clone(&self.config.current(Instant::now()));
+        TlsConnector::from(Arc::clone(&*config))
+            .connect(name, socket)
+            .await
+            .map_err(alert::translate)
     }
 }
 
-fn read(settings: &Settings, trust: &Trust) -> Result<Arc<ClientConfig>, Error> {
+fn load_config(settings: &Settings, trust: &Trust) -> Result<Arc<ClientConfig>, Error> {
     let provider = suites::provider(&settings.cipher_suites)?;
-    let signed =
+    let policy_for =
         |roots, pinned| ServerPolicy::signed_by(roots, pinned, settings, Arc::clone(&provider));
     let policy = match trust {
-        Trust::File(path) => signed(files::authorities(path)?, Pinned::read(path)?)?,
-        Trust::System => signed(files::system_authorities()?, Pinned::default())?,
-        Trust::Anyone => ServerPolicy::anyone(Arc::clone(&provider)),
+        Trust::File(path) => policy_for(files::root_store(path)?, Pinned::read(path)?)?,
+        Trust::System => policy_for(files::system_root_store()?, Pinned::default())?,
+        Trust::Insecure => ServerPolicy::insecure(Arc::clone(&provider)),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&settings.versions.list())
         .map_err(|error| Error::Settings(error.to_string()))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(policy));
-    let own = if settings.client_cert_file.as_os_str().is_empty() {
+    let cert_and_key = if settings.client_cert_file.as_os_str().is_empty() {
         (&settings.cert_file, &settings.key_file)
     } else {
         (&settings.client_cert_file, &settings.client_key_file)
     };
-    let mut config = if own.0.as_os_str().is_empty() {
+    let mut config = if cert_and_key.0.as_os_str().is_empty() {
         builder.with_no_client_auth()
     } else {
-        let certified = files::certified_key(own.0, own.1, &provider)?;
+        let certified = files::certified_key(cert_and_key.0, cert_and_key.1, &provider)?;
         builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
     };
     // A resumed session would not judge the server's certificate again.

@@ -27,7 +27,7 @@ impl Revoked {
     /// Reads a file of lists: PEM, any number, or one in DER.
     pub(super) fn read(path: &Path) -> Result<Self, Error> {
         Self::parse(&files::read(path)?)
-            .ok_or_else(|| Error::File { path: path.to_owned(), why: "holds no CRL".to_owned() })
+            .ok_or_else(|| Error::File { path: path.to_owned(), reason: "holds no CRL".to_owned() })
     }
 
     /// All lists in `bytes`; `None` if there is none or one is damaged.
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn garbage_is_no_list() {
+    fn rejects_malformed_crl() {
         for bytes in [&b""[..], b"x", b"-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"] {
             assert_eq!(Revoked::parse(bytes), None, "{bytes:?}");
         }

@@ -19,7 +19,7 @@ use super::Error;
 /// Largest file read, in bytes; real ones are far smaller.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Where systems keep the authorities they trust, the first that exists counts.
-const SYSTEM_AUTHORITIES: [&str; 5] = [
+const SYSTEM_CA_BUNDLES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -27,15 +27,15 @@ const SYSTEM_AUTHORITIES: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 
-fn wrong(path: &Path, why: impl Into<String>) -> Error {
-    Error::File { path: path.to_owned(), why: why.into() }
+fn invalid_file(path: &Path, reason: impl Into<String>) -> Error {
+    Error::File { path: path.to_owned(), reason: reason.into() }
 }
 
 /// The bytes of a file of bounded size.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let io = |source| Error::Io { action: "read", path: path.to_owned(), source };
     if fs::metadata(path).map_err(io)?.len() > FILE_BYTES_MAX {
-        return Err(wrong(path, format!("larger than {FILE_BYTES_MAX} bytes")));
+        return Err(invalid_file(path, format!("larger than {FILE_BYTES_MAX} bytes")));
     }
     fs::read(path).map_err(io)
 }
@@ -45,9 +45,9 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let bytes = read(path)?;
     let list = CertificateDer::pem_slice_iter(&bytes)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| wrong(path, format!("no certificates in PEM: {error}")))?;
+        .map_err(|error| invalid_file(path, format!("no certificates in PEM: {error}")))?;
     if list.is_empty() {
-        return Err(wrong(path, "holds no certificate in PEM"));
+        return Err(invalid_file(path, "holds no certificate in PEM"));
     }
     Ok(list)
 }
@@ -62,9 +62,9 @@ pub(super) fn certified_key(
     let bytes = read(key_file)?;
     // Neither the parser's nor the signer's words are passed on: they stand near the key.
     let key = PrivateKeyDer::from_pem_slice(&bytes)
-        .map_err(|_| wrong(key_file, "holds no unencrypted private key in PEM"))?;
+        .map_err(|_| invalid_file(key_file, "holds no unencrypted private key in PEM"))?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| {
-        wrong(
+        invalid_file(
             key_file,
             "a private key of a kind not known here: use ECDSA P-256 or P-384, Ed25519 or RSA",
         )
@@ -72,17 +72,19 @@ pub(super) fn certified_key(
     let certified = CertifiedKey::new(chain, key);
     // Any other answer is about a certificate that the library does not read; clients may.
     match certified.keys_match() {
-        Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => Err(wrong(
-            key_file,
-            format!("not the private key of the certificate in {}", cert_file.display()),
-        )),
+        Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
+            Err(invalid_file(
+                key_file,
+                format!("not the private key of the certificate in {}", cert_file.display()),
+            ))
+        }
         _ => Ok(certified),
     }
 }
 
 /// Whether a certificate may sign others: it says so, or is of version 1, which says nothing. The
 /// library takes anything for an authority that it is given as one.
-pub(super) fn is_authority(certificate: &CertificateDer<'_>) -> bool {
+pub(super) fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
     let may_sign =
         parsed.key_usage().ok().flatten().is_none_or(|usage| usage.value.key_cert_sign());
@@ -90,10 +92,12 @@ pub(super) fn is_authority(certificate: &CertificateDer<'_>) -> bool {
 }
 
 /// The authorities of a PEM file; none where it lists nothing but its owners' certificates.
-pub(super) fn authorities(path: &Path) -> Result<RootCertStore, Error> {
+pub(super) fn root_store(path: &Path) -> Result<RootCertStore, Error> {
     let mut store = RootCertStore::empty();
-    for certificate in certificates(path)?.into_iter().filter(is_authority) {
-        store.add(certificate).map_err(|error| wrong(path, format!("no authority: {error}")))?;
+    for certificate in certificates(path)?.into_iter().filter(is_ca) {
+        store
+            .add(certificate)
+            .map_err(|error| invalid_file(path, format!("no authority: {error}")))?;
     }
     Ok(store)
 }
@@ -110,9 +114,9 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Erro
 }
 
 /// The authorities that this system trusts.
-pub(super) fn system_authorities() -> Result<RootCertStore, Error> {
-    let found = SYSTEM_AUTHORITIES.iter().map(PathBuf::from).find(|path| path.is_file());
-    let Some(path) = found else {
+pub(super) fn system_root_store() -> Result<RootCertStore, Error> {
+    let bundle = SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.is_file());
+    let Some(path) = bundle else {
         let text = "no authorities are trusted by this system: name a file of them";
         return Err(Error::Settings(text.to_owned()));
     };

@@ -35,9 +35,9 @@ pub struct Subject {
     /// Host names and addresses.
     pub hosts: Vec<String>,
     /// May be shown by servers.
-    pub for_servers: bool,
+    pub server_auth: bool,
     /// May be shown by clients.
-    pub for_clients: bool,
+    pub client_auth: bool,
     /// First second of its life, since 1970.
     pub not_before: i64,
     /// Last second of its life, since 1970.
@@ -46,20 +46,20 @@ pub struct Subject {
 
 /// A certificate and its private key, PEM.
 #[derive(Clone)]
-pub struct Issued {
+pub struct CertKeyPair {
     /// The certificate.
     pub cert_pem: String,
     /// The key. Never log it.
     pub key_pem: String,
 }
 
-impl std::fmt::Debug for Issued {
+impl std::fmt::Debug for CertKeyPair {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
+        f.debug_struct("CertKeyPair").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
     }
 }
 
-impl Issued {
+impl CertKeyPair {
     /// Writes both files, which must not exist.
     ///
     /// # Errors
@@ -70,17 +70,17 @@ impl Issued {
     }
 }
 
-fn failed(error: rcgen::Error) -> Error {
+fn generate_error(error: rcgen::Error) -> Error {
     Error::Generate(error.to_string())
 }
 
-fn time_of(seconds: i64) -> Result<OffsetDateTime, Error> {
+fn datetime(seconds: i64) -> Result<OffsetDateTime, Error> {
     OffsetDateTime::from_unix_timestamp(seconds)
         .map_err(|_| Error::Generate(format!("{seconds} s after 1970 is no time of a certificate")))
 }
 
 fn params(subject: &Subject) -> Result<CertificateParams, Error> {
-    let mut params = CertificateParams::new(subject.hosts.clone()).map_err(failed)?;
+    let mut params = CertificateParams::new(subject.hosts.clone()).map_err(generate_error)?;
     params.distinguished_name = DistinguishedName::new();
     if !subject.common_name.is_empty() {
         params.distinguished_name.push(DnType::CommonName, subject.common_name.as_str());
@@ -88,33 +88,35 @@ fn params(subject: &Subject) -> Result<CertificateParams, Error> {
     if !subject.organization.is_empty() {
         params.distinguished_name.push(DnType::OrganizationName, subject.organization.as_str());
     }
-    params.not_before = time_of(subject.not_before)?;
-    params.not_after = time_of(subject.not_after)?;
+    params.not_before = datetime(subject.not_before)?;
+    params.not_after = datetime(subject.not_after)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.use_authority_key_identifier_extension = true;
-    if subject.for_servers {
+    if subject.server_auth {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    if subject.for_clients {
+    if subject.client_auth {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
     }
     Ok(params)
 }
 
 /// An authority that signs certificates.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
-    files: Issued,
+    key_pair: CertKeyPair,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("CertificateAuthority")
+            .field("key_pair", &self.key_pair)
+            .finish_non_exhaustive()
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// A new one. Only name and times of the subject count.
     ///
     /// # Errors
@@ -125,10 +127,10 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages = Vec::new();
         params.use_authority_key_identifier_extension = false;
-        let key = KeyPair::generate().map_err(failed)?;
-        let certificate = params.self_signed(&key).map_err(failed)?;
-        let files = Issued { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
-        Ok(Self { issuer: Issuer::new(params, key), files })
+        let key = KeyPair::generate().map_err(generate_error)?;
+        let certificate = params.self_signed(&key).map_err(generate_error)?;
+        let key_pair = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
+        Ok(Self { issuer: Issuer::new(params, key), key_pair })
     }
 
     /// One made earlier.
@@ -139,32 +141,35 @@ impl Authority {
         let text = |path: &Path| {
             String::from_utf8(files::read(path)?).map_err(|_| Error::File {
                 path: path.to_owned(),
-                why: "is no PEM text".to_owned(),
+                reason: "is no PEM text".to_owned(),
             })
         };
-        let wrong = |path: &Path, why: &str| Error::File { path: path.to_owned(), why: why.into() };
-        let files = Issued { cert_pem: text(cert_file)?, key_pem: text(key_file)? };
-        let key = KeyPair::from_pem(&files.key_pem)
-            .map_err(|_| wrong(key_file, "holds no private key that can sign here"))?;
-        let issuer = Issuer::from_ca_cert_pem(&files.cert_pem, key)
-            .map_err(|_| wrong(cert_file, "holds no certificate of an authority"))?;
-        Ok(Self { issuer, files })
+        let invalid_file = |path: &Path, reason: &str| Error::File {
+            path: path.to_owned(),
+            reason: reason.into(),
+        };
+        let key_pair = CertKeyPair { cert_pem: text(cert_file)?, key_pem: text(key_file)? };
+        let key = KeyPair::from_pem(&key_pair.key_pem)
+            .map_err(|_| invalid_file(key_file, "holds no private key that can sign here"))?;
+        let issuer = Issuer::from_ca_cert_pem(&key_pair.cert_pem, key)
+            .map_err(|_| invalid_file(cert_file, "holds no certificate of an authority"))?;
+        Ok(Self { issuer, key_pair })
     }
 
     /// Its own certificate and key.
     #[must_use]
-    pub fn files(&self) -> &Issued {
-        &self.files
+    pub fn key_pair(&self) -> &CertKeyPair {
+        &self.key_pair
     }
 
     /// Signs a new certificate.
     ///
     /// # Errors
     /// [`Error::Generate`], for example for a host that is no name.
-    pub fn issue(&self, subject: &Subject) -> Result<Issued, Error> {
-        let key = KeyPair::generate().map_err(failed)?;
-        let certificate = params(subject)?.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(Issued { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
+    pub fn issue(&self, subject: &Subject) -> Result<CertKeyPair, Error> {
+        let key = KeyPair::generate().map_err(generate_error)?;
+        let certificate = params(subject)?.signed_by(&key, &self.issuer).map_err(generate_error)?;
+        Ok(CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
     /// A CRL in PEM that revokes serial numbers given in hexadecimal, as [`super::Facts`] has
@@ -178,7 +183,7 @@ impl Authority {
         this_update: i64,
         next_update: i64,
     ) -> Result<String, Error> {
-        let revocation_time = time_of(this_update)?;
+        let revocation_time = datetime(this_update)?;
         let revoked = serials
             .iter()
             .map(|serial| {
@@ -195,15 +200,15 @@ impl Authority {
             .collect::<Result<Vec<_>, Error>>()?;
         CertificateRevocationListParams {
             this_update: revocation_time,
-            next_update: time_of(next_update)?,
+            next_update: datetime(next_update)?,
             crl_number: SerialNumber::from(u64::try_from(this_update).unwrap_or(0)),
             issuing_distribution_point: None,
             revoked_certs: revoked,
             key_identifier_method: KeyIdMethod::Sha256,
         }
         .signed_by(&self.issuer)
-        .and_then(|list| list.pem())
-        .map_err(failed)
+        .and_then(|crl| crl.pem())
+        .map_err(generate_error)
     }
 }
 
@@ -213,7 +218,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     }
     (0..text.len())
         .step_by(2)
-        .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
+        .map(|index| u8::from_str_radix(text.get(index..index + 2)?, 16).ok())
         .collect()
 }
 
@@ -233,8 +238,8 @@ pub fn self_signed(
         (true, true) => return Ok((cert_file, key_file)),
         (false, false) => {}
         _ => {
-            let why = "holds a certificate or a key, but not both: remove it".to_owned();
-            return Err(Error::File { path: dir.to_owned(), why });
+            let reason = "holds a certificate or a key, but not both: remove it".to_owned();
+            return Err(Error::File { path: dir.to_owned(), reason });
         }
     }
     fs::create_dir_all(dir).map_err(|source| Error::Io {
@@ -246,15 +251,15 @@ pub fn self_signed(
         common_name: String::new(),
         organization: "tripod".to_owned(),
         hosts: hosts.to_vec(),
-        for_servers: true,
-        for_clients: true,
+        server_auth: true,
+        client_auth: true,
         not_before: now - BACKDATE_S,
         not_after: now + i64::from(years) * YEAR_S,
     };
     let params = params(&subject)?;
-    let key = KeyPair::generate().map_err(failed)?;
-    let certificate = params.self_signed(&key).map_err(failed)?;
-    let issued = Issued { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
+    let key = KeyPair::generate().map_err(generate_error)?;
+    let certificate = params.self_signed(&key).map_err(generate_error)?;
+    let issued = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
     issued.write(&cert_file, &key_file)?;
     tracing::info!(file = %cert_file.display(), "made a self-signed certificate");
     Ok((cert_file, key_file))
@@ -267,16 +272,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_self_signed_certificate_is_made_once_and_its_key_is_private() {
+    fn generates_self_signed_once_with_private_key_mode() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("fixtures/client");
         let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let (cert, key) = self_signed(&dir, &hosts, 1, 1_000_000).unwrap();
         let first = fs::read(&cert).unwrap();
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, KEY_MODE);
-        let facts = crate::net::tls::read_facts(&cert).unwrap().remove(0);
-        assert!(facts.has_host("127.0.0.1") && facts.has_host("localhost"));
-        assert_eq!(facts.not_after, 1_000_000 + YEAR_S);
+        let info = crate::net::tls::read_cert_info(&cert).unwrap().remove(0);
+        assert!(info.has_host("127.0.0.1") && info.has_host("localhost"));
+        assert_eq!(info.not_after, 1_000_000 + YEAR_S);
         self_signed(&dir, &hosts, 1, 2_000_000).unwrap();
         assert_eq!(fs::read(&cert).unwrap(), first);
         fs::remove_file(&key).unwrap();
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_read_back_signs_what_the_same_roots_verify() {
+    fn reloaded_ca_issues_and_revokes() {
         let dir = tempfile::tempdir().unwrap();
         let (cert, key) = (dir.path().join("ca.pem"), dir.path().join("ca-key.pem"));
         let subject = Subject {
@@ -293,16 +298,18 @@ mod tests {
             not_after: 4_000_000_000,
             ..Subject::default()
         };
-        Authority::new(&subject).unwrap().files().write(&cert, &key).unwrap();
-        assert!(Authority::new(&subject).unwrap().files().write(&cert, &key).is_err());
-        let authority = Authority::read(&cert, &key).unwrap();
-        let leaf = authority.issue(&Subject { hosts: vec!["m1".into()], ..subject }).unwrap();
+        CertificateAuthority::new(&subject).unwrap().key_pair().write(&cert, &key).unwrap();
+        assert!(
+            CertificateAuthority::new(&subject).unwrap().key_pair().write(&cert, &key).is_err()
+        );
+        let ca = CertificateAuthority::read(&cert, &key).unwrap();
+        let leaf = ca.issue(&Subject { hosts: vec!["m1".into()], ..subject }).unwrap();
         let file = dir.path().join("leaf.pem");
         fs::write(&file, &leaf.cert_pem).unwrap();
-        let facts = crate::net::tls::read_facts(&file).unwrap().remove(0);
-        assert!(!facts.is_ca && !facts.for_clients && facts.dns == ["m1"]);
-        let list = authority.revoke(std::slice::from_ref(&facts.serial), 0, 100).unwrap();
-        let revoked = crate::net::tls::crl::Revoked::parse(list.as_bytes()).unwrap();
+        let info = crate::net::tls::read_cert_info(&file).unwrap().remove(0);
+        assert!(!info.is_ca && !info.client_auth && info.dns == ["m1"]);
+        let crl = ca.revoke(std::slice::from_ref(&info.serial), 0, 100).unwrap();
+        let revoked = crate::net::tls::crl::Revoked::parse(crl.as_bytes()).unwrap();
         assert_eq!(revoked.next_update, Some(100));
         let leaf = files::certificates(&file).unwrap().remove(0);
         let ca = files::certificates(&cert).unwrap().remove(0);

@@ -26,8 +26,8 @@ struct State {
 }
 
 /// A place of one handshake; free when dropped.
-pub(super) struct Place {
-    number: u64,
+pub(super) struct Slot {
+    id: u64,
     evicted: oneshot::Receiver<()>,
     owner: Arc<HalfOpen>,
 }
@@ -38,16 +38,16 @@ impl HalfOpen {
     }
 
     /// Takes a place, the oldest handshake's if there is no other.
-    pub(super) fn enter(self: &Arc<Self>) -> Place {
+    pub(super) fn acquire(self: &Arc<Self>) -> Slot {
         let (sender, evicted) = oneshot::channel();
         let mut state = self.state.lock();
         if state.open.len() >= self.max {
             state.open.pop_first();
         }
-        let number = state.next;
+        let id = state.next;
         state.next += 1;
-        state.open.insert(number, sender);
-        Place { number, evicted, owner: Arc::clone(self) }
+        state.open.insert(id, sender);
+        Slot { id, evicted, owner: Arc::clone(self) }
     }
 
     #[cfg(test)]
@@ -56,7 +56,7 @@ impl HalfOpen {
     }
 }
 
-impl Place {
+impl Slot {
     /// Ends when the place is given to a newer handshake.
     pub(super) async fn evicted(&mut self) {
         // The sender is never used, only dropped.
@@ -64,9 +64,9 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        self.owner.state.lock().open.remove(&self.number);
+        self.owner.state.lock().open.remove(&self.id);
     }
 }
 
@@ -77,18 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_handshake_makes_room_for_the_newest() {
-        let places = HalfOpen::new(2);
-        let mut first = places.enter();
-        let mut second = places.enter();
+    fn evicts_oldest_handshake() {
+        let half_open = HalfOpen::new(2);
+        let mut first = half_open.acquire();
+        let mut second = half_open.acquire();
         assert!(first.evicted().now_or_never().is_none());
-        let third = places.enter();
+        let third = half_open.acquire();
         assert!(first.evicted().now_or_never().is_some());
         assert!(second.evicted().now_or_never().is_none());
-        assert_eq!(places.len(), 2);
+        assert_eq!(half_open.len(), 2);
         drop(first);
-        assert_eq!(places.len(), 2, "its place is taken already");
+        assert_eq!(half_open.len(), 2, "its place is taken already");
         drop((second, third));
-        assert_eq!(places.len(), 0);
+        assert_eq!(half_open.len(), 0);
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Shortest time between two lines.
-const INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts rejections between lines.
 #[derive(Debug, Default)]
@@ -13,22 +13,23 @@ pub(super) struct Rejections(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    since_line: u64,
-    last_line: Option<Instant>,
+    unlogged: u64,
+    last_logged: Option<Instant>,
 }
 
 impl Rejections {
     /// Counts one; the number to log, this one included, if it is time for a line.
-    pub(super) fn note(&self, now: Instant) -> Option<u64> {
+    pub(super) fn record(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock();
-        state.since_line += 1;
-        let is_due =
-            state.last_line.is_none_or(|last| now.saturating_duration_since(last) >= INTERVAL);
+        state.unlogged += 1;
+        let is_due = state
+            .last_logged
+            .is_none_or(|last| now.saturating_duration_since(last) >= LOG_INTERVAL);
         if !is_due {
             return None;
         }
-        state.last_line = Some(now);
-        Some(std::mem::take(&mut state.since_line))
+        state.last_logged = Some(now);
+        Some(std::mem::take(&mut state.unlogged))
     }
 }
 
@@ -37,11 +38,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_second_counts_what_had_none() {
+    fn logs_once_per_second_with_count() {
         let (rejections, start) = (Rejections::default(), Instant::now());
-        let at = |ms| rejections.note(start + Duration::from_millis(ms));
+        let record_at = |ms| rejections.record(start + Duration::from_millis(ms));
         assert_eq!(
-            [at(0), at(1), at(999), at(1_000), at(5_000)],
+            [record_at(0), record_at(1), record_at(999), record_at(1_000), record_at(5_000)],
             [Some(1), None, None, Some(3), Some(1)]
         );
     }

@@ -14,12 +14,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
-    Endpoint, Error, Facts, Settings, alert, files,
+    CertInfo, Endpoint, Error, Settings, alert, files,
     half_open::{HANDSHAKES_MAX, HalfOpen},
     rejections::Rejections,
+    reload::{RELOAD_INTERVAL, Reloadable},
     suites,
     verify::ClientPolicy,
-    watched::{RELOAD_INTERVAL, Watched},
 };
 use crate::net::transport::linger::linger;
 
@@ -35,7 +35,7 @@ pub struct Handshake {
     /// The encrypted stream.
     pub stream: TlsStream<TcpStream>,
     /// What the verified client certificate says; none if none was asked for.
-    pub client: Option<Facts>,
+    pub client: Option<CertInfo>,
 }
 
 /// Why a connection was not accepted.
@@ -63,13 +63,14 @@ impl HandshakeError {
     fn is_not_allowed(&self) -> bool {
         let Self::Failed(error) = self else { return false };
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        let left_out = rustls::Error::InvalidCertificate(rustls::CertificateError::NotValidForName);
-        tls == Some(&left_out)
+        let name_error =
+            rustls::Error::InvalidCertificate(rustls::CertificateError::NotValidForName);
+        tls == Some(&name_error)
     }
 
     /// The other side left before it had said enough, as load balancers do to see that the
     /// port is open.
-    fn is_departure(&self) -> bool {
+    fn is_disconnect(&self) -> bool {
         matches!(self, Self::Failed(error) if matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
@@ -78,7 +79,7 @@ impl HandshakeError {
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct LoadedConfig {
     config: Arc<ServerConfig>,
     policy: Option<Arc<ClientPolicy>>,
 }
@@ -86,11 +87,11 @@ struct Loaded {
 /// Does handshakes of one listener, or of several with the same certificates.
 #[derive(Debug)]
 pub struct Acceptor {
-    watched: Watched<Loaded>,
+    config: Reloadable<LoadedConfig>,
     half_open: Arc<HalfOpen>,
     rejections: Rejections,
     timeout: Duration,
-    asks_for_certificates: bool,
+    requests_client_cert: bool,
     endpoint: Endpoint,
 }
 
@@ -120,23 +121,23 @@ impl Acceptor {
             settings.trusted_ca_file.clone(),
             settings.crl_file.clone(),
         ];
-        let asks_for_certificates = !settings.trusted_ca_file.as_os_str().is_empty();
+        let requests_client_cert = !settings.trusted_ca_file.as_os_str().is_empty();
         let endpoint = settings.endpoint;
-        let load = Box::new(move || Loaded::read(&settings));
+        let load = Box::new(move || LoadedConfig::read(&settings));
         Ok(Self {
-            watched: Watched::new(paths, reload_interval, Instant::now(), load)?,
+            config: Reloadable::new(paths, reload_interval, Instant::now(), load)?,
             half_open: HalfOpen::new(handshakes_max),
             rejections: Rejections::default(),
             timeout,
-            asks_for_certificates,
+            requests_client_cert,
             endpoint,
         })
     }
 
     /// Clients must show a certificate.
     #[must_use]
-    pub fn asks_for_certificates(&self) -> bool {
-        self.asks_for_certificates
+    pub fn requests_client_cert(&self) -> bool {
+        self.requests_client_cert
     }
 
     /// Does the handshake of one connection, within the deadline. Nothing is allocated for it
@@ -145,17 +146,17 @@ impl Acceptor {
     /// # Errors
     /// [`HandshakeError`]; the connection is closed then.
     pub async fn accept(&self, socket: TcpStream) -> Result<Handshake, HandshakeError> {
-        let mut place = self.half_open.enter();
+        let mut slot = self.half_open.acquire();
         let remote = socket.peer_addr().ok();
-        let shake = tokio::time::timeout(self.timeout, self.shake(socket));
+        let handshake = tokio::time::timeout(self.timeout, self.handshake(socket));
         let outcome = tokio::select! {
             biased;
-            done = shake => done.unwrap_or(Err(HandshakeError::Timeout(self.timeout))),
-            () = place.evicted() => Err(HandshakeError::Evicted),
+            result = handshake => result.unwrap_or(Err(HandshakeError::Timeout(self.timeout))),
+            () = slot.evicted() => Err(HandshakeError::Evicted),
         };
         if let Err(error) = &outcome
-            && !error.is_departure()
-            && let Some(count) = self.rejections.note(Instant::now())
+            && !error.is_disconnect()
+            && let Some(count) = self.rejections.record(Instant::now())
         {
             let remote = remote.map(tracing::field::display);
             let not_allowed = if error.is_not_allowed() { NOT_ALLOWED } else { "" };
@@ -172,45 +173,45 @@ impl Acceptor {
         outcome
     }
 
-    async fn shake(&self, socket: TcpStream) -> Result<Handshake, HandshakeError> {
+    async fn handshake(&self, socket: TcpStream) -> Result<Handshake, HandshakeError> {
         socket.readable().await.map_err(HandshakeError::Failed)?;
-        let loaded = self.watched.current(Instant::now());
+        let loaded = self.config.current(Instant::now());
         let accepting = TlsAcceptor::from(Arc::clone(&loaded.config)).accept(socket);
         let stream = match accepting.into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut socket)) => {
                 linger(&mut socket, LINGER_BYTES_MAX).await;
-                return Err(HandshakeError::Failed(alert::told(error)));
+                return Err(HandshakeError::Failed(alert::translate(error)));
             }
         };
         let Some(policy) = &loaded.policy else { return Ok(Handshake { stream, client: None }) };
         let connection = stream.get_ref().1;
         let no_certificate =
             || HandshakeError::Failed(io::Error::other("no certificate was shown"));
-        let shown = connection.peer_certificates().and_then(<[_]>::split_first);
-        if shown.is_none() && !policy.client_auth_mandatory() {
+        let chain = connection.peer_certificates().and_then(<[_]>::split_first);
+        if chain.is_none() && !policy.client_auth_mandatory() {
             return Ok(Handshake { stream, client: None });
         }
-        let (leaf, intermediates) = shown.ok_or_else(no_certificate)?;
+        let (leaf, intermediates) = chain.ok_or_else(no_certificate)?;
         // A resumption shows the certificate of the first handshake without judging it again.
         if connection.handshake_kind() == Some(HandshakeKind::Resumed) {
             policy
                 .check(leaf, intermediates, UnixTime::now())
                 .map_err(HandshakeError::NoLongerAccepted)?;
         }
-        let client = Some(Facts::read(leaf).ok_or_else(no_certificate)?);
+        let client = Some(CertInfo::parse(leaf).ok_or_else(no_certificate)?);
         Ok(Handshake { stream, client })
     }
 }
 
-impl Loaded {
+impl LoadedConfig {
     fn read(settings: &Settings) -> Result<Self, Error> {
         let provider = suites::provider(&settings.cipher_suites)?;
         let certified = files::certified_key(&settings.cert_file, &settings.key_file, &provider)?;
         let policy = if settings.trusted_ca_file.as_os_str().is_empty() {
             None
         } else {
-            let roots = files::authorities(&settings.trusted_ca_file)?;
+            let roots = files::root_store(&settings.trusted_ca_file)?;
             Some(Arc::new(ClientPolicy::new(settings, roots, Arc::clone(&provider))?))
         };
         let builder = ServerConfig::builder_with_provider(provider)

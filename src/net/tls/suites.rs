@@ -89,10 +89,10 @@ fn is_weak(name: &str) -> bool {
 
 /// The suites of `--cipher-suites`. Weak ones are passed over where there are others, so that a list
 /// made for etcd works.
-fn chosen(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
+fn parse_suites(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
     let (weak, safe): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_weak(name));
-    let asked = if safe.is_empty() { weak } else { safe };
-    asked.into_iter().map(|name| suite(name)).collect()
+    let requested = if safe.is_empty() { weak } else { safe };
+    requested.into_iter().map(|name| suite(name)).collect()
 }
 
 /// Checks the names of `--cipher-suites`.
@@ -100,22 +100,22 @@ fn chosen(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
 /// # Errors
 /// [`Error::Settings`] for the first one that is unknown, or weak where no other is named.
 pub fn check_cipher_suites(names: &[String]) -> Result<(), Error> {
-    chosen(names).map(drop)
+    parse_suites(names).map(drop)
 }
 
 /// Cryptography with the TLS 1.2 suites of `names`, all safe ones if there are none.
 pub(super) fn provider(names: &[String]) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = rustls::crypto::ring::default_provider();
     if !names.is_empty() {
-        let wanted = chosen(names)?;
+        let selected = parse_suites(names)?;
         // Ours would otherwise win over the order given.
-        let place = |suite: &rustls::SupportedCipherSuite| {
-            wanted.iter().position(|wanted| *wanted == suite.suite())
+        let rank = |suite: &rustls::SupportedCipherSuite| {
+            selected.iter().position(|selected| *selected == suite.suite())
         };
-        provider.cipher_suites.retain(|suite| suite.tls13().is_some() || place(suite).is_some());
+        provider.cipher_suites.retain(|suite| suite.tls13().is_some() || rank(suite).is_some());
         provider
             .cipher_suites
-            .sort_by_key(|suite| if suite.tls13().is_some() { None } else { place(suite) });
+            .sort_by_key(|suite| if suite.tls13().is_some() { None } else { rank(suite) });
     }
     Ok(Arc::new(provider))
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gos_names_are_known_and_weak_ones_refused_with_a_sentence() {
+    fn accepts_go_names_and_rejects_weak_suites() {
         let check = |name: &str| check_cipher_suites(&[name.to_owned()]).map_err(|e| e.to_string());
         for (name, _) in SUITES {
             assert_eq!(check(name), Ok(()));
@@ -143,7 +143,7 @@ mod tests {
 
     /// GHSA-5x4g: weak suites could be set.
     #[test]
-    fn a_list_chooses_tls_1_2_suites_in_its_order_and_keeps_tls_1_3() {
+    fn orders_tls12_suites_and_keeps_tls13() {
         let names = [
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_RSA_WITH_AES_128_CBC_SHA",
@@ -152,13 +152,13 @@ mod tests {
         let provider = provider(&names.map(str::to_owned)).unwrap();
         let suites = &provider.cipher_suites;
         assert_eq!(suites.iter().filter(|suite| suite.tls13().is_some()).count(), 3);
-        let old: Vec<_> = suites
+        let tls12: Vec<_> = suites
             .iter()
             .filter(|suite| suite.tls13().is_none())
             .map(rustls::SupportedCipherSuite::suite)
             .collect();
         assert_eq!(
-            old,
+            tls12,
             [
                 CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
                 CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256

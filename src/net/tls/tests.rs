@@ -21,7 +21,7 @@ use tokio::{
 use super::*;
 
 /// Longest wait for anything; far above what a handshake takes on a busy machine.
-const LIMIT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const DAY_S: i64 = 24 * 3600;
 
 fn now() -> i64 {
@@ -35,8 +35,8 @@ fn subject(common_name: &str) -> Subject {
         common_name: common_name.to_owned(),
         organization: String::new(),
         hosts: vec!["localhost".to_owned(), "127.0.0.1".to_owned()],
-        for_servers: true,
-        for_clients: true,
+        server_auth: true,
+        client_auth: true,
         not_before: now() - DAY_S,
         not_after: now() + DAY_S,
     }
@@ -45,15 +45,15 @@ fn subject(common_name: &str) -> Subject {
 /// Files of an authority and what it issued.
 struct Pki {
     dir: TempDir,
-    authority: Authority,
+    ca: CertificateAuthority,
 }
 
 impl Pki {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(&subject("authority")).unwrap();
-        let pki = Self { dir, authority };
-        pki.authority.files().write(&pki.path("ca"), &pki.path("ca-key")).unwrap();
+        let ca = CertificateAuthority::new(&subject("authority")).unwrap();
+        let pki = Self { dir, ca };
+        pki.ca.key_pair().write(&pki.path("ca"), &pki.path("ca-key")).unwrap();
         pki.issue("server", &subject("server"));
         pki.issue("client", &subject("client"));
         pki
@@ -65,18 +65,18 @@ impl Pki {
 
     /// Files `NAME.pem` and `NAME-key.pem`, replaced if they exist.
     fn issue(&self, name: &str, subject: &Subject) {
-        write(self, name, &self.authority.issue(subject).unwrap());
+        write(self, name, &self.ca.issue(subject).unwrap());
     }
 
     fn serial(&self, name: &str) -> String {
-        read_facts(&self.path(name)).unwrap().remove(0).serial
+        read_cert_info(&self.path(name)).unwrap().remove(0).serial
     }
 
     /// A CRL in `crl.pem`, put into place as a whole.
     fn revoke(&self, names: &[&str], next_update: i64) {
         let serials: Vec<String> = names.iter().map(|name| self.serial(name)).collect();
-        let list = self.authority.revoke(&serials, now() - DAY_S, next_update).unwrap();
-        replace(&self.path("crl"), list.as_bytes());
+        let crl = self.ca.revoke(&serials, now() - DAY_S, next_update).unwrap();
+        replace(&self.path("crl"), crl.as_bytes());
     }
 
     /// A listener that asks for certificates.
@@ -100,7 +100,7 @@ impl Pki {
     }
 }
 
-fn write(pki: &Pki, name: &str, issued: &Issued) {
+fn write(pki: &Pki, name: &str, issued: &CertKeyPair) {
     replace(&pki.path(name), issued.cert_pem.as_bytes());
     replace(&pki.path(&format!("{name}-key")), issued.key_pem.as_bytes());
 }
@@ -112,14 +112,18 @@ fn replace(path: &Path, bytes: &[u8]) {
 }
 
 /// Limits that make tests quick: files are looked at before each handshake.
-fn quick(settings: Settings, timeout: Duration, handshakes_max: usize) -> Result<Acceptor, Error> {
+fn test_acceptor(
+    settings: Settings,
+    timeout: Duration,
+    handshakes_max: usize,
+) -> Result<Acceptor, Error> {
     Acceptor::with_limits(settings, timeout, handshakes_max, Duration::ZERO)
 }
 
 /// A listener that echoes over TLS.
 struct Server {
     address: std::net::SocketAddr,
-    outcomes: tokio::sync::mpsc::UnboundedReceiver<Result<Option<Facts>, HandshakeError>>,
+    outcomes: tokio::sync::mpsc::UnboundedReceiver<Result<Option<CertInfo>, HandshakeError>>,
     task: JoinHandle<()>,
 }
 
@@ -152,7 +156,7 @@ impl Server {
     }
 
     /// What the server made of one connection of `connector`.
-    async fn judge(&mut self, connector: &Connector) -> Result<Option<Facts>, String> {
+    async fn handshake(&mut self, connector: &Connector) -> Result<Option<CertInfo>, String> {
         let socket = self.socket().await;
         let client = async {
             // Its own view does not count: with TLS 1.3 it is done before it is judged.
@@ -161,10 +165,11 @@ impl Server {
                 let _ = stream.read(&mut [0]).await;
             }
         };
-        let (outcome, ()) =
-            tokio::time::timeout(LIMIT, async { tokio::join!(self.outcomes.recv(), client) })
-                .await
-                .expect("an outcome in time");
+        let (outcome, ()) = tokio::time::timeout(TEST_TIMEOUT, async {
+            tokio::join!(self.outcomes.recv(), client)
+        })
+        .await
+        .expect("an outcome in time");
         outcome.unwrap().map_err(|error| error.to_string())
     }
 }
@@ -184,5 +189,5 @@ async fn echo(stream: &mut tokio_rustls::client::TlsStream<TcpStream>) -> bool {
         stream.read_exact(&mut byte).await?;
         std::io::Result::Ok(byte == *b"!")
     };
-    tokio::time::timeout(LIMIT, exchange).await.is_ok_and(|done| done.unwrap_or(false))
+    tokio::time::timeout(TEST_TIMEOUT, exchange).await.is_ok_and(|result| result.unwrap_or(false))
 }

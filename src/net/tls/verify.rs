@@ -19,10 +19,10 @@ use rustls::{
     },
 };
 
-use super::{Error, Facts, Settings, crl::Revoked, files, version1};
+use super::{CertInfo, Error, Settings, crl::Revoked, files, x509_v1};
 
 /// The CRL of the settings, if there is one. An expired one still revokes.
-fn revoked(file: &Path) -> Result<Revoked, Error> {
+fn load_crl(file: &Path) -> Result<Revoked, Error> {
     if file.as_os_str().is_empty() {
         return Ok(Revoked::default());
     }
@@ -41,7 +41,8 @@ fn check_revoked(
     end_entity: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
 ) -> Result<(), TlsError> {
-    if std::iter::once(end_entity).chain(intermediates).any(|shown| revoked.contains(shown)) {
+    if std::iter::once(end_entity).chain(intermediates).any(|presented| revoked.contains(presented))
+    {
         return Err(CertificateError::Revoked.into());
     }
     Ok(())
@@ -59,21 +60,27 @@ impl Pinned {
     }
 
     /// What `shown` says, if it is one of these, and in time.
-    fn find(&self, shown: &CertificateDer<'_>, now: UnixTime) -> Option<Facts> {
-        let facts = self.0.iter().find(|known| known.as_ref() == shown.as_ref())?;
+    fn find(&self, presented: &CertificateDer<'_>, now: UnixTime) -> Option<CertInfo> {
+        let certificate = self.0.iter().find(|pinned| pinned.as_ref() == presented.as_ref())?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        Facts::read(facts).filter(|facts| facts.not_before <= now && now <= facts.not_after)
+        CertInfo::parse(certificate).filter(|info| info.not_before <= now && now <= info.not_after)
     }
 
-    fn has_client(&self, shown: &CertificateDer<'_>, now: UnixTime) -> bool {
-        self.find(shown, now).is_some_and(|facts| facts.for_clients || !facts.names_uses)
+    fn has_client(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
+        self.find(presented, now)
+            .is_some_and(|info| info.client_auth || !info.has_extended_key_usage)
     }
 
-    fn has_server(&self, shown: &CertificateDer<'_>, host: &ServerName<'_>, now: UnixTime) -> bool {
-        let is_for_it = |facts: Facts| {
-            (facts.for_servers || !facts.names_uses) && facts.has_host(&host.to_str())
+    fn has_server(
+        &self,
+        presented: &CertificateDer<'_>,
+        host: &ServerName<'_>,
+        now: UnixTime,
+    ) -> bool {
+        let is_valid_for_host = |info: CertInfo| {
+            (info.server_auth || !info.has_extended_key_usage) && info.has_host(&host.to_str())
         };
-        self.find(shown, now).is_some_and(is_for_it)
+        self.find(presented, now).is_some_and(is_valid_for_host)
     }
 }
 
@@ -81,7 +88,7 @@ impl Pinned {
 #[derive(Debug)]
 pub(super) struct ClientPolicy {
     /// `None` where the trusted file has no authority, only certificates of clients.
-    signed: Option<Arc<dyn ClientCertVerifier>>,
+    ca_verifier: Option<Arc<dyn ClientCertVerifier>>,
     pinned: Pinned,
     algorithms: WebPkiSupportedAlgorithms,
     revoked: Revoked,
@@ -99,20 +106,20 @@ impl ClientPolicy {
         let algorithms = provider.signature_verification_algorithms;
         let file = |error: VerifierBuilderError| Error::File {
             path: settings.trusted_ca_file.clone(),
-            why: error.to_string(),
+            reason: error.to_string(),
         };
-        let has_authority = !roots.is_empty();
+        let has_ca = !roots.is_empty();
         let build =
             || WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let signed = has_authority.then(build).transpose().map_err(file)?;
+        let ca_verifier = has_ca.then(build).transpose().map_err(file)?;
         Ok(Self {
-            signed,
+            ca_verifier,
             pinned: Pinned::read(&settings.trusted_ca_file)?,
             algorithms,
-            revoked: revoked(&settings.crl_file)?,
+            revoked: load_crl(&settings.crl_file)?,
             allowed_cn: settings.allowed_cn.clone(),
             allowed_hostname: settings.allowed_hostname.clone(),
-            is_optional: settings.client_certificates_are_optional,
+            is_optional: settings.client_cert_optional,
         })
     }
 
@@ -123,17 +130,17 @@ impl ClientPolicy {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let is_known = || {
+        let is_trusted = || {
             self.pinned.has_client(end_entity, now)
-                || version1::is_signed(end_entity, &self.pinned.0, now)
+                || x509_v1::is_signed(end_entity, &self.pinned.0, now)
         };
-        let judged = match &self.signed {
-            Some(signed) => signed.verify_client_cert(end_entity, intermediates, now),
+        let result = match &self.ca_verifier {
+            Some(ca_verifier) => ca_verifier.verify_client_cert(end_entity, intermediates, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        let verified = match judged {
-            Err(_) if is_known() => ClientCertVerified::assertion(),
-            judged => judged?,
+        let verified = match result {
+            Err(_) if is_trusted() => ClientCertVerified::assertion(),
+            result => result?,
         };
         check_revoked(&self.revoked, end_entity, intermediates)?;
         if self.is_allowed(end_entity) {
@@ -148,9 +155,9 @@ impl ClientPolicy {
         if self.allowed_cn.is_empty() && self.allowed_hostname.is_empty() {
             return true;
         }
-        let Some(facts) = Facts::read(end_entity) else { return false };
-        let has_name = facts.common_name.as_ref().is_some_and(|cn| self.allowed_cn.contains(cn));
-        has_name || self.allowed_hostname.iter().any(|host| facts.has_host(host))
+        let Some(info) = CertInfo::parse(end_entity) else { return false };
+        let has_name = info.common_name.as_ref().is_some_and(|cn| self.allowed_cn.contains(cn));
+        has_name || self.allowed_hostname.iter().any(|host| info.has_host(host))
     }
 }
 
@@ -160,7 +167,7 @@ impl ClientCertVerifier for ClientPolicy {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.signed.as_ref().map_or(&[], |signed| signed.root_hint_subjects())
+        self.ca_verifier.as_ref().map_or(&[], |ca_verifier| ca_verifier.root_hint_subjects())
     }
 
     fn verify_client_cert(
@@ -178,7 +185,7 @@ impl ClientCertVerifier for ClientPolicy {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        version1::verify_handshake(message, certificate, signature, &self.algorithms, false)
+        x509_v1::verify_handshake(message, certificate, signature, &self.algorithms, false)
             .unwrap_or_else(|| {
                 verify_tls12_signature(message, certificate, signature, &self.algorithms)
             })
@@ -190,7 +197,7 @@ impl ClientCertVerifier for ClientPolicy {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        version1::verify_handshake(message, certificate, signature, &self.algorithms, true)
+        x509_v1::verify_handshake(message, certificate, signature, &self.algorithms, true)
             .unwrap_or_else(|| {
                 verify_tls13_signature(message, certificate, signature, &self.algorithms)
             })
@@ -205,9 +212,9 @@ impl ClientCertVerifier for ClientPolicy {
 #[derive(Debug)]
 pub(super) struct ServerPolicy {
     /// Any certificate will do.
-    is_open: bool,
+    skip_verify: bool,
     /// `None` where there is no authority, only servers' own certificates.
-    signed: Option<Arc<WebPkiServerVerifier>>,
+    ca_verifier: Option<Arc<WebPkiServerVerifier>>,
     pinned: Pinned,
     revoked: Revoked,
     provider: Arc<CryptoProvider>,
@@ -221,23 +228,23 @@ impl ServerPolicy {
         settings: &Settings,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, Error> {
-        let has_authority = !roots.is_empty();
+        let has_ca = !roots.is_empty();
         let build = || {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                 .build()
         };
-        let signed = has_authority
+        let ca_verifier = has_ca
             .then(build)
             .transpose()
             .map_err(|error| Error::Settings(format!("no authority to trust: {error}")))?;
-        let revoked = revoked(&settings.crl_file)?;
-        Ok(Self { is_open: false, signed, pinned, revoked, provider })
+        let revoked = load_crl(&settings.crl_file)?;
+        Ok(Self { skip_verify: false, ca_verifier, pinned, revoked, provider })
     }
 
     /// Accepts any certificate: encryption against listeners, not against impostors.
-    pub(super) fn anyone(provider: Arc<CryptoProvider>) -> Self {
+    pub(super) fn insecure(provider: Arc<CryptoProvider>) -> Self {
         let (pinned, revoked) = (Pinned::default(), Revoked::default());
-        Self { is_open: true, signed: None, pinned, revoked, provider }
+        Self { skip_verify: true, ca_verifier: None, pinned, revoked, provider }
     }
 }
 
@@ -250,11 +257,11 @@ impl ServerCertVerifier for ServerPolicy {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        if self.is_open {
+        if self.skip_verify {
             return Ok(ServerCertVerified::assertion());
         }
-        let judged = match &self.signed {
-            Some(signed) => signed.verify_server_cert(
+        let result = match &self.ca_verifier {
+            Some(ca_verifier) => ca_verifier.verify_server_cert(
                 end_entity,
                 intermediates,
                 server_name,
@@ -263,11 +270,11 @@ impl ServerCertVerifier for ServerPolicy {
             ),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        let verified = match judged {
+        let verified = match result {
             Err(_) if self.pinned.has_server(end_entity, server_name, now) => {
                 ServerCertVerified::assertion()
             }
-            judged => judged?,
+            result => result?,
         };
         check_revoked(&self.revoked, end_entity, intermediates)?;
         Ok(verified)

@@ -7,7 +7,7 @@ use hyper::body::Body as _;
 use super::service::HttpBody;
 
 /// Reads the next piece of a body; `None` at its end. Trailers are skipped.
-pub async fn next_piece(body: &mut HttpBody) -> Result<Option<Bytes>, std::io::Error> {
+pub async fn next_chunk(body: &mut HttpBody) -> Result<Option<Bytes>, std::io::Error> {
     while !body.is_end_stream() {
         match body.frame().await {
             None => break,

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::{
     h2::{self, Limits, PREFACE},
     http1,
-    service::{CertificateOwner, Duplex, HttpHandler, Services},
+    service::{CertificateIdentity, Duplex, HttpHandler, Services},
 };
 
 /// Limits of an HTTP/1.1 connection, and of the choice between the two protocols.
@@ -29,7 +29,7 @@ pub struct Http1Limits {
     pub header_timeout: Duration,
     /// Time in which a new connection must say something: more than clients keep those that they
     /// opened and had no use for (Go's: 90 s).
-    pub silence_max: Duration,
+    pub first_byte_timeout: Duration,
     /// Bytes of a request's head.
     pub header_bytes_max: usize,
     /// Header fields of a request.
@@ -43,7 +43,7 @@ impl Default for Http1Limits {
     fn default() -> Self {
         Self {
             header_timeout: Duration::from_secs(30),
-            silence_max: Duration::from_secs(300),
+            first_byte_timeout: Duration::from_secs(300),
             header_bytes_max: 64 << 10,
             headers_max: 100,
             websocket_idle: Duration::from_secs(30),
@@ -57,7 +57,7 @@ pub struct ConnectionInfo {
     /// Peer address.
     pub remote: Option<SocketAddr>,
     /// Who it is by the verified certificate.
-    pub certificate: Option<Rc<CertificateOwner>>,
+    pub certificate: Option<Rc<CertificateIdentity>>,
     /// It has shown one, whether that says who it is or not.
     pub has_certificate: bool,
     /// It is encrypted.
@@ -77,33 +77,33 @@ pub struct Environment {
     /// Tells connections to end.
     pub drain: Rc<Drain>,
     /// Memory the thread's HTTP/2 connections hold for their clients.
-    pub held: Rc<HeldAccount>,
+    pub buffered: Rc<BufferAccount>,
 }
 
 /// Bytes held for clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct BufferedBytes {
     /// Of requests no service has taken.
     pub(crate) requests: usize,
     /// Of answers no client has taken.
-    pub(crate) answers: usize,
+    pub(crate) responses: usize,
 }
 
 /// What all connections of a thread hold together.
 #[derive(Debug, Default)]
-pub struct HeldAccount(Cell<Held>);
+pub struct BufferAccount(Cell<BufferedBytes>);
 
-impl HeldAccount {
-    pub(crate) fn get(&self) -> Held {
+impl BufferAccount {
+    pub(crate) fn get(&self) -> BufferedBytes {
         self.0.get()
     }
 
     /// One connection holds `after` where it held `before`.
-    pub(crate) fn change(&self, before: Held, after: Held) {
-        let sum = self.0.get();
-        self.0.set(Held {
-            requests: sum.requests + after.requests - before.requests,
-            answers: sum.answers + after.answers - before.answers,
+    pub(crate) fn update(&self, before: BufferedBytes, after: BufferedBytes) {
+        let total = self.0.get();
+        self.0.set(BufferedBytes {
+            requests: total.requests + after.requests - before.requests,
+            responses: total.responses + after.responses - before.responses,
         });
     }
 }
@@ -118,12 +118,12 @@ pub struct Drain {
 
 impl Drain {
     /// Whether connections are to end.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
     /// Starts the end of every connection.
-    pub fn begin(&self) {
+    pub fn start(&self) {
         self.draining.set(true);
         for waker in self.wakers.borrow().iter().flatten() {
             waker.wake_by_ref();
@@ -131,7 +131,10 @@ impl Drain {
     }
 
     /// Does `work`, unless the drain begins before it is done.
-    pub async fn unless_begun<T>(self: &Rc<Self>, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_until_draining<T>(
+        self: &Rc<Self>,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let (mut ticket, mut work) = (self.ticket(), std::pin::pin!(work));
         std::future::poll_fn(|context| {
             ticket.register(context.waker());
@@ -144,14 +147,14 @@ impl Drain {
     }
 
     pub(crate) fn ticket(self: &Rc<Self>) -> DrainTicket {
-        DrainTicket { drain: Rc::clone(self), place: None }
+        DrainTicket { drain: Rc::clone(self), index: None }
     }
 }
 
 /// One connection's place in a [`Drain`].
 pub(crate) struct DrainTicket {
     drain: Rc<Drain>,
-    place: Option<usize>,
+    index: Option<usize>,
 }
 
 impl DrainTicket {
@@ -162,21 +165,21 @@ impl DrainTicket {
     /// Sees to it that `waker` is woken when the drain begins.
     pub(crate) fn register(&mut self, waker: &Waker) {
         let mut wakers = self.drain.wakers.borrow_mut();
-        let place = *self.place.get_or_insert_with(|| {
+        let index = *self.index.get_or_insert_with(|| {
             self.drain.free.borrow_mut().pop().unwrap_or_else(|| {
                 wakers.push(None);
                 wakers.len() - 1
             })
         });
-        if let Some(slot) = wakers.get_mut(place)
-            && !slot.as_ref().is_some_and(|known| known.will_wake(waker))
+        if let Some(slot) = wakers.get_mut(index)
+            && !slot.as_ref().is_some_and(|registered| registered.will_wake(waker))
         {
             *slot = Some(waker.clone());
         }
     }
 
     /// Waits for the drain to begin.
-    pub(crate) async fn begun(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         std::future::poll_fn(|context| {
             self.register(context.waker());
             if self.is_draining() { Poll::Ready(()) } else { Poll::Pending }
@@ -187,18 +190,18 @@ impl DrainTicket {
 
 impl Drop for DrainTicket {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            if let Some(slot) = self.drain.wakers.borrow_mut().get_mut(place) {
+        if let Some(index) = self.index {
+            if let Some(slot) = self.drain.wakers.borrow_mut().get_mut(index) {
                 *slot = None;
             }
-            self.drain.free.borrow_mut().push(place);
+            self.drain.free.borrow_mut().push(index);
         }
     }
 }
 
 /// Serves one connection until it ends. Boxed, since the protocols would be compiled again for each kind of stream.
 pub async fn serve(mut io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
-    let sniffed = environment.drain.unless_begun(sniff(&mut io, &environment.http1)).await;
+    let sniffed = environment.drain.run_until_draining(sniff(&mut io, &environment.http1)).await;
     match sniffed {
         Some(Ok(Sniffed { received, is_http2: true })) => {
             h2::serve(io, received, info, environment).await;
@@ -219,9 +222,9 @@ struct Sniffed {
 /// Reads until the bytes differ from the HTTP/2 preface or contain all of it.
 async fn sniff(io: &mut (impl AsyncRead + Unpin), limits: &Http1Limits) -> io::Result<Sniffed> {
     let mut received = Vec::with_capacity(1024);
-    let mut patience = limits.silence_max;
+    let mut timeout = limits.first_byte_timeout;
     loop {
-        if tokio::time::timeout(patience, io.read_buf(&mut received)).await?? == 0 {
+        if tokio::time::timeout(timeout, io.read_buf(&mut received)).await?? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let length = received.len().min(PREFACE.len());
@@ -231,6 +234,6 @@ async fn sniff(io: &mut (impl AsyncRead + Unpin), limits: &Http1Limits) -> io::R
         if length == PREFACE.len() {
             return Ok(Sniffed { received, is_http2: true });
         }
-        patience = limits.header_timeout;
+        timeout = limits.header_timeout;
     }
 }

@@ -7,9 +7,9 @@
 //! - an answer without end ends with the front end, after a whole piece.
 
 mod io;
-mod leftover;
 #[cfg(test)]
 mod tests;
+mod unread_body;
 
 use std::{
     cell::Cell,
@@ -34,13 +34,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt as _;
 
 use self::{
-    io::{ClientIo, Turn},
-    leftover::Leftover,
+    io::{ClientIo, Phase},
+    unread_body::UnreadBody,
 };
 use super::{
     connection::{ConnectionInfo, Drain, Environment},
-    service::{CallContext, Duplex, Endless, HttpBody, Successor, Upgrade, Websocket},
-    websocket::{self, Opening},
+    service::{CallContext, Duplex, HttpBody, LongRunning, Upgrade, UpgradeHandler, Websocket},
+    websocket::{self, PendingWebsocket},
 };
 use crate::net::transport::linger::linger;
 
@@ -52,13 +52,13 @@ pub(super) async fn serve(
     environment: Rc<Environment>,
 ) {
     let limits = &environment.http1;
-    let turn = Rc::<Cell<Turn>>::default();
-    let (whose, watched) = (Rc::clone(&turn), Rc::clone(&turn));
-    let bytes = Rc::clone(&environment.limits);
-    let io = ClientIo::new(io, received, turn, limits.header_timeout, bytes);
+    let phase = Rc::<Cell<Phase>>::default();
+    let (service_phase, current_phase) = (Rc::clone(&phase), Rc::clone(&phase));
+    let write_limits = Rc::clone(&environment.limits);
+    let io = ClientIo::new(io, received, phase, limits.header_timeout, write_limits);
     let http = Rc::clone(&environment.http);
-    let opened = Opened::default();
-    let opens = Rc::clone(&opened);
+    let upgrade_slot = UpgradeSlot::default();
+    let service_slot = Rc::clone(&upgrade_slot);
     let drain = Rc::clone(&environment.drain);
     let service = service_fn(move |request: Request<Incoming>| {
         let mut context = CallContext {
@@ -68,21 +68,28 @@ pub(super) async fn serve(
             is_tls: info.is_tls,
             ..CallContext::default()
         };
-        let opening = request.headers().contains_key(header::UPGRADE).then(|| {
-            let websocket = websocket::is_asked(request.headers()).then(|| {
-                context.websocket = Websocket::Possible;
-                Box::new(Opening::of(&request, &context))
+        let upgrade_request = request.headers().contains_key(header::UPGRADE).then(|| {
+            let websocket = websocket::is_upgrade_request(request.headers()).then(|| {
+                context.websocket = Websocket::Upgradable;
+                Box::new(PendingWebsocket::new(&request, &context))
             });
             let upgrade = context.upgrade.insert(Upgrade::default()).clone();
-            (websocket, upgrade, Rc::clone(&opens))
+            (websocket, upgrade, Rc::clone(&service_slot))
         });
         let (head, body) = request.into_parts();
-        let (body, leftover) = leftover::remember(body, &head.headers);
+        let (body, unread) = unread_body::track(body, &head.headers);
         let body = body.map_err(std::io::Error::other).boxed_unsync();
-        let answer = http.handle(Request::from_parts(head, body), context);
-        let exchange = Exchange::begin(Rc::clone(&whose));
+        let response = http.handle(Request::from_parts(head, body), context);
+        let exchange = Exchange::start(Rc::clone(&service_phase));
         let drain = Rc::clone(&drain);
-        Answering { answer, opening, leftover, answered: None, exchange: Some(exchange), drain }
+        ResponseFuture {
+            response,
+            upgrade_request,
+            unread,
+            pending_response: None,
+            exchange: Some(exchange),
+            drain,
+        }
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -92,159 +99,165 @@ pub(super) async fn serve(
         .max_buf_size(limits.header_bytes_max)
         .max_headers(limits.headers_max)
         .serve_connection(TokioIo::new(io), service);
-    let mut ticket = environment.drain.ticket();
-    let (mut deadline, mut is_told) = (None, false);
+    let mut drain_watch = environment.drain.ticket();
+    let (mut deadline, mut is_shutting_down) = (None, false);
     let done = std::future::poll_fn(|context| {
-        ticket.register(context.waker());
-        let is_draining = ticket.is_draining();
+        drain_watch.register(context.waker());
+        let is_draining = drain_watch.is_draining();
         if is_draining {
             let sleep = || Box::pin(tokio::time::sleep(environment.limits.drain_timeout));
             if deadline.get_or_insert_with(sleep).as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }
             // Told while an answer waits to be written, hyper would drop it.
-            if !is_told && watched.get() != Turn::Flush {
+            if !is_shutting_down && current_phase.get() != Phase::Flushing {
                 Pin::new(&mut connection).graceful_shutdown();
-                is_told = true;
+                is_shutting_down = true;
             }
         }
         // A failed connection is the client's business.
         let polled = connection.poll_without_shutdown(context);
-        if is_draining && !is_told && watched.get() != Turn::Flush {
+        if is_draining && !is_shutting_down && current_phase.get() != Phase::Flushing {
             context.waker().wake_by_ref();
         }
         polled.map(|done| Some(done.is_ok()))
     })
     .await;
-    let Some(is_well) = done else { return };
-    let is_draining = ticket.is_draining();
-    drop(ticket);
+    let Some(is_ok) = done else { return };
+    let is_draining = drain_watch.is_draining();
+    drop(drain_watch);
     let http1::Parts { io, read_buf, .. } = connection.into_parts();
     let mut io = io.into_inner();
-    match opened.take().filter(|_| is_well) {
-        Some(Next::Websocket(opening)) => {
-            io.end_http(Bytes::new());
+    match upgrade_slot.take().filter(|_| is_ok) {
+        Some(NextProtocol::Websocket(pending)) => {
+            io.upgrade(Bytes::new());
             // Most connections never become one and should not carry its state.
-            Box::pin(websocket::serve(Box::new(io), read_buf, *opening, &environment)).await;
+            Box::pin(websocket::serve(Box::new(io), read_buf, *pending, &environment)).await;
         }
-        Some(Next::Other { successor, is_endless }) => {
-            io.end_http(read_buf);
-            Box::pin(hand_over(Box::new(io), successor, is_endless, &environment)).await;
+        Some(NextProtocol::Other { handler, is_long_lived }) => {
+            io.upgrade(read_buf);
+            Box::pin(serve_upgraded(Box::new(io), handler, is_long_lived, &environment)).await;
         }
         None if is_draining => {
             let _ = tokio::time::timeout(environment.limits.drain_timeout, io.shutdown()).await;
         }
-        None => linger(&mut io, leftover::LINGER_BYTES_MAX).await,
+        None => linger(&mut io, unread_body::LINGER_BYTES_MAX).await,
     }
 }
 
 /// Lets `successor` have a connection until it is done, or for the drain timeout of a graceful stop; not even that
 /// if it has no end.
-async fn hand_over(
+async fn serve_upgraded(
     io: Box<dyn Duplex>,
-    successor: Successor,
-    is_endless: bool,
+    handler: UpgradeHandler,
+    is_long_lived: bool,
     environment: &Environment,
 ) {
-    let overdue = async {
-        environment.drain.ticket().begun().await;
-        if !is_endless {
+    let drain_expired = async {
+        environment.drain.ticket().wait().await;
+        if !is_long_lived {
             tokio::time::sleep(environment.limits.drain_timeout).await;
         }
     };
     tokio::select! {
-        () = successor(io) => {}
-        () = overdue => {}
+        () = handler(io) => {}
+        () = drain_expired => {}
     }
 }
 
 /// What a connection becomes after HTTP.
-enum Next {
-    Websocket(Box<Opening>),
-    Other { successor: Successor, is_endless: bool },
+enum NextProtocol {
+    Websocket(Box<PendingWebsocket>),
+    Other { handler: UpgradeHandler, is_long_lived: bool },
 }
 
 /// Where a connection finds out that it has become something else.
-type Opened = Rc<Cell<Option<Next>>>;
+type UpgradeSlot = Rc<Cell<Option<NextProtocol>>>;
 
 /// The answer to a request, which may make the connection something else.
-struct Answering {
-    answer: LocalBoxFuture<'static, Response<HttpBody>>,
+struct ResponseFuture {
+    response: LocalBoxFuture<'static, Response<HttpBody>>,
     /// Of a request with an `Upgrade` header: the websocket it asks for, and any other way.
-    opening: Option<(Option<Box<Opening>>, Upgrade, Opened)>,
+    upgrade_request: Option<(Option<Box<PendingWebsocket>>, Upgrade, UpgradeSlot)>,
     /// What the handler may leave of the request.
-    leftover: Option<Leftover>,
+    unread: Option<UnreadBody>,
     /// The answer that waits for the rest of its request.
-    answered: Option<Box<Response<HttpBody>>>,
+    pending_response: Option<Box<Response<HttpBody>>>,
     /// Taken by the answer.
     exchange: Option<Exchange>,
     drain: Rc<Drain>,
 }
 
-impl Future for Answering {
-    type Output = Result<Response<Answer>, Infallible>;
+impl Future for ResponseFuture {
+    type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut answer = match self.answered.take() {
-            Some(answer) => *answer,
-            None => ready!(self.answer.as_mut().poll(context)),
+        let mut response = match self.pending_response.take() {
+            Some(response) => *response,
+            None => ready!(self.response.as_mut().poll(context)),
         };
-        if let Some(leftover) = &mut self.leftover {
-            match leftover.poll_gone(context) {
+        if let Some(unread) = &mut self.unread {
+            match unread.poll_drain(context) {
                 Poll::Pending => {
-                    self.answered = Some(Box::new(answer));
+                    self.pending_response = Some(Box::new(response));
                     return Poll::Pending;
                 }
                 Poll::Ready(true) => {}
                 Poll::Ready(false) => {
                     let close = HeaderValue::from_static("close");
-                    answer.headers_mut().insert(header::CONNECTION, close);
+                    response.headers_mut().insert(header::CONNECTION, close);
                 }
             }
         }
-        if let Some((websocket, upgrade, opened)) = self.opening.take()
-            && answer.status() == StatusCode::SWITCHING_PROTOCOLS
+        if let Some((websocket, upgrade, upgrade_slot)) = self.upgrade_request.take()
+            && response.status() == StatusCode::SWITCHING_PROTOCOLS
         {
-            let websocket = websocket.and_then(|opening| opening.accepted(&answer));
-            let websocket = websocket.map(|opening| Next::Websocket(Box::new(opening)));
-            let is_endless = answer.extensions().get::<Endless>().is_some();
-            let other = |successor| Next::Other { successor, is_endless };
-            opened.set(websocket.or_else(|| upgrade.take().map(other)));
+            let websocket = websocket.and_then(|pending| pending.accept(&response));
+            let websocket = websocket.map(|pending| NextProtocol::Websocket(Box::new(pending)));
+            let is_long_lived = response.extensions().get::<LongRunning>().is_some();
+            let other = |handler| NextProtocol::Other { handler, is_long_lived };
+            upgrade_slot.set(websocket.or_else(|| upgrade.take().map(other)));
         }
         let exchange = self.exchange.take();
-        if let Some(exchange) = exchange.as_ref().filter(|_| answer.size_hint().exact().is_some()) {
-            exchange.0.set(Turn::Send);
+        if let Some(exchange) = exchange.as_ref().filter(|_| response.size_hint().exact().is_some())
+        {
+            exchange.0.set(Phase::Sending);
         }
-        let endless = answer.extensions().get::<Endless>().map(|_| Rc::clone(&self.drain));
-        Poll::Ready(Ok(answer.map(|body| Answer { body, endless, _exchange: exchange })))
+        let stop_on_drain =
+            response.extensions().get::<LongRunning>().map(|_| Rc::clone(&self.drain));
+        Poll::Ready(Ok(response.map(|body| ResponseBody {
+            body,
+            stop_on_drain,
+            _exchange: exchange,
+        })))
     }
 }
 
 /// From the call of the handler until hyper has all of its answer, or has given it up.
-struct Exchange(Rc<Cell<Turn>>);
+struct Exchange(Rc<Cell<Phase>>);
 
 impl Exchange {
-    fn begin(turn: Rc<Cell<Turn>>) -> Self {
-        turn.set(Turn::Answer);
-        Self(turn)
+    fn start(phase: Rc<Cell<Phase>>) -> Self {
+        phase.set(Phase::Handling);
+        Self(phase)
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        self.0.set(Turn::Flush);
+        self.0.set(Phase::Flushing);
     }
 }
 
 /// The body of an answer, which hyper drops when it has all of it.
-struct Answer {
+struct ResponseBody {
     body: HttpBody,
     /// What ends an answer that has no end.
-    endless: Option<Rc<Drain>>,
+    stop_on_drain: Option<Rc<Drain>>,
     _exchange: Option<Exchange>,
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = std::io::Error;
 
@@ -254,7 +267,9 @@ impl Body for Answer {
     ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         // The connection polls again when the drain begins.
-        if polled.is_pending() && self.endless.as_ref().is_some_and(|drain| drain.has_begun()) {
+        if polled.is_pending()
+            && self.stop_on_drain.as_ref().is_some_and(|drain| drain.is_draining())
+        {
             return Poll::Ready(None);
         }
         polled

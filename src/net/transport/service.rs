@@ -18,7 +18,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub use super::outlet::Tap;
+pub use super::outbox::OutboxWriter;
 use crate::durability::Durability;
 
 /// gRPC status codes in use. Numbers are the wire's.
@@ -63,7 +63,7 @@ impl Status {
 
 /// How the messages of a method flow, by the names gRPC's metrics use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flow {
+pub enum RpcType {
     /// One request, one response.
     Unary,
     /// Many requests, one response.
@@ -84,12 +84,12 @@ pub struct MethodName {
     /// `Method`.
     pub name: String,
     /// How its messages flow.
-    pub flow: Flow,
+    pub rpc_type: RpcType,
 }
 
 /// Counts the messages of one streaming call where the transport moves them: an answer's body may do so from
 /// another thread.
-pub trait CountMessages: Debug + Send + Sync {
+pub trait MessageCounter: Debug + Send + Sync {
     /// A request of so many bytes came.
     fn received(&self, bytes: usize);
 
@@ -98,10 +98,10 @@ pub trait CountMessages: Debug + Send + Sync {
 }
 
 /// Where the messages of a streaming call are counted.
-pub type Traffic = Arc<dyn CountMessages>;
+pub type SharedMessageCounter = Arc<dyn MessageCounter>;
 
 /// Minor versions of etcd's client library that are told apart.
-pub const CLIENT_MINORS: usize = 16;
+pub const CLIENT_MINOR_VERSIONS: usize = 16;
 
 /// The version of etcd's client library that a call comes from, as its metadata `client-api-version`
 /// says: 3.N. Other clients say nothing.
@@ -111,10 +111,10 @@ pub struct ClientVersion(Option<u8>);
 impl ClientVersion {
     /// Reads the metadata; what is no version that could be told apart is unknown.
     #[must_use]
-    pub fn read(value: &[u8]) -> Self {
+    pub fn parse(value: &[u8]) -> Self {
         let minor = value.strip_prefix(b"3.").and_then(|text| std::str::from_utf8(text).ok());
         let minor = minor.and_then(|text| text.parse().ok());
-        Self(minor.filter(|minor| usize::from(*minor) < CLIENT_MINORS))
+        Self(minor.filter(|minor| usize::from(*minor) < CLIENT_MINOR_VERSIONS))
     }
 
     /// N of 3.N.
@@ -126,17 +126,17 @@ impl ClientVersion {
 
 /// Whom the verified certificate of a client names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CertificateOwner {
+pub struct CertificateIdentity {
     /// Common name: for etcd and for Kubernetes the user.
     pub common_name: Option<String>,
     /// Organizations: for Kubernetes the user's groups.
     pub organizations: Vec<String>,
 }
 
-impl CertificateOwner {
+impl CertificateIdentity {
     /// An owner with nothing but a common name.
     #[must_use]
-    pub fn named(common_name: &str) -> Option<Rc<Self>> {
+    pub fn with_common_name(common_name: &str) -> Option<Rc<Self>> {
         Some(Rc::new(Self { common_name: Some(common_name.to_owned()), ..Self::default() }))
     }
 }
@@ -157,7 +157,7 @@ pub struct CallContext {
     /// Peer address.
     pub remote: Option<SocketAddr>,
     /// Who the caller is by his certificate, where the port believes those.
-    pub certificate: Option<Rc<CertificateOwner>>,
+    pub certificate: Option<Rc<CertificateIdentity>>,
     /// His connection has a certificate, whatever the port believes.
     pub has_certificate: bool,
     /// The call came through the JSON gateway.
@@ -169,7 +169,7 @@ pub struct CallContext {
     /// What the request offers to become of its connection; `None` for most.
     pub upgrade: Option<Upgrade>,
     /// A shorter way for messages of a streaming call, where the transport has one.
-    pub tap: Option<Arc<Tap>>,
+    pub direct_writer: Option<Arc<OutboxWriter>>,
 }
 
 impl CallContext {
@@ -186,23 +186,23 @@ pub trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<IO: AsyncRead + AsyncWrite + Unpin> Duplex for IO {}
 
 /// What goes on with a connection after HTTP.
-pub(crate) type Successor = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
+pub(crate) type UpgradeHandler = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
 
 /// The way out of HTTP/1.1, for requests with an `Upgrade` header.
 #[derive(Clone, Default)]
-pub struct Upgrade(Rc<Cell<Option<Successor>>>);
+pub struct Upgrade(Rc<Cell<Option<UpgradeHandler>>>);
 
 impl Upgrade {
     /// Hands the connection to `successor` once the answer is sent, if its status is 101. A graceful stop
     /// gives it the drain timeout and then drops it.
-    pub fn then<F>(&self, successor: impl FnOnce(Box<dyn Duplex>) -> F + 'static)
+    pub fn on_upgrade<F>(&self, handler: impl FnOnce(Box<dyn Duplex>) -> F + 'static)
     where
         F: Future<Output = ()> + 'static,
     {
-        self.0.set(Some(Box::new(|io| Box::pin(successor(io)))));
+        self.0.set(Some(Box::new(|io| Box::pin(handler(io)))));
     }
 
-    pub(crate) fn take(&self) -> Option<Successor> {
+    pub(crate) fn take(&self) -> Option<UpgradeHandler> {
         self.0.take()
     }
 }
@@ -211,16 +211,16 @@ impl Upgrade {
 /// graceful stop ends the body after a whole piece, where it waits for any other to be complete. A connection
 /// that leaves HTTP with it is dropped then.
 #[derive(Clone, Copy, Debug)]
-pub struct Endless;
+pub struct LongRunning;
 
 /// What a request has to do with websockets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Websocket {
     /// Nothing.
     #[default]
-    No,
+    Unavailable,
     /// Its connection can become one.
-    Possible,
+    Upgradable,
     /// It is one: messages are its body, which goes on for as long as the client is there.
     Open,
 }
@@ -268,7 +268,7 @@ pub trait Services: 'static {
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>>;
 
     /// Where the transport counts the messages of a streaming call; `None`: nowhere.
-    fn traffic(&self, _path: &str) -> Option<Traffic> {
+    fn traffic(&self, _path: &str) -> Option<SharedMessageCounter> {
         None
     }
 
@@ -291,7 +291,7 @@ pub trait Services: 'static {
 pub struct NoServices(pub &'static str);
 
 impl NoServices {
-    fn refusal(self) -> Status {
+    fn unimplemented(self) -> Status {
         Status::new(Code::Unimplemented, self.0)
     }
 }
@@ -307,7 +307,7 @@ impl Services for NoServices {
         _request: Bytes,
         _context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>> {
-        Box::pin(std::future::ready(Err(self.refusal())))
+        Box::pin(std::future::ready(Err(self.unimplemented())))
     }
 
     fn streaming(
@@ -317,7 +317,7 @@ impl Services for NoServices {
         _responses: mpsc::Sender<Bytes>,
         _context: CallContext,
     ) -> LocalBoxFuture<'static, Result<(), Status>> {
-        Box::pin(std::future::ready(Err(self.refusal())))
+        Box::pin(std::future::ready(Err(self.unimplemented())))
     }
 }
 
@@ -328,7 +328,7 @@ pub type HttpBody = UnsyncBoxBody<Bytes, std::io::Error>;
 /// with the same meaning, over HTTP/2.
 pub trait HttpHandler: 'static {
     /// Answers one request. The body is read by the handler, which bounds it. An answer that has no end
-    /// carries [`Endless`].
+    /// carries [`LongRunning`].
     fn handle(
         &self,
         request: Request<HttpBody>,
@@ -338,10 +338,10 @@ pub trait HttpHandler: 'static {
 
 #[cfg(test)]
 mod tests {
-    use super::{CallContext, CertificateOwner, ClientVersion};
+    use super::{CallContext, CertificateIdentity, ClientVersion};
 
     #[test]
-    fn versions_of_clients_are_read_or_unknown() {
+    fn parses_client_version() {
         for (text, want) in [
             ("3.5", Some(5)),
             ("3.15", Some(15)),
@@ -351,17 +351,17 @@ mod tests {
             ("unknown", None),
             ("", None),
         ] {
-            assert_eq!(ClientVersion::read(text.as_bytes()).minor(), want, "{text}");
+            assert_eq!(ClientVersion::parse(text.as_bytes()).minor(), want, "{text}");
         }
     }
 
     /// CVE-2021-28235, GHSA-528j: a token in a log is a login for whoever reads it.
     #[test]
-    fn a_calls_context_does_not_show_its_token() {
+    fn debug_output_omits_token() {
         let token = Some("S3cret.7".to_owned());
-        let certificate = CertificateOwner::named("alice");
+        let certificate = CertificateIdentity::with_common_name("alice");
         let context = CallContext { token, certificate, ..CallContext::default() };
-        let shown = format!("{context:?}");
-        assert!(shown.contains("alice") && !shown.contains("S3cret"), "{shown}");
+        let rendered = format!("{context:?}");
+        assert!(rendered.contains("alice") && !rendered.contains("S3cret"), "{rendered}");
     }
 }

@@ -4,11 +4,11 @@
 //! JSON document after the other, and each line of the answer is a message to the client. So
 //! everything that is checked for a POST is checked here, by the same code.
 //!
-//! | room | what it holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `handshake` | who gets a websocket, and with whose token; pure |
-//! | `frame` | bytes to events and back; pure |
-//! | `bridge` | the connection: two directions, questions after silence, the end |
+//! | `handshake` | upgrade validation and token extraction; no I/O |
+//! | `frame` | frame codec; no I/O |
+//! | `bridge` | read and write loops, keepalive pings, close handshake |
 //!
 //! Invariants:
 //! - payload goes on as it arrives: an announced length makes nobody allocate, and a message in
@@ -31,5 +31,5 @@ mod handshake;
 #[cfg(test)]
 mod tests;
 
-pub(super) use bridge::{Opening, serve};
-pub use handshake::{Accepted, accept, is_asked};
+pub(super) use bridge::{PendingWebsocket, serve};
+pub use handshake::{Accepted, accept, is_upgrade_request};

@@ -24,19 +24,19 @@ type Definitions = Map<String, Value>;
 
 /// What `facts.txt` says of a type.
 #[derive(Default)]
-struct Facts {
+struct TypeMetadata {
     is_atomic: bool,
     /// Fields of the type itself.
-    fields: BTreeMap<String, Fact>,
+    fields: BTreeMap<String, FieldMetadata>,
     /// Types whose fields stand among this type's own in JSON, with their number in protobuf.
     inlined: Vec<(String, u32)>,
 }
 
 /// What it says of a field.
 #[derive(Clone, Default)]
-struct Fact {
+struct FieldMetadata {
     number: u32,
-    omits_zero: bool,
+    omit_empty: bool,
     merge_key: Option<String>,
     retains_keys: bool,
     replaces: bool,
@@ -49,12 +49,13 @@ fn main() {
     for file in ["build.rs", "build/documents.rs", "src/kinds.rs", "facts.txt"] {
         println!("cargo::rerun-if-changed={file}");
     }
-    let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it"));
+    let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let mut definitions = definitions();
-    let facts =
-        facts(&std::fs::read_to_string("facts.txt").expect("facts.txt is beside this file"));
-    free(&mut definitions, &facts);
-    write(&out.join("types.rs"), &types(&definitions, &facts));
+    let metadata = parse_metadata(
+        &std::fs::read_to_string("facts.txt").expect("facts.txt is beside this file"),
+    );
+    relax_required(&mut definitions, &metadata);
+    write(&out.join("types.rs"), &render_types(&definitions, &metadata));
     documents::write(&out, &definitions);
 }
 
@@ -63,14 +64,14 @@ fn write(path: &Path, text: &str) {
 }
 
 fn definitions() -> Definitions {
-    let mut all = SchemaSettings::openapi3().into_generator();
-    objects(&mut all);
-    requests(&mut all);
-    all.take_definitions(true)
+    let mut generator = SchemaSettings::openapi3().into_generator();
+    add_stored_types(&mut generator);
+    add_request_types(&mut generator);
+    generator.take_definitions(true)
 }
 
-fn objects(all: &mut SchemaGenerator) {
-    macro_rules! add { ($($path:path),+ $(,)?) => { $( all.subschema_for::<$path>(); )+ } }
+fn add_stored_types(generator: &mut SchemaGenerator) {
+    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
     add!(
         api::core::v1::Binding,
         api::core::v1::ConfigMap,
@@ -115,8 +116,8 @@ fn objects(all: &mut SchemaGenerator) {
 }
 
 /// What is sent but not stored.
-fn requests(all: &mut SchemaGenerator) {
-    macro_rules! add { ($($path:path),+ $(,)?) => { $( all.subschema_for::<$path>(); )+ } }
+fn add_request_types(generator: &mut SchemaGenerator) {
+    macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
     add!(
         api::authentication::v1::SelfSubjectReview,
         api::authentication::v1::TokenRequest,
@@ -132,78 +133,79 @@ fn requests(all: &mut SchemaGenerator) {
     );
 }
 
-fn facts(text: &str) -> BTreeMap<String, Facts> {
+fn parse_metadata(text: &str) -> BTreeMap<String, TypeMetadata> {
     let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     lines
         .map(|line| {
             let mut words = line.split_whitespace();
             let name = words.next().unwrap_or_default().to_owned();
-            let mut of_type = Facts::default();
+            let mut type_metadata = TypeMetadata::default();
             for word in words {
                 if word == "*atomic" {
-                    of_type.is_atomic = true;
+                    type_metadata.is_atomic = true;
                 } else if let Some((inlined, number)) =
                     word.strip_prefix('~').and_then(|word| word.split_once('='))
                 {
                     let group = name.rsplit_once('.').map_or("", |(group, _)| group);
                     let number = number.parse().expect("a number behind =");
-                    of_type.inlined.push((format!("{group}.{inlined}"), number));
+                    type_metadata.inlined.push((format!("{group}.{inlined}"), number));
                 } else {
-                    let (field, fact) = fact(word);
-                    of_type.fields.insert(field, fact);
+                    let (field, field_metadata) = parse_field(word);
+                    type_metadata.fields.insert(field, field_metadata);
                 }
             }
-            (name, of_type)
+            (name, type_metadata)
         })
         .collect()
 }
 
-fn fact(word: &str) -> (String, Fact) {
+fn parse_field(word: &str) -> (String, FieldMetadata) {
     let mut parts = word.split(':');
     let (field, number) =
         parts.next().and_then(|first| first.split_once('=')).expect("every field has a number");
-    let mut fact = Fact {
-        omits_zero: number.ends_with('-'),
+    let mut field_metadata = FieldMetadata {
+        omit_empty: number.ends_with('-'),
         number: number.trim_end_matches('-').parse().expect("a number behind ="),
-        ..Fact::default()
+        ..FieldMetadata::default()
     };
     for part in parts {
-        let (what, keys) = part.split_once('(').unwrap_or((part, ""));
+        let (marker, keys) = part.split_once('(').unwrap_or((part, ""));
         let keys = keys.trim_end_matches(')');
-        match what {
-            "merge" => fact.merge_key = Some(keys.to_owned()),
-            "retain" => fact.retains_keys = true,
-            "replace" => fact.replaces = true,
-            "map" => fact.map_keys = keys.split(',').map(str::to_owned).collect(),
-            "set" => fact.is_set = true,
-            "atomic" => fact.is_atomic = true,
+        match marker {
+            "merge" => field_metadata.merge_key = Some(keys.to_owned()),
+            "retain" => field_metadata.retains_keys = true,
+            "replace" => field_metadata.replaces = true,
+            "map" => field_metadata.map_keys = keys.split(',').map(str::to_owned).collect(),
+            "set" => field_metadata.is_set = true,
+            "atomic" => field_metadata.is_atomic = true,
             other => panic!("facts.txt: {other} of {field} says nothing"),
         }
     }
-    (field.to_owned(), fact)
+    (field.to_owned(), field_metadata)
 }
 
 /// Frees fields that JSON may leave out: `k8s-openapi` requires some that are always there in Rust, such as `metadata`.
-fn free(definitions: &mut Definitions, facts: &BTreeMap<String, Facts>) {
+fn relax_required(definitions: &mut Definitions, metadata: &BTreeMap<String, TypeMetadata>) {
     for (name, schema) in definitions.iter_mut() {
-        let Some(known) = facts.get(&short(name)) else { continue };
-        let may_miss = |field: &Value| {
+        let Some(type_metadata) = metadata.get(&short_name(name)) else { continue };
+        let is_optional = |field: &Value| {
             let field = field.as_str().unwrap_or_default();
-            let own = known.fields.get(field).cloned();
-            own.or_else(|| Some(inlined(known, facts, field)?.0))
-                .is_some_and(|fact| fact.omits_zero)
+            let direct = type_metadata.fields.get(field).cloned();
+            direct
+                .or_else(|| Some(find_inlined(type_metadata, metadata, field)?.0))
+                .is_some_and(|field_metadata| field_metadata.omit_empty)
         };
         if let Some(Value::Array(required)) = schema.get_mut("required") {
-            required.retain(|field| !may_miss(field));
+            required.retain(|field| !is_optional(field));
         }
         if schema["required"].as_array().is_some_and(Vec::is_empty) {
-            schema.as_object_mut().expect("it has a field").remove("required");
+            schema.as_object_mut().expect("schema is an object").remove("required");
         }
     }
 }
 
 /// `io.k8s.api.core.v1.Pod` is `core.v1.Pod`, what all groups share is `meta.v1.Name`.
-fn short(name: &str) -> String {
+fn short_name(name: &str) -> String {
     let api = name.strip_prefix("io.k8s.api.").map(str::to_owned);
     let shared = || {
         let last = name.rsplit('.').next().unwrap_or(name);
@@ -215,43 +217,56 @@ fn short(name: &str) -> String {
 /// Types that JSON writes as one value.
 fn scalar(name: &str) -> Option<&'static str> {
     Some(match name {
-        "meta.v1.Time" => "Shape::Time",
-        "meta.v1.MicroTime" => "Shape::MicroTime",
-        "meta.v1.Quantity" => "Shape::Quantity",
-        "meta.v1.IntOrString" => "Shape::IntOrText",
-        "meta.v1.RawExtension" => "Shape::Any",
-        "meta.v1.FieldsV1" => "Shape::Fields",
+        "meta.v1.Time" => "FieldType::Time",
+        "meta.v1.MicroTime" => "FieldType::MicroTime",
+        "meta.v1.Quantity" => "FieldType::Quantity",
+        "meta.v1.IntOrString" => "FieldType::IntOrString",
+        "meta.v1.RawExtension" => "FieldType::Any",
+        "meta.v1.FieldsV1" => "FieldType::FieldsV1",
         _ => return None,
     })
 }
 
 /// The Rust source of the tables.
-fn types(definitions: &Definitions, facts: &BTreeMap<String, Facts>) -> String {
+fn render_types(definitions: &Definitions, metadata: &BTreeMap<String, TypeMetadata>) -> String {
     let by_name: BTreeMap<String, &Value> =
-        definitions.iter().map(|(name, schema)| (short(name), schema)).collect();
-    let places: BTreeMap<&str, usize> = by_name
+        definitions.iter().map(|(name, schema)| (short_name(name), schema)).collect();
+    let indexes: BTreeMap<&str, usize> = by_name
         .keys()
         .filter(|name| scalar(name).is_none())
         .enumerate()
-        .map(|(place, name)| (name.as_str(), place))
+        .map(|(index, name)| (name.as_str(), index))
         .collect();
-    let mut text = format!("pub(crate) static TYPES: [Type; {}] = [\n", places.len());
-    for name in places.keys() {
-        let known = facts.get(*name).unwrap_or_else(|| panic!("facts.txt has no line for {name}"));
-        let _ =
-            writeln!(text, "Type {{ name: {name:?}, is_atomic: {}, fields: &[", known.is_atomic);
+    let mut text = format!("pub(crate) static TYPES: [Schema; {}] = [\n", indexes.len());
+    for name in indexes.keys() {
+        let type_metadata =
+            metadata.get(*name).unwrap_or_else(|| panic!("facts.txt has no line for {name}"));
+        let _ = writeln!(
+            text,
+            "Schema {{ name: {name:?}, is_atomic: {}, fields: &[",
+            type_metadata.is_atomic
+        );
         let schema = by_name[*name];
         let required: Vec<&str> =
             schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
             let is_type_meta = field == "apiVersion" || field == "kind";
-            let (fact, within) = match (known.fields.get(field), inlined(known, facts, field)) {
-                (Some(fact), _) => (fact.clone(), 0),
-                (None, Some((fact, within))) => (fact, within),
-                (None, None) if is_type_meta => (Fact::default(), 0),
+            let (field_metadata, inline_number) = match (
+                type_metadata.fields.get(field),
+                find_inlined(type_metadata, metadata, field),
+            ) {
+                (Some(field_metadata), _) => (field_metadata.clone(), 0),
+                (None, Some((field_metadata, inline_number))) => (field_metadata, inline_number),
+                (None, None) if is_type_meta => (FieldMetadata::default(), 0),
                 (None, None) => panic!("facts.txt: {name} has no {field}"),
             };
-            text.push_str(&row(field, &shape(schema, &places), &fact, within, &required));
+            text.push_str(&render_field(
+                field,
+                &render_field_type(schema, &indexes),
+                &field_metadata,
+                inline_number,
+                &required,
+            ));
         }
         text.push_str("] },\n");
     }
@@ -259,51 +274,67 @@ fn types(definitions: &Definitions, facts: &BTreeMap<String, Facts>) -> String {
     text
 }
 
-fn inlined(known: &Facts, facts: &BTreeMap<String, Facts>, field: &str) -> Option<(Fact, u32)> {
-    known.inlined.iter().find_map(|(name, number)| {
-        let fact = facts.get(name)?.fields.get(field)?;
-        Some((fact.clone(), *number))
+fn find_inlined(
+    type_metadata: &TypeMetadata,
+    metadata: &BTreeMap<String, TypeMetadata>,
+    field: &str,
+) -> Option<(FieldMetadata, u32)> {
+    type_metadata.inlined.iter().find_map(|(name, number)| {
+        let field_metadata = metadata.get(name)?.fields.get(field)?;
+        Some((field_metadata.clone(), *number))
     })
 }
 
-fn row(field: &str, shape: &str, fact: &Fact, within: u32, required: &[&str]) -> String {
-    let Fact { number, omits_zero, merge_key, retains_keys, replaces, map_keys, .. } = fact;
-    let list = match (&merge_key, replaces) {
-        (Some(key), _) => format!("Merge::By({key:?})"),
+fn render_field(
+    field: &str,
+    field_type: &str,
+    field_metadata: &FieldMetadata,
+    inline_number: u32,
+    required: &[&str],
+) -> String {
+    let FieldMetadata { number, omit_empty, merge_key, retains_keys, replaces, map_keys, .. } =
+        field_metadata;
+    let merge = match (&merge_key, replaces) {
+        (Some(key), _) => format!("Merge::ByKey({key:?})"),
         (None, true) => "Merge::Replace".to_owned(),
         _ => "Merge::Plain".to_owned(),
     };
     let is_required = required.contains(&field);
-    let (is_set, is_atomic) = (fact.is_set, fact.is_atomic);
+    let (is_set, is_atomic) = (field_metadata.is_set, field_metadata.is_atomic);
     format!(
-        "Field {{ name: {field:?}, shape: {shape}, number: {number}, within: {within}, omits_zero: {omits_zero}, \
-         is_required: {is_required}, merge: {list}, retains_keys: {retains_keys}, map_keys: &{map_keys:?}, \
+        "Field {{ name: {field:?}, shape: {field_type}, number: {number}, within: {inline_number}, omits_zero: {omit_empty}, \
+         is_required: {is_required}, merge: {merge}, retains_keys: {retains_keys}, map_keys: &{map_keys:?}, \
          is_set: {is_set}, is_atomic: {is_atomic} }},\n"
     )
 }
 
 /// The shape of a schema, as Rust writes it.
-fn shape(schema: &Value, places: &BTreeMap<&str, usize>) -> String {
+fn render_field_type(schema: &Value, indexes: &BTreeMap<&str, usize>) -> String {
     let reference = schema["$ref"].as_str().or_else(|| schema["allOf"][0]["$ref"].as_str());
     if let Some(reference) = reference {
-        let name = short(reference.rsplit('/').next().unwrap_or(reference));
-        return match (scalar(&name), places.get(name.as_str())) {
+        let name = short_name(reference.rsplit('/').next().unwrap_or(reference));
+        return match (scalar(&name), indexes.get(name.as_str())) {
             (Some(scalar), _) => scalar.to_owned(),
-            (None, Some(place)) => format!("Shape::Object({place})"),
+            (None, Some(index)) => format!("FieldType::Object({index})"),
             (None, None) => panic!("{name} is used and not defined"),
         };
     }
     match (schema["type"].as_str(), schema["format"].as_str()) {
-        (Some("string"), Some("byte")) => "Shape::Bytes".to_owned(),
-        (Some("string"), _) => "Shape::Text".to_owned(),
-        (Some("integer"), Some("int32")) => "Shape::Integer { bits: 32 }".to_owned(),
-        (Some("integer"), _) => "Shape::Integer { bits: 64 }".to_owned(),
-        (Some("number"), _) => "Shape::Number".to_owned(),
-        (Some("boolean"), _) => "Shape::Boolean".to_owned(),
-        (Some("array"), _) => format!("Shape::List(&{})", shape(&schema["items"], places)),
-        (Some("object"), _) if schema.get("additionalProperties").is_some() => {
-            format!("Shape::Map(&{})", shape(&schema["additionalProperties"], places))
+        (Some("string"), Some("byte")) => "FieldType::Bytes".to_owned(),
+        (Some("string"), _) => "FieldType::String".to_owned(),
+        (Some("integer"), Some("int32")) => "FieldType::Integer { bits: 32 }".to_owned(),
+        (Some("integer"), _) => "FieldType::Integer { bits: 64 }".to_owned(),
+        (Some("number"), _) => "FieldType::Number".to_owned(),
+        (Some("boolean"), _) => "FieldType::Boolean".to_owned(),
+        (Some("array"), _) => {
+            format!("FieldType::List(&{})", render_field_type(&schema["items"], indexes))
         }
-        _ => "Shape::Any".to_owned(),
+        (Some("object"), _) if schema.get("additionalProperties").is_some() => {
+            format!(
+                "FieldType::Map(&{})",
+                render_field_type(&schema["additionalProperties"], indexes)
+            )
+        }
+        _ => "FieldType::Any".to_owned(),
     }
 }

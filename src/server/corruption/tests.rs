@@ -9,8 +9,8 @@ fn hash(hash: u32, revision: Revision, compact_revision: Revision) -> KvHash {
 }
 
 #[test]
-fn the_minority_is_corrupt_and_a_slow_member_is_not() {
-    let own = hash(1, 10, 5);
+fn flags_minority_but_not_slow_members() {
+    let local = hash(1, 10, 5);
     type Case<'a> = (&'a str, &'a [(NodeId, KvHash)], &'a [NodeId]);
     let cases: [Case; 7] = [
         ("all equal", &[(2, hash(1, 10, 5)), (3, hash(1, 10, 5))], &[]),
@@ -23,18 +23,18 @@ fn the_minority_is_corrupt_and_a_slow_member_is_not() {
     ];
     for (name, peers, want) in cases {
         let peers = peers.iter().copied().collect();
-        assert_eq!(odd_ones_out(1, own, &peers), want, "{name}");
+        assert_eq!(mismatched_members(1, local, &peers), want, "{name}");
     }
 }
 
 /// Three members in this process with their folders.
-async fn cluster(dir: &std::path::Path, change: impl Fn(&mut Config)) -> Result<Vec<Member>> {
-    let configs = configs(dir, change)?;
+async fn cluster(dir: &std::path::Path, configure: impl Fn(&mut Config)) -> Result<Vec<Member>> {
+    let configs = configs(dir, configure)?;
     let starts = configs.into_iter().map(Member::start);
     Ok(futures::future::try_join_all(starts).await?)
 }
 
-fn configs(dir: &std::path::Path, change: impl Fn(&mut Config)) -> Result<Vec<Config>> {
+fn configs(dir: &std::path::Path, configure: impl Fn(&mut Config)) -> Result<Vec<Config>> {
     let ports: Vec<std::net::TcpListener> =
         (0..3).map(|_| std::net::TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let urls: Vec<String> = ports
@@ -42,18 +42,18 @@ fn configs(dir: &std::path::Path, change: impl Fn(&mut Config)) -> Result<Vec<Co
         .map(|port| Ok(format!("http://{}", port.local_addr()?)))
         .collect::<std::io::Result<_>>()?;
     let named: Vec<String> =
-        urls.iter().enumerate().map(|(at, url)| format!("m{at}={url}")).collect();
-    let config = |(at, url): (usize, &String)| {
+        urls.iter().enumerate().map(|(index, url)| format!("m{index}={url}")).collect();
+    let config = |(index, url): (usize, &String)| {
         let mut config = Config {
-            name: format!("m{at}"),
-            data_dir: dir.join(format!("m{at}")),
+            name: format!("m{index}"),
+            data_dir: dir.join(format!("m{index}")),
             listen_client_urls: crate::config::Urls::default(),
             listen_peer_urls: url.parse()?,
             initial_advertise_peer_urls: url.parse()?,
             initial_cluster: named.join(",").parse()?,
             ..Config::default()
         };
-        change(&mut config);
+        configure(&mut config);
         config.complete();
         Ok(config)
     };
@@ -61,14 +61,14 @@ fn configs(dir: &std::path::Path, change: impl Fn(&mut Config)) -> Result<Vec<Co
 }
 
 /// Changes a value behind the back of consensus, in one member's state alone.
-fn flip(member: &Member) -> Result<()> {
+fn corrupt(member: &Member) -> Result<()> {
     write(member, "flipped")
 }
 
 /// Writes a value behind the back of consensus.
 fn write(member: &Member, value: &'static str) -> Result<()> {
     let mut machine = member.client().node().state().write();
-    let mark = machine.mark().cloned().context("something was applied")?;
+    let mark = machine.last_applied().cloned().context("something was applied")?;
     let put = Put { key: "k".into(), value: value.into(), ..Put::default() };
     machine.apply(mark, vec![Command::Put(put)])?;
     Ok(())
@@ -76,15 +76,15 @@ fn write(member: &Member, value: &'static str) -> Result<()> {
 
 async fn leader(members: &[Member]) -> Result<usize> {
     for _ in 0..500 {
-        if let Some(at) = members.iter().position(|member| member.client().node().is_leader()) {
-            return Ok(at);
+        if let Some(index) = members.iter().position(|member| member.client().node().is_leader()) {
+            return Ok(index);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     anyhow::bail!("no leader")
 }
 
-async fn raised(members: &[Member]) -> Result<Vec<(u64, AlarmKind)>> {
+async fn wait_for_alarms(members: &[Member]) -> Result<Vec<(u64, AlarmKind)>> {
     for _ in 0..1000 {
         let (_, alarms) = members[0].client().alarms(None).unwrap();
         if !alarms.is_empty() {
@@ -96,21 +96,21 @@ async fn raised(members: &[Member]) -> Result<Vec<(u64, AlarmKind)>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_value_raises_the_alarm_and_stops_writes() -> Result<()> {
+async fn corrupt_value_raises_alarm_and_blocks_writes() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let members =
         cluster(dir.path(), |config| config.corrupt_check_time = Duration::from_millis(300))
             .await?;
     members[0].client().set("k", "v").await?;
     let leader = leader(&members).await?;
-    let odd = (leader + 1) % 3;
-    flip(&members[odd])?;
+    let victim = (leader + 1) % 3;
+    corrupt(&members[victim])?;
     // The others reach the revision that the odd one is at already.
     members[leader].client().set("k", "w").await?;
-    let alarms = raised(&members).await?;
-    assert_eq!(alarms, [(members[odd].client().identity().member_id, AlarmKind::Corrupt)]);
-    let refused = members[leader].client().set("k", "x").await;
-    assert_eq!(refused.map_err(|e| e.to_string()), Err("etcdserver: corrupt cluster".to_owned()));
+    let alarms = wait_for_alarms(&members).await?;
+    assert_eq!(alarms, [(members[victim].client().identity().member_id, AlarmKind::Corrupt)]);
+    let rejected = members[leader].client().set("k", "x").await;
+    assert_eq!(rejected.map_err(|e| e.to_string()), Err("etcdserver: corrupt cluster".to_owned()));
     assert!(members[leader].client().get("k").await?.is_some(), "reads go on");
     for member in members {
         member.shutdown().await;
@@ -119,19 +119,19 @@ async fn a_flipped_value_raises_the_alarm_and_stops_writes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn equal_members_pass_all_checks_while_written_to() -> Result<()> {
+async fn consistent_members_pass_checks_under_load() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let tune = |config: &mut Config| {
+    let configure = |config: &mut Config| {
         config.corrupt_check_time = Duration::from_millis(50);
         config.compact_hash_check = true;
         config.compact_hash_check_time = Duration::from_millis(50);
         config.initial_corrupt_check = true;
     };
-    let members = cluster(dir.path(), tune).await?;
-    for at in 0..300 {
-        let client = members[at % 3].client();
-        let revision = client.set(format!("k{}", at % 7), format!("{at}")).await?;
-        if at % 50 == 49 {
+    let members = cluster(dir.path(), configure).await?;
+    for index in 0..300 {
+        let client = members[index % 3].client();
+        let revision = client.set(format!("k{}", index % 7), format!("{index}")).await?;
+        if index % 50 == 49 {
             client.compact(revision - 5, false).await?;
         }
     }
@@ -144,7 +144,7 @@ async fn equal_members_pass_all_checks_while_written_to() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_data_differ_does_not_start() -> Result<()> {
+async fn inconsistent_member_fails_to_start() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let configs = configs(dir.path(), |config| config.initial_corrupt_check = true)?;
     let starts = configs.clone().into_iter();
@@ -154,12 +154,12 @@ async fn a_member_whose_data_differ_does_not_start() -> Result<()> {
     // All at one revision, so that they stay comparable whenever the member catches up.
     write(&members[0], "right")?;
     write(&members[1], "right")?;
-    flip(&members[2])?;
+    corrupt(&members[2])?;
     // The flipped value reaches the engine with the next flush, the mark with it.
     members[2].client().defragment().await?;
     members.pop().context("three")?.shutdown().await;
-    let again = Member::start(configs[2].clone()).await;
-    let error = again.map(drop).expect_err("its data differ");
+    let restarted = Member::start(configs[2].clone()).await;
+    let error = restarted.map(drop).expect_err("its data differ");
     ensure!(error.to_string().contains("found data inconsistency with peers"), "{error}");
     for member in members {
         member.shutdown().await;

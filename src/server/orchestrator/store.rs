@@ -2,16 +2,16 @@
 
 use futures::future::BoxFuture;
 use tripod_control_plane::{
-    authority,
-    authority::Stored,
-    store::{Followed, ROOT, Source, Store, StoreError},
+    ca,
+    ca::ClusterCa,
+    store::{ROOT, Source, Store, StoreError, WatchEvent},
 };
 use tripod_storage::{
     Rejected, Revision,
     command::{Put, Range, RangeResponse, Txn, TxnResponse},
 };
 
-use crate::client::{self, Client, Error, Follower, Swap};
+use crate::client::{self, CasOutcome, Client, Error, ListWatcher};
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -23,15 +23,15 @@ impl StoreClient {
     }
 }
 
-fn translate(error: &Error) -> StoreError {
+fn to_store_error(error: &Error) -> StoreError {
     match error {
         Error::Rejected(Rejected::Compacted { .. }) => StoreError::Compacted,
         Error::Rejected(Rejected::FutureRevision) => StoreError::Future,
-        Error::Rejected(Rejected::OtherTerm) => StoreError::OtherTerm,
+        Error::Rejected(Rejected::StaleTerm) => StoreError::StaleTerm,
         Error::TooLarge => StoreError::TooLarge,
         other => {
             let unknown = matches!(other, Error::Timeout | Error::LeaderLost);
-            StoreError::Unavailable { why: other.to_string(), unknown }
+            StoreError::Unavailable { reason: other.to_string(), outcome_unknown: unknown }
         }
     }
 }
@@ -40,13 +40,13 @@ impl Store for StoreClient {
     fn range(
         &self,
         range: Range,
-        fresh: bool,
+        linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>> {
         let client = self.0.clone();
         Box::pin(async move {
-            let read = client.range(range, !fresh).await;
-            read.map(|(header, answer)| (header.revision, answer))
-                .map_err(|error| translate(&error))
+            let read = client.range(range, !linearizable).await;
+            read.map(|(header, response)| (header.revision, response))
+                .map_err(|error| to_store_error(&error))
         })
     }
 
@@ -57,51 +57,52 @@ impl Store for StoreClient {
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>> {
         let client = self.0.clone();
         Box::pin(async move {
-            let made = match term {
+            let result = match term {
                 Some(term) => client.txn_in_term(txn, term).await,
                 None => client.txn(txn).await,
             };
-            made.map(|(header, answer)| (header.revision, answer))
-                .map_err(|error| translate(&error))
+            result
+                .map(|(header, response)| (header.revision, response))
+                .map_err(|error| to_store_error(&error))
         })
     }
 }
 
 /// Everything of the orchestrator, as it changes.
-pub(super) struct Following(Follower);
+pub(super) struct WatchSource(ListWatcher);
 
-impl Following {
+impl WatchSource {
     pub(super) fn new(client: &Client) -> Self {
-        Self(client.follow(ROOT))
+        Self(client.list_watch(ROOT))
     }
 }
 
-impl Source for Following {
-    fn next(&mut self) -> BoxFuture<'_, Option<Followed>> {
+impl Source for WatchSource {
+    fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>> {
         Box::pin(async {
             Some(match self.0.next().await.ok()? {
-                client::Followed::Listing(listing) => {
-                    Followed::Listing { revision: listing.revision, kvs: listing.kvs }
+                client::WatchEvent::Listing(listing) => {
+                    WatchEvent::List { revision: listing.revision, kvs: listing.kvs }
                 }
-                client::Followed::Events(events) => Followed::Events(events),
+                client::WatchEvent::Events(events) => WatchEvent::Events(events),
             })
         })
     }
 }
 
 /// The cluster's authority; made by whoever is first.
-pub(super) async fn authority(store: &StoreClient, now: i64) -> Result<Stored, String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
-    let mut known = store.0.get(authority::KEY).await.map_err(|error| text(&error))?;
-    if known.is_none() {
-        let made = Stored::make(now).map_err(|error| text(&error))?;
-        let value = serde_json::to_vec(&made).map_err(|error| text(&error))?;
-        let put = Put { key: authority::KEY.into(), value: value.into(), ..Put::default() };
-        match store.0.put_if(put, 0).await.map_err(|error| text(&error))? {
-            Swap::Written(_) => return Ok(made),
-            Swap::Refused(found) => known = found,
+pub(super) async fn load_or_create_ca(store: &StoreClient, now: i64) -> Result<ClusterCa, String> {
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
+    let mut existing = store.0.get(ca::STORAGE_KEY).await.map_err(|error| describe(&error))?;
+    if existing.is_none() {
+        let created = ClusterCa::generate(now).map_err(|error| describe(&error))?;
+        let value = serde_json::to_vec(&created).map_err(|error| describe(&error))?;
+        let put = Put { key: ca::STORAGE_KEY.into(), value: value.into(), ..Put::default() };
+        match store.0.put_if(put, 0).await.map_err(|error| describe(&error))? {
+            CasOutcome::Written(_) => return Ok(created),
+            CasOutcome::Conflict(stored) => existing = stored,
         }
     }
-    let found = known.ok_or("the cluster's authority went away while it was read")?;
-    serde_json::from_slice(&found.value).map_err(|error| text(&error))
+    let stored = existing.ok_or("the cluster's authority went away while it was read")?;
+    serde_json::from_slice(&stored.value).map_err(|error| describe(&error))
 }

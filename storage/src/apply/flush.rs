@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     StateMachine,
-    open::{FORMAT, encode_mark},
+    open::{FORMAT, encode_last_applied},
     tables::Rows,
 };
 use bytes::Bytes;
@@ -46,7 +46,7 @@ pub(super) struct Maintenance {
 
 /// A block to be replaced: what was dropped from it when the flush began.
 #[derive(Debug)]
-struct Source {
+struct MergeSource {
     first: Rev,
     dead: DeadSet,
     /// No block that stays lies between this one and the source before it.
@@ -60,7 +60,7 @@ pub struct Flush {
     blocks: Vec<Arc<Block>>,
     rows: Rows,
     /// Neighbouring sparse blocks to be merged.
-    sources: Vec<Source>,
+    sources: Vec<MergeSource>,
     /// Whole blocks that this flush removes.
     removed: Vec<Rev>,
     /// What the sources were merged into, known once written.
@@ -108,12 +108,12 @@ impl Flush {
             if !source.joins_previous {
                 merged.extend(builder.take());
             }
-            for at in 0..block.len() {
-                let change = block.at(at)?;
+            for i in 0..block.len() {
+                let change = block.change_at(i)?;
                 if source.dead.contains(change.rev) {
                     continue;
                 }
-                if builder.ends_before(&change) {
+                if builder.must_seal_before(&change) {
                     merged.extend(builder.take());
                 }
                 builder.push(change);
@@ -135,34 +135,34 @@ impl StateMachine {
         self.v2.take_dirty(|key, row| drop(rows.insert(key, row)));
         let stored_below = self.store.history.unflushed_from();
         let removed = self.take_empty(&mut rows);
-        self.write_dropped(&mut rows);
+        self.write_dead_sets(&mut rows);
         let sources = self.take_sparse(stored_below);
         let blocks = self.store.history.begin_flush();
         let is_idle = blocks.is_empty() && rows.is_empty() && sources.is_empty();
-        if is_idle && !self.mark_is_new {
+        if is_idle && !self.last_applied_dirty {
             return None;
         }
         if !self.maintenance.format_is_stored {
             rows.insert(keys::FORMAT_ROW.to_vec(), Some(vec![FORMAT]));
         }
-        if let Some(mark) = self.mark.as_ref().filter(|_| self.mark_is_new) {
-            rows.insert(keys::MARK_ROW.to_vec(), Some(encode_mark(mark)));
+        if let Some(last_applied) = self.last_applied.as_ref().filter(|_| self.last_applied_dirty) {
+            rows.insert(keys::LAST_APPLIED_ROW.to_vec(), Some(encode_last_applied(last_applied)));
         }
-        self.mark_is_new = false;
+        self.last_applied_dirty = false;
         self.store.history.is_rewriting = !sources.is_empty();
         self.maintenance.flushing = true;
-        let index = self.mark.as_ref().map_or(0, |mark| mark.index);
+        let index = self.last_applied.as_ref().map_or(0, |last_applied| last_applied.index);
         Some(Flush { index, blocks, rows, sources, removed, merged: Mutex::default() })
     }
 
     /// Rows that list what a pass of compaction dropped, all of them in one batch: where a
     /// tombstone is dropped, older versions of its key must not come back. Only then may
     /// blocks be removed or rewritten, a few with each flush.
-    fn write_dropped(&mut self, rows: &mut Rows) {
+    fn write_dead_sets(&mut self, rows: &mut Rows) {
         if !std::mem::take(&mut self.maintenance.pass_is_done) {
             return;
         }
-        for first in self.store.history.take_touched() {
+        for first in self.store.history.take_dirty() {
             let Some(info) = self.store.history.blocks.get(&first) else { continue };
             // Rewritten meanwhile, without what was dropped from it: an empty list would say that nothing is left.
             if info.dead.len() == 0 {
@@ -171,12 +171,12 @@ impl StateMachine {
             let is_empty = info.dead.len() >= info.count as usize;
             let row = if is_empty { ALL_DROPPED.to_vec() } else { info.dead.encode() };
             rows.insert(rev_key(keys::DEAD, first), Some(row));
-            self.note_dropped(first);
+            self.queue_cleanup(first);
         }
     }
 
     /// Queues a block for removal or rewriting where it is worth that; its list is stored.
-    pub(super) fn note_dropped(&mut self, first: Rev) {
+    pub(super) fn queue_cleanup(&mut self, first: Rev) {
         let Some(info) = self.store.history.blocks.get(&first) else { return };
         if info.dead.len() >= info.count as usize {
             self.maintenance.sparse.remove(&first);
@@ -188,8 +188,8 @@ impl StateMachine {
 
     fn take_empty(&mut self, rows: &mut Rows) -> Vec<Rev> {
         let mut removed = Vec::new();
-        let most = REMOVE_BLOCKS_MAX + 2 * self.store.history.pending_blocks();
-        while removed.len() < most {
+        let limit = REMOVE_BLOCKS_MAX + 2 * self.store.history.pending_blocks();
+        while removed.len() < limit {
             let Some(first) = self.maintenance.empty.pop_first() else { break };
             rows.insert(rev_key(keys::HISTORY, first), None);
             rows.insert(rev_key(keys::DEAD, first), None);
@@ -198,8 +198,8 @@ impl StateMachine {
         removed
     }
 
-    fn take_sparse(&mut self, stored_below: Rev) -> Vec<Source> {
-        let mut sources: Vec<Source> = Vec::new();
+    fn take_sparse(&mut self, stored_below: Rev) -> Vec<MergeSource> {
+        let mut sources: Vec<MergeSource> = Vec::new();
         if self.is_pinned() {
             return sources;
         }
@@ -207,14 +207,14 @@ impl StateMachine {
         let blocks = &history.blocks;
         // What a pass under way has dropped is not listed yet: a tombstone must not go before the versions that it hides.
         let ready = self.maintenance.sparse.range(..stored_below);
-        let ready = ready.filter(|first| !history.is_touched(**first)).take(REWRITE_BLOCKS_MAX);
+        let ready = ready.filter(|first| !history.is_dirty(**first)).take(REWRITE_BLOCKS_MAX);
         for first in ready.copied().collect::<Vec<_>>() {
             self.maintenance.sparse.remove(&first);
             let Some(info) = blocks.get(&first) else { continue };
-            let before = blocks.range(..first).next_back().map(|(&before, _)| before);
+            let previous = blocks.range(..first).next_back().map(|(&previous, _)| previous);
             let joins_previous =
-                before.is_some() && before == sources.last().map(|source| source.first);
-            sources.push(Source { first, dead: info.dead.clone(), joins_previous });
+                previous.is_some() && previous == sources.last().map(|source| source.first);
+            sources.push(MergeSource { first, dead: info.dead.clone(), joins_previous });
         }
         sources
     }
@@ -225,23 +225,23 @@ impl StateMachine {
         history.end_flush(flush.blocks.len());
         history.is_rewriting = false;
         for first in &flush.removed {
-            history.forget(*first);
+            history.unregister(*first);
         }
         // What was dropped from the sources since the flush began.
-        let mut late = Vec::new();
+        let mut newly_dead = Vec::new();
         for source in &flush.sources {
-            if let Some(info) = history.forget(source.first) {
-                late.extend(info.dead.iter().filter(|&rev| !source.dead.contains(rev)));
+            if let Some(info) = history.unregister(source.first) {
+                newly_dead.extend(info.dead.iter().filter(|&rev| !source.dead.contains(rev)));
             }
         }
         for block in flush.merged.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            history.note(&block, DeadSet::default());
+            history.register(&block, DeadSet::default());
         }
-        for rev in late {
+        for rev in newly_dead {
             history.mark_dead(rev);
         }
         if !(flush.removed.is_empty() && flush.sources.is_empty()) {
-            history.forget_cached();
+            history.clear_cache();
         }
         self.maintenance.flushing = false;
         self.maintenance.format_is_stored = true;
@@ -293,7 +293,7 @@ impl StateMachine {
         let header = Header {
             revision: self.store.revision,
             compact_revision: self.store.compact_revision,
-            mark: self.mark.clone(),
+            last_applied: self.last_applied.clone(),
         };
         let mut rows = self.tables.rows(self.store.compact_revision);
         for lease in self.store.leases.iter() {
@@ -315,20 +315,20 @@ impl StateMachine {
     /// Blocks of history that wait to be removed or rewritten in the engine; 0 while an export
     /// or a hash keeps them.
     #[must_use]
-    pub fn maintenance_left(&self) -> usize {
+    pub fn pending_maintenance(&self) -> usize {
         let Maintenance { empty, sparse, pass_is_done, .. } = &self.maintenance;
         if self.is_pinned() { 0 } else { empty.len() + sparse.len() + usize::from(*pass_is_done) }
     }
 
-    pub(crate) fn is_kept(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
-        self.store.is_kept(change, compact_revision)
+    pub(crate) fn is_retained(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
+        self.store.is_retained(change, compact_revision)
     }
 
     pub(crate) fn history_block(&self, from: Rev) -> Result<Option<Arc<Block>>, Error> {
         self.store.history.next_block(from)
     }
 
-    pub(crate) fn is_dropped(&self, rev: Rev) -> bool {
+    pub(crate) fn is_dead(&self, rev: Rev) -> bool {
         self.store.history.is_dead(rev)
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Mark, Options, StateMachine, flush::Maintenance, tables::Tables};
+use super::{LastApplied, Options, StateMachine, flush::Maintenance, tables::Tables};
 use crate::{
     Error, Revision,
     auth::{Auth, LoginFeed},
@@ -19,7 +19,7 @@ use crate::{
     history::{Block, DeadSet, History, next_rev},
     keys::{self, corrupt},
     lease::LeaseFeed,
-    mvcc::{FIRST_REVISION, Store, compact::Pruning, entry::Version},
+    mvcc::{FIRST_REVISION, Store, compact::PruneState, entry::Version},
     types::Rev,
     v2::Tree,
     watch::EventRing,
@@ -29,8 +29,8 @@ use crate::{
 pub(crate) const FORMAT: u8 = 1;
 
 /// Blocks and rows read at once.
-const BLOCKS_AT_ONCE: usize = 16;
-const ROWS_AT_ONCE: usize = 1024;
+const BLOCKS_PER_SCAN: usize = 16;
+const ROWS_PER_SCAN: usize = 1024;
 
 impl StateMachine {
     /// Opens the state in `engine`, a fresh one where it is empty.
@@ -58,20 +58,21 @@ impl StateMachine {
         if let Some(row) = engine.get(keys::AUTH_ROW)? {
             auth.load(keys::AUTH_ROW, &row)?;
         }
-        auth.complete();
+        auth.finish_load();
         let mut v2 = Tree::default();
         if let Some(row) = engine.get(keys::V2_ROW)? {
             v2.load_counters(&row)?;
         }
         for_each_row(&*engine, keys::V2_NODE, |key, row| v2.load_node(key, row))?;
         for_each_row(&*engine, keys::V2_EVENT, |_, row| v2.load_event(row))?;
-        v2.loaded();
+        v2.finish_load();
         if let Some(row) = engine.get(keys::COMPACT_ROW)? {
             let row = (row[..].try_into())
                 .map_err(|_| corrupt("compact revision", "its row has a wrong length"))?;
             store.compact_revision = Revision::from_le_bytes(row);
         }
-        let mark = engine.get(keys::MARK_ROW)?.map(|row| decode_mark(&row)).transpose()?;
+        let last_applied =
+            engine.get(keys::LAST_APPLIED_ROW)?.map(|row| decode_last_applied(&row)).transpose()?;
 
         load_history(&mut store, &*engine, options.cache_bytes)?;
         store.revision = store.revision.max(store.compact_revision).max(FIRST_REVISION);
@@ -79,21 +80,21 @@ impl StateMachine {
         let mut machine = Self {
             store,
             tables,
-            auth_switch: Arc::new(AtomicBool::new(auth.is_enabled())),
+            auth_enabled_flag: Arc::new(AtomicBool::new(auth.is_enabled())),
             auth,
             login_feed: LoginFeed::default(),
             v2,
             options,
-            mark,
-            mark_is_new: false,
-            pruning: Pruning::default(),
+            last_applied,
+            last_applied_dirty: false,
+            pruning: PruneState::default(),
             maintenance: Maintenance::default(),
             lease_feed: LeaseFeed::default(),
             pin: Arc::new(()),
         };
-        let listed: Vec<Rev> = machine.store.history.blocks.keys().copied().collect();
-        for first in listed {
-            machine.note_dropped(first);
+        let block_starts: Vec<Rev> = machine.store.history.blocks.keys().copied().collect();
+        for first in block_starts {
+            machine.queue_cleanup(first);
         }
         machine.prune_all();
         machine.attach_leases()?;
@@ -101,21 +102,21 @@ impl StateMachine {
     }
 
     /// Puts `new` in the place of this state, which it returns; `new` reads its history from
-    /// `engine` then. Whoever holds this one's [`StateMachine::auth_switch`] sees that of the new one,
+    /// `engine` then. Whoever holds this one's [`StateMachine::auth_enabled_flag`] sees that of the new one,
     /// listeners are listeners of the new one, and counts go on. Quick.
     pub fn replace(&mut self, mut new: Self, engine: Arc<dyn Engine>) -> Self {
         new.store.history.set_engine(engine);
-        new.store.counts = self.store.counts;
-        let switch = Arc::clone(&self.auth_switch);
-        switch.store(new.auth.is_enabled(), Ordering::Release);
-        new.auth_switch = switch;
-        new.store.ring.succeed(&self.store.ring);
+        new.store.counters = self.store.counters;
+        let flag = Arc::clone(&self.auth_enabled_flag);
+        flag.store(new.auth.is_enabled(), Ordering::Release);
+        new.auth_enabled_flag = flag;
+        new.store.ring.inherit_listeners(&self.store.ring);
         std::mem::replace(self, new)
     }
 
     /// Follows the compact revision at once, as the state before the crash had or would have.
     fn prune_all(&mut self) {
-        self.pruning.begin_whole(self.store.compact_revision);
+        self.pruning.start_full_pass(self.store.compact_revision);
         while self.prune(usize::MAX) {}
     }
 
@@ -152,26 +153,26 @@ fn check_format(engine: &dyn Engine) -> Result<(), Error> {
 fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Result<(), Error> {
     let mut dead = BTreeMap::new();
     for_each_row(engine, keys::DEAD, |key, row| {
-        dead.insert(keys::rev_of_key(key)?, row.to_vec());
+        dead.insert(keys::decode_rev_key(key)?, row.to_vec());
         Ok(())
     })?;
     let mut from = Rev::default();
     loop {
-        let blocks = History::load_page(engine, from, BLOCKS_AT_ONCE)?;
+        let blocks = History::load_page(engine, from, BLOCKS_PER_SCAN)?;
         for block in &blocks {
             let dead = match dead.remove(&block.first()) {
                 Some(row) => DeadSet::decode(&row, block)?,
                 None => DeadSet::default(),
             };
             load_block(store, block, &dead, cache_bytes)?;
-            store.history.note(block, dead);
+            store.history.register(block, dead);
         }
         let Some(last) = blocks.last() else { break };
         from = next_rev(last.last());
     }
     if let Some(first) = dead.keys().next() {
-        let what = format!("list of dropped changes {}.{}", first.main, first.sub);
-        return Err(corrupt(what, "its block is gone"));
+        let subject = format!("list of dropped changes {}.{}", first.main, first.sub);
+        return Err(corrupt(subject, "its block is gone"));
     }
     Ok(())
 }
@@ -183,16 +184,16 @@ fn load_block(
     cache_bytes: u64,
 ) -> Result<(), Error> {
     let mut last = Rev::default();
-    for at in 0..block.len() {
-        let change = block.at(at)?;
+    for i in 0..block.len() {
+        let change = block.change_at(i)?;
         if change.rev.main < store.revision || change.rev <= last {
-            let what = format!("history block {}.{}", block.first().main, block.first().sub);
-            return Err(corrupt(what, "its revisions do not ascend"));
+            let subject = format!("history block {}.{}", block.first().main, block.first().sub);
+            return Err(corrupt(subject, "its revisions do not ascend"));
         }
         (store.revision, last) = (change.rev.main, change.rev);
         if !dead.contains(change.rev) {
-            let held = !change.tombstone && store.index.cached_bytes < cache_bytes;
-            let data = held.then(|| Bytes::from([change.key, change.value].concat()));
+            let is_cached = !change.tombstone && store.index.cached_bytes < cache_bytes;
+            let data = is_cached.then(|| Bytes::from([change.key, change.value].concat()));
             store.index.insert(change.key, Version::new(&change, data));
         }
     }
@@ -202,15 +203,15 @@ fn load_block(
 fn for_each_row(
     engine: &dyn Engine,
     table: u8,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let end = [table + 1];
     let mut from = vec![table];
     loop {
         let range = (Bound::Included(&from[..]), Bound::Excluded(&end[..]));
-        let rows = engine.scan(range, ROWS_AT_ONCE)?;
+        let rows = engine.scan(range, ROWS_PER_SCAN)?;
         for (key, row) in &rows {
-            each(key, row)?;
+            visit(key, row)?;
         }
         let Some((last, _)) = rows.last() else { return Ok(()) };
         // The least key above the last one.
@@ -220,12 +221,12 @@ fn for_each_row(
 }
 
 /// The stored row of a mark.
-pub(crate) fn encode_mark(mark: &Mark) -> Vec<u8> {
-    [&mark.index.to_le_bytes()[..], &mark.payload].concat()
+pub(crate) fn encode_last_applied(last_applied: &LastApplied) -> Vec<u8> {
+    [&last_applied.index.to_le_bytes()[..], &last_applied.payload].concat()
 }
 
-pub(crate) fn decode_mark(row: &[u8]) -> Result<Mark, Error> {
+pub(crate) fn decode_last_applied(row: &[u8]) -> Result<LastApplied, Error> {
     let (index, payload) =
-        row.split_first_chunk::<8>().ok_or_else(|| corrupt("applied mark", "it is cut short"))?;
-    Ok(Mark { index: u64::from_le_bytes(*index), payload: Bytes::copy_from_slice(payload) })
+        row.split_first_chunk::<8>().ok_or_else(|| corrupt("applied state", "truncated row"))?;
+    Ok(LastApplied { index: u64::from_le_bytes(*index), payload: Bytes::copy_from_slice(payload) })
 }

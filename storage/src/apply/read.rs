@@ -4,13 +4,13 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use bytes::Bytes;
 
-use super::{LeaseInfo, Mark, MemberAttributes, Options, StateMachine};
+use super::{LastApplied, LeaseInfo, MemberAttributes, Options, StateMachine};
 use crate::{
     Error, KeyValue, LeaseId, Rejected, Revision,
-    auth::{Ask, Caller, LoginChanges, PasswordHash, Permission},
+    auth::{AccessRequest, Caller, LoginChanges, PasswordHash, Permission},
     command::{AlarmKind, DeleteRange, Event, EventKind, Range, RangeResponse, Txn, TxnResponse},
     history::ChangeRef,
-    mvcc::{Counts, End, RangePage, compact::Hashing},
+    mvcc::{OpCounters, RangeEnd, RangePage, compact::HashState},
     types::{KeyRange, Rev},
     v2::{Tree, Write},
     watch::Listener,
@@ -34,7 +34,7 @@ pub struct HistoryPage {
 /// A hash of the key space under way. While it is alive, compacted history is not pruned.
 #[derive(Debug)]
 pub struct HashKv {
-    hashing: Hashing,
+    state: HashState,
     _pin: Arc<()>,
 }
 
@@ -49,17 +49,17 @@ impl HashKv {
         machine: &StateMachine,
         changes_max: u64,
     ) -> Result<Option<(u32, Revision, Revision)>, Error> {
-        let Self { hashing, .. } = self;
-        let is_done = machine.store.hash_step(hashing, changes_max)?;
-        Ok(is_done.then_some((hashing.hash, hashing.revision, hashing.compact_revision)))
+        let Self { state, .. } = self;
+        let is_done = machine.store.hash_step(state, changes_max)?;
+        Ok(is_done.then_some((state.hash, state.revision, state.compact_revision)))
     }
 }
 
 impl StateMachine {
     /// The mark found in the engine at open, then that of the last applied entry.
     #[must_use]
-    pub fn mark(&self) -> Option<&Mark> {
-        self.mark.as_ref()
+    pub fn last_applied(&self) -> Option<&LastApplied> {
+        self.last_applied.as_ref()
     }
 
     /// What it was opened with.
@@ -122,19 +122,19 @@ impl StateMachine {
     /// Cost: O(keys in its ranges); values that are not in memory are read from the engine.
     ///
     /// # Errors
-    /// Outer: [`Error`], the node must stop. Inner: [`Rejected::AnswerTooLarge`].
-    pub fn txn_answer_bytes(&self, txn: &Txn) -> Result<Result<u64, Rejected>, Error> {
-        self.store.txn_answer_bytes(txn)
+    /// Outer: [`Error`], the node must stop. Inner: [`Rejected::ResponseTooLarge`].
+    pub fn txn_response_bytes(&self, txn: &Txn) -> Result<Result<u64, Rejected>, Error> {
+        self.store.txn_response_bytes(txn)
     }
 
     /// Bytes of the previous values that a delete answers in the present state, about.
     ///
-    /// Cost, errors: as [`StateMachine::txn_answer_bytes`].
-    pub fn delete_answer_bytes(
+    /// Cost, errors: as [`StateMachine::txn_response_bytes`].
+    pub fn delete_response_bytes(
         &self,
         delete: &DeleteRange,
     ) -> Result<Result<u64, Rejected>, Error> {
-        self.store.delete_answer_bytes(delete)
+        self.store.delete_response_bytes(delete)
     }
 
     /// etcd HashKV at `revision` (0: now): (hash, revision hashed, compact revision), equal to
@@ -154,8 +154,8 @@ impl StateMachine {
             Err(rejected) => return Ok(Err(rejected)),
         };
         loop {
-            if let Some(answer) = hash.step(self, u64::MAX)? {
-                return Ok(Ok(answer));
+            if let Some(result) = hash.step(self, u64::MAX)? {
+                return Ok(Ok(result));
             }
         }
     }
@@ -165,8 +165,8 @@ impl StateMachine {
     /// # Errors
     /// [`Rejected::FutureRevision`], [`Rejected::Compacted`].
     pub fn begin_hash(&self, revision: Revision) -> Result<HashKv, Rejected> {
-        let hashing = self.store.begin_hash(revision)?;
-        Ok(HashKv { hashing, _pin: Arc::clone(&self.pin) })
+        let state = self.store.begin_hash(revision)?;
+        Ok(HashKv { state, _pin: Arc::clone(&self.pin) })
     }
 
     /// A lease; `None` where there is no such lease.
@@ -178,7 +178,7 @@ impl StateMachine {
     /// Keys attached to a lease, ascending.
     #[must_use]
     pub fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        self.store.leases.keys_shared(id)
+        self.store.leases.keys_owned(id)
     }
 
     /// All leases by id.
@@ -198,8 +198,8 @@ impl StateMachine {
     /// # Errors
     /// [`Rejected::UserEmpty`], [`Rejected::InvalidAuthToken`], [`Rejected::AuthOldRevision`],
     /// [`Rejected::PermissionDenied`].
-    pub fn authorize(&self, caller: &Caller, ask: &Ask<'_>) -> Result<(), Rejected> {
-        self.auth.authorize(&self.store.leases, caller, ask)
+    pub fn authorize(&self, caller: &Caller, request: &AccessRequest<'_>) -> Result<(), Rejected> {
+        self.auth.authorize(&self.store.leases, caller, request)
     }
 
     /// Authentication is on.
@@ -211,8 +211,8 @@ impl StateMachine {
     /// Tells whether authentication is on without the lock of this state: true as soon as it is
     /// on, and for a moment longer perhaps.
     #[must_use]
-    pub fn auth_switch(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.auth_switch)
+    pub fn auth_enabled_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.auth_enabled_flag)
     }
 
     /// Changes of users and roles, from 1.
@@ -270,7 +270,7 @@ impl StateMachine {
     /// Login changes wait to be taken.
     #[must_use]
     pub fn has_login_changes(&self) -> bool {
-        self.login_feed.is_waiting()
+        self.login_feed.has_pending()
     }
 
     /// Takes the login changes applied since the last call, for this member's tokens.
@@ -314,7 +314,7 @@ impl StateMachine {
     /// view: it raises the NOSPACE alarm with it, and only the alarm decides at apply.
     #[must_use]
     pub fn is_over_quota(&self, cost_bytes: u64) -> bool {
-        self.fills_quota(self.size_in_use_bytes() + cost_bytes)
+        self.reaches_quota(self.size_in_use_bytes() + cost_bytes)
     }
 
     /// True where `write` would make the v2 tree fill the quota all by itself. As in etcd, neither v3 keys nor
@@ -322,17 +322,17 @@ impl StateMachine {
     #[must_use]
     pub fn is_v2_over_quota(&self, write: &Write) -> bool {
         let cost_bytes = write.cost_bytes();
-        cost_bytes > 0 && self.fills_quota(self.v2.bytes() + cost_bytes)
+        cost_bytes > 0 && self.reaches_quota(self.v2.bytes() + cost_bytes)
     }
 
-    fn fills_quota(&self, bytes: u64) -> bool {
+    fn reaches_quota(&self, bytes: u64) -> bool {
         u64::try_from(self.options.quota_bytes).is_ok_and(|quota| quota > 0 && bytes >= quota)
     }
 
     /// How often this member did what.
     #[must_use]
-    pub fn counts(&self) -> Counts {
-        self.store.counts
+    pub fn counters(&self) -> OpCounters {
+        self.store.counters
     }
 
     /// Number of leases.
@@ -374,7 +374,7 @@ impl StateMachine {
     /// say.
     ///
     /// An event without `prev_kv` may still have one that was not in memory: see
-    /// [`StateMachine::event_prev`].
+    /// [`StateMachine::event_prev_kv`].
     #[must_use]
     pub fn recent_events(&self, from: Revision, max: usize) -> Option<Vec<Arc<Event>>> {
         self.store.ring.since(from, max)
@@ -385,7 +385,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// [`Error`]: the node must stop.
-    pub fn event_prev(&self, event: &Event) -> Result<Option<KeyValue>, Error> {
+    pub fn event_prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Error> {
         let is_create = event.kind == EventKind::Put && event.kv.version == 1;
         if is_create || event.prev_kv.is_some() {
             return Ok(event.prev_kv.clone());
@@ -420,24 +420,24 @@ impl StateMachine {
         if from < compact_revision {
             return Ok(Err(Rejected::Compacted { compact_revision }));
         }
-        let end = End::new(&range.end);
+        let end = RangeEnd::new(&range.end);
         let mut page = HistoryPage { events: Vec::new(), next: self.store.revision + 1 };
         let mut last = Rev::default();
-        let (mut seen, mut bytes) = (0, 0);
+        let (mut scanned, mut bytes) = (0, 0);
         self.store.history.scan(Rev { main: from, sub: 0 }, |change| {
-            let is_enough = page.events.len() >= max.max(1)
-                || seen >= HISTORY_CHANGES_MAX
+            let is_full = page.events.len() >= max.max(1)
+                || scanned >= HISTORY_CHANGES_MAX
                 || bytes >= HISTORY_PAGE_BYTES;
-            if is_enough && change.rev.main != last.main {
+            if is_full && change.rev.main != last.main {
                 page.next = change.rev.main;
                 return Ok(false);
             }
             last = change.rev;
-            seen += 1;
+            scanned += 1;
             if end.contains(&range.key, change.key)
-                && (self.store.is_kept(&change, compact_revision))
+                && (self.store.is_retained(&change, compact_revision))
             {
-                let event = event(&change);
+                let event = to_event(&change);
                 bytes += event.kv.key.len() + event.kv.value.len();
                 page.events.push(event);
             }
@@ -445,7 +445,7 @@ impl StateMachine {
         })?;
         if prev_kv {
             for event in &mut page.events {
-                event.prev_kv = self.event_prev(event)?;
+                event.prev_kv = self.event_prev_kv(event)?;
             }
         }
         page.next = page.next.max(from);
@@ -453,7 +453,7 @@ impl StateMachine {
     }
 }
 
-fn event(change: &ChangeRef<'_>) -> Event {
+fn to_event(change: &ChangeRef<'_>) -> Event {
     let kind = if change.tombstone { EventKind::Delete } else { EventKind::Put };
     Event { kind, kv: change.to_key_value(), prev_kv: None }
 }

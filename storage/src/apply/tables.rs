@@ -121,18 +121,18 @@ impl Tables {
 
     /// Takes a stored row of these tables in.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
-        let number = keys::u64_of_key(key)?;
+        let member_id = keys::decode_u64_key(key)?;
         match key.first() {
             Some(&keys::ALARM) => {
-                let alarm = key.get(9).copied().and_then(AlarmKind::of_number);
+                let alarm = key.get(9).copied().and_then(AlarmKind::from_number);
                 let alarm = alarm.ok_or_else(|| corrupt("alarm row", "unknown alarm"))?;
-                self.alarms.insert((number, alarm));
+                self.alarms.insert((member_id, alarm));
             }
             _ => {
                 let (name, client_urls) = codec::decode(row).map_err(|error| {
-                    corrupt(format!("attributes of member {number:x}"), error.to_string())
+                    corrupt(format!("attributes of member {member_id:x}"), error.to_string())
                 })?;
-                self.members.insert(number, MemberAttributes { name, client_urls });
+                self.members.insert(member_id, MemberAttributes { name, client_urls });
             }
         }
         Ok(())

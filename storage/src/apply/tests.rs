@@ -1,7 +1,7 @@
-mod answer;
 mod crash;
 mod model;
 mod ranges;
+mod response_size;
 mod rules;
 
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) fn machine() -> StateMachine {
 }
 
 /// Three keys, each with its name as its value.
-fn abc() -> StateMachine {
+fn abc_machine() -> StateMachine {
     let mut machine = machine();
     for key in ["a", "b", "c"] {
         machine.put(key, key);
@@ -61,33 +61,33 @@ fn all() -> Range {
 
 impl StateMachine {
     /// Applies one command as an entry of its own.
-    pub(crate) fn one(&mut self, command: Command) -> Applied {
-        let index = self.mark().map_or(1, |mark| mark.index + 1);
-        let mark = Mark { index, payload: Bytes::from(index.to_string()) };
-        self.apply(mark, vec![command]).unwrap().remove(0)
+    pub(crate) fn apply_one(&mut self, command: Command) -> Applied {
+        let index = self.last_applied().map_or(1, |last_applied| last_applied.index + 1);
+        let last_applied = LastApplied { index, payload: Bytes::from(index.to_string()) };
+        self.apply(last_applied, vec![command]).unwrap().remove(0)
     }
 
-    fn ok(&mut self, command: Command) -> Response {
-        self.one(command).outcome.unwrap()
+    fn apply_ok(&mut self, command: Command) -> Response {
+        self.apply_one(command).outcome.unwrap()
     }
 
-    fn no(&mut self, command: Command) -> Rejected {
+    fn apply_err(&mut self, command: Command) -> Rejected {
         let before = (self.revision(), self.hash_kv(0).unwrap());
-        let refused = self.one(command).outcome.unwrap_err();
+        let rejected = self.apply_one(command).outcome.unwrap_err();
         assert_eq!(
             (self.revision(), self.hash_kv(0).unwrap()),
             before,
             "a refusal changes nothing"
         );
-        refused
+        rejected
     }
 
     fn put(&mut self, key: &str, value: &str) -> Response {
-        self.ok(Command::Put(put(key, value)))
+        self.apply_ok(Command::Put(put(key, value)))
     }
 
     fn delete(&mut self, key: &str, end: &str) -> Response {
-        self.ok(Command::DeleteRange(delete(key, end)))
+        self.apply_ok(Command::DeleteRange(delete(key, end)))
     }
 
     fn txn(
@@ -96,7 +96,7 @@ impl StateMachine {
         success: Vec<TxnOp>,
         failure: Vec<TxnOp>,
     ) -> TxnResponse {
-        match self.ok(Command::Txn(Txn { compare, success, failure })) {
+        match self.apply_ok(Command::Txn(Txn { compare, success, failure })) {
             Response::Txn(response) => response,
             other => panic!("{other:?}"),
         }
@@ -107,8 +107,8 @@ impl StateMachine {
     }
 
     /// "key=value@mod" of everything that a range answers.
-    fn shown(&self, range: &Range) -> Vec<String> {
-        self.get(range).kvs.iter().map(show).collect()
+    fn get_formatted(&self, range: &Range) -> Vec<String> {
+        self.get(range).kvs.iter().map(format_kv).collect()
     }
 
     pub(crate) fn flush(&mut self, engine: &dyn Engine) {
@@ -119,18 +119,19 @@ impl StateMachine {
     }
 }
 
-fn show(kv: &KeyValue) -> String {
+fn format_kv(kv: &KeyValue) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     format!("{}={}@{}", text(&kv.key), text(&kv.value), kv.mod_revision)
 }
 
-fn show_event(event: &Event) -> String {
+fn format_event(event: &Event) -> String {
     let kind = match event.kind {
         EventKind::Put => "put",
         EventKind::Delete => "delete",
     };
-    let prev = event.prev_kv.as_ref().map(|kv| format!(" was {}", show(kv))).unwrap_or_default();
-    format!("{kind} {}{prev}", show(&event.kv))
+    let prev =
+        event.prev_kv.as_ref().map(|kv| format!(" was {}", format_kv(kv))).unwrap_or_default();
+    format!("{kind} {}{prev}", format_kv(&event.kv))
 }
 
 fn compare(key: &str, target: CompareTarget, result: i32) -> Compare {

@@ -24,7 +24,7 @@ use crate::{
 /// What somebody wants.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-pub enum Ask<'a> {
+pub enum AccessRequest<'a> {
     /// To run a command.
     Command(&'a Command),
     /// To read.
@@ -45,7 +45,7 @@ pub enum Ask<'a> {
     /// To see all leases.
     LeaseList,
     /// Something open to every user.
-    Known,
+    Authenticated,
     /// Something for root only: members, maintenance, users and roles.
     Admin,
     /// To see the roles of a user.
@@ -55,7 +55,7 @@ pub enum Ask<'a> {
 }
 
 /// A caller that is a user, while authentication is on.
-struct Access<'a> {
+struct UserAccess<'a> {
     auth: &'a Auth,
     leases: &'a LeaseTable,
     user: &'a User,
@@ -73,9 +73,9 @@ impl Auth {
         &self,
         leases: &LeaseTable,
         caller: &Caller,
-        ask: &Ask<'_>,
+        request: &AccessRequest<'_>,
     ) -> Result<(), Rejected> {
-        if let Ask::Command(command) = ask {
+        if let AccessRequest::Command(command) = request {
             match (command, caller) {
                 // What members do by themselves is never done for somebody.
                 (internal, Caller::Anonymous) if is_internal(internal) => return Ok(()),
@@ -96,12 +96,17 @@ impl Auth {
             Caller::InvalidToken => Err(Rejected::InvalidAuthToken),
             Caller::User { name, auth_revision } => {
                 let user = self.users.get(&**name).ok_or(Rejected::PermissionDenied);
-                if is_about_keys(ask) && *auth_revision < self.revision {
+                if accesses_keys(request) && *auth_revision < self.revision {
                     return Err(Rejected::AuthOldRevision);
                 }
-                let access =
-                    Access { auth: self, leases, user: user?, name, auth_revision: *auth_revision };
-                access.decide(ask)
+                let access = UserAccess {
+                    auth: self,
+                    leases,
+                    user: user?,
+                    name,
+                    auth_revision: *auth_revision,
+                };
+                access.check(request)
             }
         }
     }
@@ -122,43 +127,50 @@ fn is_internal(command: &Command) -> bool {
 
 /// Rights on keys are those of the revision that the caller has proven himself at; what needs
 /// root or any user goes by the present tables, as in etcd.
-fn is_about_keys(ask: &Ask<'_>) -> bool {
-    match ask {
-        Ask::Command(command) => matches!(
+fn accesses_keys(request: &AccessRequest<'_>) -> bool {
+    match request {
+        AccessRequest::Command(command) => matches!(
             command,
             Command::Put(_)
                 | Command::DeleteRange(_)
                 | Command::Txn(_)
                 | Command::LeaseRevoke { .. }
         ),
-        Ask::Range(_)
-        | Ask::Txn(_)
-        | Ask::Watch { .. }
-        | Ask::LeaseRenew(_)
-        | Ask::LeaseKeys(_)
-        | Ask::LeaseList => true,
-        Ask::Known | Ask::Admin | Ask::User(_) | Ask::Role(_) => false,
+        AccessRequest::Range(_)
+        | AccessRequest::Txn(_)
+        | AccessRequest::Watch { .. }
+        | AccessRequest::LeaseRenew(_)
+        | AccessRequest::LeaseKeys(_)
+        | AccessRequest::LeaseList => true,
+        AccessRequest::Authenticated
+        | AccessRequest::Admin
+        | AccessRequest::User(_)
+        | AccessRequest::Role(_) => false,
     }
 }
 
-impl Access<'_> {
-    fn decide(&self, ask: &Ask<'_>) -> Result<(), Rejected> {
-        debug_assert!(!is_about_keys(ask) || self.auth_revision >= self.auth.revision);
+impl UserAccess<'_> {
+    fn check(&self, request: &AccessRequest<'_>) -> Result<(), Rejected> {
+        debug_assert!(!accesses_keys(request) || self.auth_revision >= self.auth.revision);
         if self.user.has_role(ROOT) {
             return Ok(());
         }
-        match ask {
-            Ask::Command(command) => self.command(command),
-            Ask::Range(range) => self.read(&range.key, &range.range_end),
-            Ask::Txn(txn) => self.txn(txn),
-            Ask::Watch { key, range_end } => self.read(key, range_end),
-            Ask::LeaseRenew(id) => self.write_lease(*id),
-            Ask::LeaseKeys(id) => self.read_lease(*id),
-            Ask::LeaseList => self.leases.iter().try_for_each(|lease| self.read_lease(lease.id)),
-            Ask::Known => Ok(()),
-            Ask::User(name) if *name == self.name => Ok(()),
-            Ask::Role(name) if self.user.has_role(name) => Ok(()),
-            Ask::Admin | Ask::User(_) | Ask::Role(_) => Err(Rejected::PermissionDenied),
+        match request {
+            AccessRequest::Command(command) => self.command(command),
+            AccessRequest::Range(range) => self.check_read(&range.key, &range.range_end),
+            AccessRequest::Txn(txn) => self.txn(txn),
+            AccessRequest::Watch { key, range_end } => self.check_read(key, range_end),
+            AccessRequest::LeaseRenew(id) => self.check_lease_write(*id),
+            AccessRequest::LeaseKeys(id) => self.check_lease_read(*id),
+            AccessRequest::LeaseList => {
+                self.leases.iter().try_for_each(|lease| self.check_lease_read(lease.id))
+            }
+            AccessRequest::Authenticated => Ok(()),
+            AccessRequest::User(name) if *name == self.name => Ok(()),
+            AccessRequest::Role(name) if self.user.has_role(name) => Ok(()),
+            AccessRequest::Admin | AccessRequest::User(_) | AccessRequest::Role(_) => {
+                Err(Rejected::PermissionDenied)
+            }
         }
     }
 
@@ -168,7 +180,7 @@ impl Access<'_> {
             Command::DeleteRange(delete) => self.delete(delete),
             Command::Txn(txn) => self.txn(txn),
             Command::LeaseGrant { .. } => Ok(()),
-            Command::LeaseRevoke { id } => self.write_lease(*id),
+            Command::LeaseRevoke { id } => self.check_lease_write(*id),
             _ => Err(Rejected::PermissionDenied),
         }
     }
@@ -178,53 +190,53 @@ impl Access<'_> {
         if txn::depth(txn) > txn::TXN_DEPTH_MAX {
             return Err(Rejected::TooManyOps);
         }
-        self.nested_txn(txn)
+        self.check_nested_txn(txn)
     }
 
-    fn nested_txn(&self, txn: &Txn) -> Result<(), Rejected> {
+    fn check_nested_txn(&self, txn: &Txn) -> Result<(), Rejected> {
         for compare in &txn.compare {
-            self.read(&compare.key, &compare.range_end)?;
+            self.check_read(&compare.key, &compare.range_end)?;
         }
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
-            TxnOp::Range(range) => self.read(&range.key, &range.range_end),
+            TxnOp::Range(range) => self.check_read(&range.key, &range.range_end),
             TxnOp::Put(put) => self.put(put),
             TxnOp::DeleteRange(delete) => self.delete(delete),
-            TxnOp::Txn(child) => self.nested_txn(child),
+            TxnOp::Txn(child) => self.check_nested_txn(child),
             TxnOp::Empty => Ok(()),
         })
     }
 
     fn put(&self, put: &Put) -> Result<(), Rejected> {
-        self.write(&put.key, b"")?;
+        self.check_write(&put.key, b"")?;
         if put.prev_kv {
-            self.read(&put.key, b"")?;
+            self.check_read(&put.key, b"")?;
         }
         // Otherwise the lease would delete what this user may not write.
-        if put.lease != 0 { self.write_lease(put.lease) } else { Ok(()) }
+        if put.lease != 0 { self.check_lease_write(put.lease) } else { Ok(()) }
     }
 
     fn delete(&self, delete: &DeleteRange) -> Result<(), Rejected> {
-        self.write(&delete.key, &delete.range_end)?;
-        if delete.prev_kv { self.read(&delete.key, &delete.range_end) } else { Ok(()) }
+        self.check_write(&delete.key, &delete.range_end)?;
+        if delete.prev_kv { self.check_read(&delete.key, &delete.range_end) } else { Ok(()) }
     }
 
-    fn write_lease(&self, id: LeaseId) -> Result<(), Rejected> {
-        self.leases.keys(id).try_for_each(|key| self.write(key, b""))
+    fn check_lease_write(&self, id: LeaseId) -> Result<(), Rejected> {
+        self.leases.keys(id).try_for_each(|key| self.check_write(key, b""))
     }
 
-    fn read_lease(&self, id: LeaseId) -> Result<(), Rejected> {
-        self.leases.keys(id).try_for_each(|key| self.read(key, b""))
+    fn check_lease_read(&self, id: LeaseId) -> Result<(), Rejected> {
+        self.leases.keys(id).try_for_each(|key| self.check_read(key, b""))
     }
 
-    fn read(&self, key: &[u8], range_end: &[u8]) -> Result<(), Rejected> {
-        granted(self.user.reads.covers(key, range_end))
+    fn check_read(&self, key: &[u8], range_end: &[u8]) -> Result<(), Rejected> {
+        allow_if(self.user.readable.covers(key, range_end))
     }
 
-    fn write(&self, key: &[u8], range_end: &[u8]) -> Result<(), Rejected> {
-        granted(self.user.writes.covers(key, range_end))
+    fn check_write(&self, key: &[u8], range_end: &[u8]) -> Result<(), Rejected> {
+        allow_if(self.user.writable.covers(key, range_end))
     }
 }
 
-fn granted(covers: bool) -> Result<(), Rejected> {
-    if covers { Ok(()) } else { Err(Rejected::PermissionDenied) }
+fn allow_if(is_granted: bool) -> Result<(), Rejected> {
+    if is_granted { Ok(()) } else { Err(Rejected::PermissionDenied) }
 }

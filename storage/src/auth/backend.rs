@@ -30,11 +30,11 @@ impl tables::Auth {
     pub(crate) fn from_backend(backend: &AuthTables) -> Option<Self> {
         let mut auth = Self { enabled: backend.enabled, ..Self::default() };
         // A row is written from the first change on, so that there is one where there are users.
-        let least = FIRST_REVISION + u64::from(!backend.is_empty());
-        auth.revision = backend.revision.max(least);
+        let min_revision = FIRST_REVISION + u64::from(!backend.is_empty());
+        auth.revision = backend.revision.max(min_revision);
         for role in &backend.roles {
             let permissions: Option<_> = role.permissions.iter().map(from_backend).collect();
-            auth.roles.insert(text(&role.name)?, permissions?);
+            auth.roles.insert(parse_utf8(&role.name)?, permissions?);
         }
         for user in &backend.users {
             let hash = PasswordHash::new(user.password_hash.clone());
@@ -42,10 +42,10 @@ impl tables::Auth {
             roles.sort_unstable();
             roles.dedup();
             let password = (!user.no_password).then_some(hash);
-            let user_name = text(&user.name)?;
+            let user_name = parse_utf8(&user.name)?;
             auth.users.insert(user_name, tables::User { password, roles, ..Default::default() });
         }
-        auth.complete();
+        auth.finish_load();
         Some(auth)
     }
 }
@@ -66,6 +66,6 @@ fn from_backend(permission: &etcd::Permission) -> Option<Permission> {
     })
 }
 
-fn text(bytes: &[u8]) -> Option<String> {
+fn parse_utf8(bytes: &[u8]) -> Option<String> {
     String::from_utf8(bytes.to_vec()).ok()
 }

@@ -20,12 +20,12 @@ pub enum LoginChange {
         index: u64,
     },
     /// A user's tokens end: his account or password changed.
-    Ended {
+    Revoked {
         /// User name.
         name: String,
     },
     /// All tokens end: authentication was switched off.
-    AllEnded,
+    AllRevoked,
 }
 
 /// What a member takes from the feed.
@@ -56,7 +56,7 @@ impl LoginFeed {
         self.0.changes.push(change);
     }
 
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         self.0.gap || !self.0.changes.is_empty()
     }
 
@@ -71,14 +71,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_is_told_once_and_what_follows_it_is_kept() {
+    fn reports_gap_once_and_keeps_later_changes() {
         let mut feed = LoginFeed::default();
-        feed.push(LoginChange::AllEnded);
-        let first = LoginChanges { gap: true, changes: vec![LoginChange::AllEnded] };
+        feed.push(LoginChange::AllRevoked);
+        let first = LoginChanges { gap: true, changes: vec![LoginChange::AllRevoked] };
         assert_eq!(feed.take(), first, "a login right after a start or snapshot counts");
-        assert!(!feed.is_waiting());
+        assert!(!feed.has_pending());
         for _ in 0..=CHANGES_MAX {
-            feed.push(LoginChange::AllEnded);
+            feed.push(LoginChange::AllRevoked);
         }
         assert_eq!(feed.take(), first);
         assert_eq!(feed.take(), LoginChanges::default());

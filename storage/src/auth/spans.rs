@@ -14,7 +14,7 @@ struct Span {
 }
 
 /// Exclusive end of a range of etcd's convention.
-fn end_of(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
+fn exclusive_end(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
     match range_end {
         // The least key above a single one.
         [] => Some([key, &[0]].concat().into()),
@@ -25,9 +25,9 @@ fn end_of(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
 
 impl Spans {
     /// Merges ranges given as first key and end in etcd's convention; empty ones are left out.
-    pub(super) fn of<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
+    pub(super) fn from_ranges<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut spans: Vec<_> = ranges
-            .map(|(key, range_end)| Span { start: key.clone(), end: end_of(key, range_end) })
+            .map(|(key, range_end)| Span { start: key.clone(), end: exclusive_end(key, range_end) })
             .filter(|span| span.end.as_ref().is_none_or(|end| *end > span.start))
             .collect();
         spans.sort_by(|a, b| a.start.cmp(&b.start));
@@ -54,10 +54,12 @@ impl Spans {
     ///
     /// A range whose end is not above its key holds no key; as in etcd it goes by its key alone.
     pub(super) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let holds_keys = range_end == [0] || range_end > key;
-        let end = end_of(key, if holds_keys { range_end } else { &[] });
-        let behind = self.0.partition_point(|span| span.start <= key);
-        let Some(span) = behind.checked_sub(1).and_then(|at| self.0.get(at)) else { return false };
+        let is_range = range_end == [0] || range_end > key;
+        let end = exclusive_end(key, if is_range { range_end } else { &[] });
+        let next_index = self.0.partition_point(|span| span.start <= key);
+        let Some(span) = next_index.checked_sub(1).and_then(|i| self.0.get(i)) else {
+            return false;
+        };
         match (&span.end, &end) {
             (None, _) => true,
             (Some(_), None) => false,

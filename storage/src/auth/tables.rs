@@ -20,13 +20,13 @@ pub(super) struct User {
     pub(super) password: Option<PasswordHash>,
     /// Ascending.
     pub(super) roles: Vec<String>,
-    pub(super) reads: Spans,
-    pub(super) writes: Spans,
+    pub(super) readable: Spans,
+    pub(super) writable: Spans,
 }
 
 impl User {
     pub(super) fn has_role(&self, role: &str) -> bool {
-        self.roles.binary_search_by(|has| has.as_str().cmp(role)).is_ok()
+        self.roles.binary_search_by(|existing| existing.as_str().cmp(role)).is_ok()
     }
 }
 
@@ -34,7 +34,7 @@ impl User {
 #[derive(Debug)]
 pub(crate) struct Auth {
     pub(super) users: BTreeMap<String, User>,
-    /// Permissions by key; see [`sort_as_go`] for those of one key.
+    /// Permissions by key; see [`sort_like_go`] for those of one key.
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     pub(super) enabled: bool,
     pub(super) revision: u64,
@@ -105,7 +105,7 @@ impl Auth {
                 if self.enabled {
                     self.enabled = false;
                     self.revision += 1;
-                    effect.login = Some(LoginChange::AllEnded);
+                    effect.login = Some(LoginChange::AllRevoked);
                 }
             }
             AuthChange::Login { name, auth_revision, token } => {
@@ -115,10 +115,10 @@ impl Auth {
             }
             AuthChange::UserAdd { name, password } => self.add_user(name, password, &mut effect)?,
             AuthChange::UserDelete { name } => {
-                self.guard_root(&name)?;
+                self.check_not_root(&name)?;
                 self.users.remove(&name).ok_or(Rejected::UserNotFound)?;
                 effect.rows.push((keys::user_key(&name), None));
-                effect.login = Some(LoginChange::Ended { name });
+                effect.login = Some(LoginChange::Revoked { name });
                 self.revision += 1;
             }
             AuthChange::UserChangePassword { name, password } => {
@@ -127,8 +127,8 @@ impl Auth {
                 if user.password.is_some() {
                     user.password = Some(password.ok_or(Rejected::NoPasswordUser)?);
                 }
-                self.note_user(&name, &mut effect);
-                effect.login = Some(LoginChange::Ended { name });
+                self.update_user(&name, &mut effect);
+                effect.login = Some(LoginChange::Revoked { name });
                 self.revision += 1;
             }
             AuthChange::UserGrantRole { user, role } => {
@@ -145,7 +145,7 @@ impl Auth {
                     return Err(Rejected::RoleExists);
                 }
                 self.roles.insert(name.clone(), Vec::new());
-                self.note_role(&name, &mut effect);
+                self.update_role(&name, &mut effect);
                 self.revision += 1;
             }
             AuthChange::RoleDelete { name } => self.delete_role(&name, &mut effect)?,
@@ -159,11 +159,11 @@ impl Auth {
                 if role.len() == before {
                     return Err(Rejected::PermissionNotGranted);
                 }
-                self.note_role(&name, &mut effect);
+                self.update_role(&name, &mut effect);
                 self.revision += 1;
             }
         }
-        effect.rows.push((keys::AUTH_ROW.to_vec(), Some(self.switch_row())));
+        effect.rows.push((keys::AUTH_ROW.to_vec(), Some(self.status_row())));
         Ok(effect)
     }
 
@@ -202,13 +202,13 @@ impl Auth {
             return Err(Rejected::UserExists);
         }
         self.users.insert(name.clone(), User { password, ..User::default() });
-        self.note_user(&name, effect);
+        self.update_user(&name, effect);
         self.revision += 1;
         Ok(())
     }
 
     /// While authentication is on, the user and the role root stay.
-    fn guard_root(&self, name: &str) -> Result<(), Rejected> {
+    fn check_not_root(&self, name: &str) -> Result<(), Rejected> {
         if self.enabled && name == ROOT { Err(Rejected::InvalidAuthManagement) } else { Ok(()) }
     }
 
@@ -223,36 +223,36 @@ impl Auth {
         if role != ROOT && !self.roles.contains_key(&role) {
             return Err(Rejected::RoleNotFound);
         }
-        let Err(at) = user.roles.binary_search(&role) else { return Ok(()) };
-        user.roles.insert(at, role);
-        self.note_user(name, effect);
+        let Err(i) = user.roles.binary_search(&role) else { return Ok(()) };
+        user.roles.insert(i, role);
+        self.update_user(name, effect);
         self.revision += 1;
         Ok(())
     }
 
     fn revoke_role(&mut self, name: &str, role: &str, effect: &mut Effect) -> Result<(), Rejected> {
         if name == ROOT && role == ROOT {
-            self.guard_root(name)?;
+            self.check_not_root(name)?;
         }
         let user = self.users.get_mut(name).ok_or(Rejected::UserNotFound)?;
         if !user.has_role(role) {
             return Err(Rejected::RoleNotGranted);
         }
-        user.roles.retain(|has| has != role);
-        self.note_user(name, effect);
+        user.roles.retain(|existing| existing != role);
+        self.update_user(name, effect);
         self.revision += 1;
         Ok(())
     }
 
     fn delete_role(&mut self, name: &str, effect: &mut Effect) -> Result<(), Rejected> {
-        self.guard_root(name)?;
+        self.check_not_root(name)?;
         self.roles.remove(name).ok_or(Rejected::RoleNotFound)?;
         effect.rows.push((keys::role_key(name), None));
         for user in self.names_with_role(name) {
             if let Some(user) = self.users.get_mut(&user) {
-                user.roles.retain(|has| has != name);
+                user.roles.retain(|existing| existing != name);
             }
-            self.note_user(&user, effect);
+            self.update_user(&user, effect);
         }
         self.revision += 1;
         Ok(())
@@ -271,53 +271,54 @@ impl Auth {
             return Err(Rejected::InvalidAuthManagement);
         }
         let role = self.roles.get_mut(name).ok_or(Rejected::RoleNotFound)?;
-        let first = role.partition_point(|has| has.key < permission.key);
+        let first = role.partition_point(|existing| existing.key < permission.key);
         let (key, range_end) = (&permission.key, &permission.range_end);
-        match role.get_mut(first).filter(|has| has.is_same_range(key, range_end)) {
-            Some(has) => has.kind = permission.kind,
+        match role.get_mut(first).filter(|existing| existing.is_same_range(key, range_end)) {
+            Some(existing) => existing.kind = permission.kind,
             None => {
                 role.push(permission);
-                sort_as_go(role);
+                sort_like_go(role);
             }
         }
-        self.note_role(name, effect);
+        self.update_role(name, effect);
         self.revision += 1;
         Ok(())
     }
 
     fn names_with_role(&self, role: &str) -> Vec<String> {
-        let has = |(_, user): &(&String, &User)| user.has_role(role);
-        self.users.iter().filter(has).map(|(name, _)| name.clone()).collect()
+        let has_role = |(_, user): &(&String, &User)| user.has_role(role);
+        self.users.iter().filter(has_role).map(|(name, _)| name.clone()).collect()
     }
 
     /// A user changed: what his roles grant is merged anew, and his row is written.
-    fn note_user(&mut self, name: &str, effect: &mut Effect) {
-        self.merge(name);
+    fn update_user(&mut self, name: &str, effect: &mut Effect) {
+        self.rebuild_spans(name);
         if let Some(user) = self.users.get(name) {
             effect.rows.push((keys::user_key(name), Some(user_row(user))));
         }
     }
 
-    fn note_role(&mut self, name: &str, effect: &mut Effect) {
+    fn update_role(&mut self, name: &str, effect: &mut Effect) {
         let row = self.roles.get(name).map(codec::encode);
         effect.rows.push((keys::role_key(name), row));
         for user in self.names_with_role(name) {
-            self.merge(&user);
+            self.rebuild_spans(&user);
         }
     }
 
-    fn merge(&mut self, name: &str) {
+    fn rebuild_spans(&mut self, name: &str) {
         let Self { users, roles, .. } = self;
         let Some(user) = users.get_mut(name) else { return };
-        let granted = |wanted: fn(&Permission) -> bool| {
+        let granted = |predicate: fn(&Permission) -> bool| {
             let permissions = user.roles.iter().filter_map(|role| roles.get(role)).flatten();
-            Spans::of(permissions.filter(|p| wanted(p)).map(|p| (&p.key, &p.range_end)))
+            Spans::from_ranges(permissions.filter(|p| predicate(p)).map(|p| (&p.key, &p.range_end)))
         };
-        let (reads, writes) = (granted(Permission::reads), granted(Permission::writes));
-        (user.reads, user.writes) = (reads, writes);
+        let (readable, writable) =
+            (granted(Permission::allows_read), granted(Permission::allows_write));
+        (user.readable, user.writable) = (readable, writable);
     }
 
-    fn switch_row(&self) -> Vec<u8> {
+    fn status_row(&self) -> Vec<u8> {
         codec::encode(&(self.enabled, self.revision))
     }
 
@@ -328,8 +329,8 @@ impl Auth {
         }
         let users = self.users.iter().map(|(name, user)| (keys::user_key(name), user_row(user)));
         let roles = self.roles.iter().map(|(name, r)| (keys::role_key(name), codec::encode(r)));
-        let switch = (keys::AUTH_ROW.to_vec(), self.switch_row());
-        users.chain(roles).chain([switch]).collect()
+        let status = (keys::AUTH_ROW.to_vec(), self.status_row());
+        users.chain(roles).chain([status]).collect()
     }
 
     /// Takes a stored row in; [`Auth::complete`] once all are.
@@ -359,30 +360,30 @@ impl Auth {
     }
 
     /// Merges what all roles grant, after the last row is loaded.
-    pub(crate) fn complete(&mut self) {
+    pub(crate) fn finish_load(&mut self) {
         for name in self.user_names() {
-            self.merge(&name);
+            self.rebuild_spans(&name);
         }
     }
 }
 
 /// Sorts by key. Permissions of one key come out as Go's sort of a short list leaves them, since
 /// clients see the order: a pass over pairs six apart, then insertion.
-fn sort_as_go(role: &mut [Permission]) {
+fn sort_like_go(role: &mut [Permission]) {
     const GAP: usize = 6;
-    let is_below = |role: &[Permission], at: usize, other: usize| {
-        role.get(at).zip(role.get(other)).is_some_and(|(a, b)| a.key < b.key)
+    let less = |role: &[Permission], i: usize, other: usize| {
+        role.get(i).zip(role.get(other)).is_some_and(|(a, b)| a.key < b.key)
     };
-    for at in GAP..role.len() {
-        if is_below(role, at, at - GAP) {
-            role.swap(at, at - GAP);
+    for i in GAP..role.len() {
+        if less(role, i, i - GAP) {
+            role.swap(i, i - GAP);
         }
     }
     for start in 1..role.len() {
-        let mut at = start;
-        while at > 0 && is_below(role, at, at - 1) {
-            role.swap(at, at - 1);
-            at -= 1;
+        let mut i = start;
+        while i > 0 && less(role, i, i - 1) {
+            role.swap(i, i - 1);
+            i -= 1;
         }
     }
 }

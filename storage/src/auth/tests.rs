@@ -38,14 +38,14 @@ fn user(name: &str, auth_revision: u64) -> Caller {
     Caller::User { name: name.into(), auth_revision }
 }
 
-fn by(caller: &Caller, command: Command) -> Command {
+fn as_caller(caller: &Caller, command: Command) -> Command {
     Command::As { caller: caller.clone(), command: Box::new(command) }
 }
 
 impl StateMachine {
     fn auth_change(&mut self, change: AuthChange) -> Result<Response, Rejected> {
-        let command = by(&Caller::System, Command::Auth(change));
-        self.one(command).outcome
+        let command = as_caller(&Caller::System, Command::Auth(change));
+        self.apply_one(command).outcome
     }
 
     /// A machine with root, users with the given permissions in a role each, and auth on.
@@ -66,13 +66,13 @@ impl StateMachine {
         machine
     }
 
-    fn now(&self, name: &str) -> Caller {
+    fn caller(&self, name: &str) -> Caller {
         user(name, self.auth_revision())
     }
 }
 
 #[test]
-fn changes_follow_etcds_rules_and_count_revisions() {
+fn changes_follow_etcd_rules_and_bump_revision() {
     let mut machine = machine();
     let password = |name: &str, hash: Option<&str>| AuthChange::UserChangePassword {
         name: name.into(),
@@ -140,9 +140,9 @@ fn changes_follow_etcds_rules_and_count_revisions() {
         (revoke_role(ROOT, ROOT), None, 17),
         (delete_user(ROOT), None, 18),
     ];
-    for (change, refused, revision) in steps {
+    for (change, rejected, revision) in steps {
         let outcome = machine.auth_change(change.clone());
-        assert_eq!(outcome.err(), refused, "{change:?}");
+        assert_eq!(outcome.err(), rejected, "{change:?}");
         assert_eq!(machine.auth_revision(), revision, "{change:?}");
     }
     assert_eq!(machine.users(), ["u"]);
@@ -151,7 +151,7 @@ fn changes_follow_etcds_rules_and_count_revisions() {
 }
 
 #[test]
-fn a_list_of_permissions_is_ordered_by_key_and_then_by_time() {
+fn permissions_are_listed_in_etcd_order() {
     let mut machine = machine();
     machine.auth_change(role_add("d")).unwrap();
     for (kind, end) in [(0, "c"), (1, "d"), (2, "d"), (1, "c"), (0, ""), (1, "")] {
@@ -190,113 +190,127 @@ fn a_list_of_permissions_is_ordered_by_key_and_then_by_time() {
 }
 
 #[test]
-fn a_login_counts_only_at_the_revision_it_was_checked_at() {
+fn login_requires_current_auth_revision() {
     let mut machine = StateMachine::with_users(&[("u", vec![])]);
     let login = |name: &str, auth_revision, token| {
         Command::Auth(AuthChange::Login { name: name.into(), auth_revision, token })
     };
-    let now = machine.auth_revision();
+    let revision = machine.auth_revision();
     assert!(machine.take_login_changes().gap, "nobody has looked before");
-    assert!(machine.one(login("u", now, Some([7; 32]))).outcome.is_ok());
-    let index = machine.mark().unwrap().index;
+    assert!(machine.apply_one(login("u", revision, Some([7; 32]))).outcome.is_ok());
+    let index = machine.last_applied().unwrap().index;
     let issued = LoginChange::Issued { name: "u".into(), token: [7; 32], index };
-    let taken = LoginChanges { gap: false, changes: vec![issued] };
-    assert_eq!(machine.take_login_changes(), taken);
-    let refused = machine.one(login("u", now - 1, None)).outcome;
-    assert_eq!(refused, Err(Rejected::AuthOldRevision));
-    assert_eq!(machine.one(login("zz", now, None)).outcome, Err(Rejected::AuthFailed));
+    let expected = LoginChanges { gap: false, changes: vec![issued] };
+    assert_eq!(machine.take_login_changes(), expected);
+    let rejected = machine.apply_one(login("u", revision - 1, None)).outcome;
+    assert_eq!(rejected, Err(Rejected::AuthOldRevision));
+    assert_eq!(machine.apply_one(login("zz", revision, None)).outcome, Err(Rejected::AuthFailed));
     machine.auth_change(AuthChange::UserDelete { name: "u".into() }).unwrap();
     machine.auth_change(AuthChange::Disable).unwrap();
-    let ended = [LoginChange::Ended { name: "u".into() }, LoginChange::AllEnded];
-    assert_eq!(machine.take_login_changes().changes, ended);
-    assert_eq!(machine.one(login("u", now, None)).outcome, Err(Rejected::AuthNotEnabled));
+    let revoked = [LoginChange::Revoked { name: "u".into() }, LoginChange::AllRevoked];
+    assert_eq!(machine.take_login_changes().changes, revoked);
+    assert_eq!(
+        machine.apply_one(login("u", revision, None)).outcome,
+        Err(Rejected::AuthNotEnabled)
+    );
 }
 
 #[test]
-fn commands_are_refused_without_their_sender_but_those_of_members() {
+fn only_internal_commands_need_no_caller() {
     let mut machine = StateMachine::with_users(&[("u", vec![permission(2, "k", "")])]);
     let put = || Command::Put(Put { key: b("k"), ..Put::default() });
     let old = user("u", machine.auth_revision() - 1);
-    let now = machine.now("u");
+    let caller = machine.caller("u");
     let cases = [
         (put(), Err(Rejected::UserEmpty)),
-        (by(&Caller::Anonymous, put()), Err(Rejected::UserEmpty)),
-        (by(&Caller::InvalidToken, put()), Err(Rejected::InvalidAuthToken)),
-        (by(&old, put()), Err(Rejected::AuthOldRevision)),
-        (by(&user("nobody", u64::MAX), put()), Err(Rejected::PermissionDenied)),
-        (by(&now, put()), Ok(())),
-        (by(&now, by(&Caller::System, put())), Err(Rejected::PermissionDenied)),
-        (by(&now, Command::Auth(AuthChange::Disable)), Err(Rejected::PermissionDenied)),
-        (by(&now, Command::Compact(Default::default())), Err(Rejected::PermissionDenied)),
+        (as_caller(&Caller::Anonymous, put()), Err(Rejected::UserEmpty)),
+        (as_caller(&Caller::InvalidToken, put()), Err(Rejected::InvalidAuthToken)),
+        (as_caller(&old, put()), Err(Rejected::AuthOldRevision)),
+        (as_caller(&user("nobody", u64::MAX), put()), Err(Rejected::PermissionDenied)),
+        (as_caller(&caller, put()), Ok(())),
+        (as_caller(&caller, as_caller(&Caller::System, put())), Err(Rejected::PermissionDenied)),
+        (as_caller(&caller, Command::Auth(AuthChange::Disable)), Err(Rejected::PermissionDenied)),
+        (as_caller(&caller, Command::Compact(Default::default())), Err(Rejected::PermissionDenied)),
         (Command::Noop, Ok(())),
         (Command::LeaseCheckpoint { remaining_s: vec![], term: 1 }, Ok(())),
-        (by(&now, Command::Noop), Err(Rejected::PermissionDenied)),
+        (as_caller(&caller, Command::Noop), Err(Rejected::PermissionDenied)),
         (
-            by(&Caller::System, Command::LeaseExpire { id: 1, term: 1 }),
+            as_caller(&Caller::System, Command::LeaseExpire { id: 1, term: 1 }),
             Err(Rejected::PermissionDenied),
         ),
         (Command::LeaseExpire { id: 1, term: 1 }, Err(Rejected::LeaseNotFound)),
     ];
     for (command, want) in cases {
-        let outcome = machine.one(command.clone()).outcome.map(drop);
+        let outcome = machine.apply_one(command.clone()).outcome.map(drop);
         assert_eq!(outcome, want, "{command:?}");
     }
 }
 
 /// CVE-2026-44283: a put in a transaction hung keys on leases of others.
 #[test]
-fn leases_are_guarded_by_the_keys_on_them() {
+fn lease_access_requires_permission_on_attached_keys() {
     let all = vec![permission(2, "\0", "\0")];
     let mut machine = StateMachine::with_users(&[
         ("all", all),
         ("w", vec![permission(1, "w", "")]),
         ("r", vec![permission(0, "k", "l")]),
     ]);
-    let (all, w, r) = (machine.now("all"), machine.now("w"), machine.now("r"));
+    let (all, w, r) = (machine.caller("all"), machine.caller("w"), machine.caller("r"));
     let put = |key: &str| Command::Put(Put { key: b(key), lease: 1, ..Put::default() });
-    machine.one(by(&w, Command::LeaseGrant { id: 1, ttl_s: 10 })).outcome.unwrap();
-    assert!(machine.authorize(&w, &Ask::LeaseRenew(1)).is_ok(), "nothing hangs on it");
-    machine.one(by(&w, put("w"))).outcome.unwrap();
-    machine.one(by(&all, put("k"))).outcome.unwrap();
+    machine.apply_one(as_caller(&w, Command::LeaseGrant { id: 1, ttl_s: 10 })).outcome.unwrap();
+    assert!(machine.authorize(&w, &AccessRequest::LeaseRenew(1)).is_ok(), "nothing hangs on it");
+    machine.apply_one(as_caller(&w, put("w"))).outcome.unwrap();
+    machine.apply_one(as_caller(&all, put("k"))).outcome.unwrap();
     let denied = Err(Rejected::PermissionDenied);
-    assert_eq!(machine.one(by(&w, put("w"))).outcome, denied, "it would expire k with it");
+    assert_eq!(
+        machine.apply_one(as_caller(&w, put("w"))).outcome,
+        denied,
+        "it would expire k with it"
+    );
     let nested = Txn { success: vec![TxnOp::Txn(Txn::default())], ..Txn::default() };
     let mut hidden = nested.clone();
     hidden.success = vec![TxnOp::Txn(Txn {
         failure: vec![TxnOp::Put(Put { key: b("w"), lease: 1, ..Put::default() })],
         ..Txn::default()
     })];
-    assert_eq!(machine.one(by(&w, Command::Txn(hidden))).outcome, denied, "in a txn too");
-    assert!(machine.one(by(&w, Command::Txn(nested))).outcome.is_ok());
-    assert_eq!(machine.one(by(&w, Command::LeaseRevoke { id: 1 })).outcome, denied);
-    assert!(machine.authorize(&w, &Ask::LeaseRenew(1)).is_err());
-    assert!(machine.authorize(&r, &Ask::LeaseKeys(1)).is_err());
-    assert!(machine.authorize(&r, &Ask::LeaseList).is_err());
-    assert!(machine.authorize(&r, &Ask::LeaseKeys(2)).is_ok(), "no such lease, nothing to hide");
-    assert!(machine.authorize(&all, &Ask::LeaseList).is_ok());
-    machine.one(by(&all, Command::LeaseRevoke { id: 1 })).outcome.unwrap();
+    assert_eq!(
+        machine.apply_one(as_caller(&w, Command::Txn(hidden))).outcome,
+        denied,
+        "in a txn too"
+    );
+    assert!(machine.apply_one(as_caller(&w, Command::Txn(nested))).outcome.is_ok());
+    assert_eq!(machine.apply_one(as_caller(&w, Command::LeaseRevoke { id: 1 })).outcome, denied);
+    assert!(machine.authorize(&w, &AccessRequest::LeaseRenew(1)).is_err());
+    assert!(machine.authorize(&r, &AccessRequest::LeaseKeys(1)).is_err());
+    assert!(machine.authorize(&r, &AccessRequest::LeaseList).is_err());
+    assert!(
+        machine.authorize(&r, &AccessRequest::LeaseKeys(2)).is_ok(),
+        "no such lease, nothing to hide"
+    );
+    assert!(machine.authorize(&all, &AccessRequest::LeaseList).is_ok());
+    machine.apply_one(as_caller(&all, Command::LeaseRevoke { id: 1 })).outcome.unwrap();
 }
 
 /// CVE-2026-33343, and Consul CVE-2021-38698: a transaction is no way around the rights of what is
 /// in it, however deep.
 #[test]
-fn nesting_hides_nothing_and_too_deep_nesting_is_refused() {
+fn authorizes_nested_txns_and_limits_depth() {
     let machine = StateMachine::with_users(&[("u", vec![permission(2, "k", "")])]);
     let mut txn = Txn {
         failure: vec![TxnOp::Put(Put { key: b("secret"), ..Put::default() })],
         ..Txn::default()
     };
-    let caller = machine.now("u");
+    let caller = machine.caller("u");
     for _ in 1..TXN_DEPTH_MAX {
-        let ask = Command::Txn(txn.clone());
-        let decided = machine.authorize(&caller, &Ask::Command(&ask));
-        assert_eq!(decided, Err(Rejected::PermissionDenied));
+        let command = Command::Txn(txn.clone());
+        let result = machine.authorize(&caller, &AccessRequest::Command(&command));
+        assert_eq!(result, Err(Rejected::PermissionDenied));
         txn = Txn { success: vec![TxnOp::Txn(txn)], ..Txn::default() };
     }
     for _ in 0..2 {
         txn = Txn { success: vec![TxnOp::Txn(txn)], ..Txn::default() };
     }
-    assert_eq!(machine.authorize(&caller, &Ask::Txn(&txn)), Err(Rejected::TooManyOps));
+    assert_eq!(machine.authorize(&caller, &AccessRequest::Txn(&txn)), Err(Rejected::TooManyOps));
 }
 
 /// CVE-2021-28235, GHSA-528j: passwords went into logs. Only a hash gets here, and not even that is shown.
@@ -306,8 +320,8 @@ fn secrets_are_not_in_debug_output() {
         name: "u".into(),
         password: Some(PasswordHash::new("$2b$10$secret")),
     };
-    let shown = format!("{:?}", by(&Caller::System, Command::Auth(change)));
-    assert!(!shown.contains("secret"), "{shown}");
+    let output = format!("{:?}", as_caller(&Caller::System, Command::Auth(change)));
+    assert!(!output.contains("secret"), "{output}");
 }
 
 #[test]
@@ -337,16 +351,16 @@ fn tables_survive_a_restart_and_a_snapshot() {
     let mut importer = Importer::new(copy.clone()).unwrap();
     let mut export = machine.export();
     while let Some(chunk) = export.next_chunk(&machine).unwrap() {
-        importer.chunk(&chunk).unwrap();
+        importer.add_chunk(&chunk).unwrap();
     }
     importer.finish().unwrap();
     // A member that installs a snapshot keeps its switch, and hears of it there.
     let mut installed = self::machine();
-    let switch = installed.auth_switch();
-    assert!(!switch.load(std::sync::atomic::Ordering::Acquire));
+    let flag = installed.auth_enabled_flag();
+    assert!(!flag.load(std::sync::atomic::Ordering::Acquire));
     let new = StateMachine::open(copy.clone(), options.clone()).unwrap();
     installed.replace(new, copy);
-    assert!(switch.load(std::sync::atomic::Ordering::Acquire));
+    assert!(flag.load(std::sync::atomic::Ordering::Acquire));
 
     for mut other in [restarted, installed] {
         assert!(other.is_auth_enabled());
@@ -355,10 +369,13 @@ fn tables_survive_a_restart_and_a_snapshot() {
         assert_eq!(other.users(), ["root", "u"]);
         assert_eq!(other.role_permissions("r"), machine.role_permissions("r"));
         assert_eq!(other.password("u"), Ok(PasswordHash::new("hash")));
-        let u = other.now("u");
+        let u = other.caller("u");
         let range = |key: &str| Range { key: b(key), ..Range::default() };
-        assert!(other.authorize(&u, &Ask::Range(&range("b"))).is_ok(), "grants are merged anew");
-        assert!(other.authorize(&u, &Ask::Range(&range("c"))).is_err());
+        assert!(
+            other.authorize(&u, &AccessRequest::Range(&range("b"))).is_ok(),
+            "grants are merged anew"
+        );
+        assert!(other.authorize(&u, &AccessRequest::Range(&range("c"))).is_err());
         assert!(other.take_login_changes().gap, "tokens of before are not known");
     }
 }
@@ -373,9 +390,9 @@ fn contains(permission: &Permission, key: &[u8]) -> bool {
     }
 }
 
-fn may(permissions: &[Permission], kinds: [i32; 2], key: &[u8], range_end: &[u8]) -> bool {
+fn is_permitted(permissions: &[Permission], kinds: [i32; 2], key: &[u8], range_end: &[u8]) -> bool {
     let granted: Vec<_> = permissions.iter().filter(|p| kinds.contains(&p.kind)).collect();
-    let asked =
+    let requested =
         Permission { kind: 0, key: key.to_vec().into(), range_end: range_end.to_vec().into() };
     if !range_end.is_empty() && range_end != [0] && range_end <= key {
         // Holds no key: nothing can be got by it. It goes by its key.
@@ -388,18 +405,18 @@ fn may(permissions: &[Permission], kinds: [i32; 2], key: &[u8], range_end: &[u8]
         points.push([&p.key[..], &[0]].concat());
         points.push(p.range_end.to_vec());
     }
-    points.retain(|point| contains(&asked, point));
+    points.retain(|point| contains(&requested, point));
     // From-key ranges also need somebody who grants without an end.
     let open = range_end != [0] || granted.iter().any(|p| p.range_end[..] == [0]);
     open && points.iter().all(|point| granted.iter().any(|p| contains(p, point)))
 }
 
-fn reads(permissions: &[Permission], key: &[u8], range_end: &[u8]) -> bool {
-    may(permissions, [0, 2], key, range_end)
+fn can_read(permissions: &[Permission], key: &[u8], range_end: &[u8]) -> bool {
+    is_permitted(permissions, [0, 2], key, range_end)
 }
 
-fn writes(permissions: &[Permission], key: &[u8], range_end: &[u8]) -> bool {
-    may(permissions, [1, 2], key, range_end)
+fn can_write(permissions: &[Permission], key: &[u8], range_end: &[u8]) -> bool {
+    is_permitted(permissions, [1, 2], key, range_end)
 }
 
 /// Keys of the leases in the tests of transactions; other ids are of no lease.
@@ -407,25 +424,25 @@ const LEASED: [(LeaseId, &[&str]); 3] = [(1, &["a", "ca"]), (2, &["e"]), (3, &[]
 
 /// Whether all keys that hang on a lease may be written: whoever puts a key on it can keep it alive
 /// no longer than they live, and ends them with it.
-fn writes_lease(permissions: &[Permission], lease: LeaseId) -> bool {
+fn can_write_lease(permissions: &[Permission], lease: LeaseId) -> bool {
     let keys = LEASED.iter().find(|(id, _)| *id == lease).map_or(&[][..], |(_, keys)| *keys);
-    keys.iter().all(|key| writes(permissions, key.as_bytes(), b""))
+    keys.iter().all(|key| can_write(permissions, key.as_bytes(), b""))
 }
 
-fn may_txn(permissions: &[Permission], txn: &Txn) -> bool {
-    txn.compare.iter().all(|c| reads(permissions, &c.key, &c.range_end))
+fn can_run_txn(permissions: &[Permission], txn: &Txn) -> bool {
+    txn.compare.iter().all(|c| can_read(permissions, &c.key, &c.range_end))
         && txn.success.iter().chain(&txn.failure).all(|op| match op {
-            TxnOp::Range(range) => reads(permissions, &range.key, &range.range_end),
+            TxnOp::Range(range) => can_read(permissions, &range.key, &range.range_end),
             TxnOp::Put(put) => {
-                writes(permissions, &put.key, b"")
-                    && (!put.prev_kv || reads(permissions, &put.key, b""))
-                    && writes_lease(permissions, put.lease)
+                can_write(permissions, &put.key, b"")
+                    && (!put.prev_kv || can_read(permissions, &put.key, b""))
+                    && can_write_lease(permissions, put.lease)
             }
             TxnOp::DeleteRange(delete) => {
-                writes(permissions, &delete.key, &delete.range_end)
-                    && (!delete.prev_kv || reads(permissions, &delete.key, &delete.range_end))
+                can_write(permissions, &delete.key, &delete.range_end)
+                    && (!delete.prev_kv || can_read(permissions, &delete.key, &delete.range_end))
             }
-            TxnOp::Txn(child) => may_txn(permissions, child),
+            TxnOp::Txn(child) => can_run_txn(permissions, child),
             TxnOp::Empty => true,
         })
 }
@@ -440,12 +457,9 @@ fn any_end() -> impl Strategy<Value = Bytes> {
 }
 
 fn any_permissions() -> impl Strategy<Value = Vec<Permission>> {
-    let one = (0..4_i32, any_key(), any_end()).prop_map(|(kind, key, range_end)| Permission {
-        kind,
-        key,
-        range_end,
-    });
-    prop::collection::vec(one, 0..6)
+    let permission = (0..4_i32, any_key(), any_end())
+        .prop_map(|(kind, key, range_end)| Permission { kind, key, range_end });
+    prop::collection::vec(permission, 0..6)
         .prop_map(|all| all.into_iter().filter(|permission| !permission.is_empty()).collect())
 }
 
@@ -480,7 +494,7 @@ fn any_compares() -> impl Strategy<Value = Vec<Compare>> {
     prop::collection::vec(compare, 0..2)
 }
 
-fn txn_of(op: impl Strategy<Value = TxnOp> + Clone + 'static) -> impl Strategy<Value = Txn> {
+fn any_txn_with(op: impl Strategy<Value = TxnOp> + Clone + 'static) -> impl Strategy<Value = Txn> {
     let ops = prop::collection::vec(op, 0..3);
     (any_compares(), ops.clone(), ops).prop_map(|(compare, success, failure)| Txn {
         compare,
@@ -490,8 +504,8 @@ fn txn_of(op: impl Strategy<Value = TxnOp> + Clone + 'static) -> impl Strategy<V
 }
 
 fn any_txn() -> impl Strategy<Value = Txn> {
-    txn_of(any_op().boxed()).prop_recursive(4, 24, 4, |inner| {
-        txn_of(prop_oneof![any_op(), inner.prop_map(TxnOp::Txn)].boxed())
+    any_txn_with(any_op().boxed()).prop_recursive(4, 24, 4, |inner| {
+        any_txn_with(prop_oneof![any_op(), inner.prop_map(TxnOp::Txn)].boxed())
     })
 }
 
@@ -507,10 +521,10 @@ fn machine_for(permissions: &[Permission]) -> StateMachine {
     }
     for (id, keys) in LEASED {
         let command = Command::LeaseGrant { id, ttl_s: 60 };
-        machine.one(by(&Caller::System, command)).outcome.unwrap();
+        machine.apply_one(as_caller(&Caller::System, command)).outcome.unwrap();
         for key in keys {
             let put = Put { key: b(key), lease: id, ..Put::default() };
-            machine.one(by(&Caller::System, Command::Put(put))).outcome.unwrap();
+            machine.apply_one(as_caller(&Caller::System, Command::Put(put))).outcome.unwrap();
         }
     }
     machine
@@ -522,41 +536,41 @@ proptest! {
     /// CVE-2026-33343, CVE-2026-44283: nested operations, `prev_kv` and leases of puts in
     /// transactions were not asked about. Consul CVE-2021-38698: neither was one kind of operation.
     #[test]
-    fn rights_agree_with_an_evaluator_that_goes_point_by_point(
+    fn authorization_matches_reference(
         permissions in any_permissions(),
         txn in any_txn(),
         (key, range_end) in any_range(),
     ) {
         let mut machine = machine_for(&permissions);
-        let caller = machine.now("u");
+        let caller = machine.caller("u");
         let range = Range { key: key.clone(), range_end: range_end.clone(), ..Range::default() };
-        let may_read = reads(&permissions, &key, &range_end);
-        prop_assert_eq!(machine.authorize(&caller, &Ask::Range(&range)).is_ok(), may_read);
-        let may = may_txn(&permissions, &txn);
-        let asked = machine.authorize(&caller, &Ask::Txn(&txn));
-        prop_assert_eq!(asked.is_ok(), may, "on the way of transactions that only read");
+        let is_readable = can_read(&permissions, &key, &range_end);
+        prop_assert_eq!(machine.authorize(&caller, &AccessRequest::Range(&range)).is_ok(), is_readable);
+        let is_allowed = can_run_txn(&permissions, &txn);
+        let result = machine.authorize(&caller, &AccessRequest::Txn(&txn));
+        prop_assert_eq!(result.is_ok(), is_allowed, "on the way of transactions that only read");
         let before = machine.revision();
-        let outcome = machine.one(by(&caller, Command::Txn(txn))).outcome;
-        prop_assert_eq!(outcome != Err(Rejected::PermissionDenied), may);
-        prop_assert!(may || machine.revision() == before, "a refused transaction changes nothing");
+        let outcome = machine.apply_one(as_caller(&caller, Command::Txn(txn))).outcome;
+        prop_assert_eq!(outcome != Err(Rejected::PermissionDenied), is_allowed);
+        prop_assert!(is_allowed || machine.revision() == before, "a rejected transaction changes nothing");
     }
 
     /// GHSA-xg4h-6gfc-h4m8, by others CVE-2026-73499: the right on one key was enough to watch all keys behind it.
     #[test]
-    fn a_watch_delivers_only_what_a_get_may_read(
+    fn watch_covers_only_readable_keys(
         permissions in any_permissions(),
         key in any_key(),
         range_end in any_end(),
     ) {
         let machine = machine_for(&permissions);
-        let caller = machine.now("u");
-        let watch = Ask::Watch { key: &key, range_end: &range_end };
+        let caller = machine.caller("u");
+        let watch = AccessRequest::Watch { key: &key, range_end: &range_end };
         if machine.authorize(&caller, &watch).is_ok() {
             let watched = Permission { kind: 0, key: key.clone(), range_end: range_end.clone() };
             for name in ["a", "a\0", "aa", "b", "c", "ca", "cb", "d", "e", "zz", "\u{7f}"] {
                 if contains(&watched, name.as_bytes()) {
                     let get = Range { key: b(name), ..Range::default() };
-                    prop_assert!(machine.authorize(&caller, &Ask::Range(&get)).is_ok(), "{}", name);
+                    prop_assert!(machine.authorize(&caller, &AccessRequest::Range(&get)).is_ok(), "{}", name);
                 }
             }
             prop_assert!(

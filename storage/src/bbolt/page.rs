@@ -24,16 +24,16 @@ const VERSION: u32 = 2;
 pub(super) const PAGE_BYTES_MIN: usize = 512;
 pub(super) const PAGE_BYTES_MAX: usize = 64 << 10;
 
-pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub(super) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+pub(super) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// Header of a page.
@@ -82,13 +82,13 @@ impl Meta {
         let header = Header::decode(bytes)?;
         let body = bytes.get(HEADER_BYTES..META_BYTES)?;
         let page_bytes = u32_at(body, 8)? as usize;
-        let is_whole = header.flags & META != 0
+        let is_valid = header.flags & META != 0
             && u32_at(body, 0)? == MAGIC
             && u32_at(body, 4)? == VERSION
             && u64_at(body, 56)? == fnv1a(body.get(..56)?)
             && page_bytes.is_power_of_two()
             && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes);
-        is_whole.then_some(Self {
+        is_valid.then_some(Self {
             page_bytes,
             root: u64_at(body, 16)?,
             freelist: u64_at(body, 32)?,
@@ -108,8 +108,8 @@ impl Meta {
         for number in [self.root, 0, self.freelist, self.pages, self.transaction] {
             page.extend_from_slice(&number.to_le_bytes());
         }
-        let sum = fnv1a(&page[HEADER_BYTES..]);
-        page.extend_from_slice(&sum.to_le_bytes());
+        let checksum = fnv1a(&page[HEADER_BYTES..]);
+        page.extend_from_slice(&checksum.to_le_bytes());
         page.resize(self.page_bytes, 0);
         page
     }

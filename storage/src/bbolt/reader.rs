@@ -24,7 +24,7 @@ pub trait Source {
     ///
     /// # Errors
     /// The system's; [`io::ErrorKind::UnexpectedEof`] where there are fewer bytes.
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Bytes there are.
     ///
@@ -42,8 +42,8 @@ pub trait Source {
 }
 
 impl Source for File {
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        self.read_exact_at(out, at)
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(out, offset)
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -52,8 +52,8 @@ impl Source for File {
 }
 
 impl Source for Vec<u8> {
-    fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        let from = usize::try_from(at).ok().and_then(|at| self.get(at..));
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        let from = usize::try_from(offset).ok().and_then(|offset| self.get(offset..));
         let bytes = from.and_then(|from| from.get(..out.len()));
         out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -66,7 +66,7 @@ impl Source for Vec<u8> {
 
 /// What [`Reader::walk`] has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place<'a> {
+pub enum Item<'a> {
     /// A bucket begins.
     Bucket(&'a [u8]),
     /// A pair of the bucket begun last: key and value.
@@ -96,13 +96,13 @@ struct Page {
 }
 
 impl Page {
-    fn damaged(&self, detail: &'static str) -> Error {
-        Error::Damaged { page: self.id, detail }
+    fn corrupt(&self, detail: &'static str) -> Error {
+        Error::Corrupt { page: self.id, detail }
     }
 
     /// Where key and value of leaf element `at` lie, and its flags.
-    fn leaf(&self, at: usize) -> Option<(u32, Range<usize>, Range<usize>)> {
-        let element = HEADER_BYTES + at * ELEMENT_BYTES;
+    fn leaf(&self, index: usize) -> Option<(u32, Range<usize>, Range<usize>)> {
+        let element = HEADER_BYTES + index * ELEMENT_BYTES;
         let field = |field: usize| u32_at(&self.bytes, element + 4 * field);
         let key = element.checked_add(field(1)? as usize)?;
         let value = key.checked_add(field(2)? as usize)?;
@@ -111,11 +111,11 @@ impl Page {
     }
 
     /// Child page of branch element `at`.
-    fn child(&self, at: usize) -> Option<u64> {
-        u64_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES + 8)
+    fn child(&self, index: usize) -> Option<u64> {
+        u64_at(&self.bytes, HEADER_BYTES + index * ELEMENT_BYTES + 8)
     }
 
-    fn has_elements(&self) -> bool {
+    fn elements_fit(&self) -> bool {
         usize::from(self.header.count) * ELEMENT_BYTES + HEADER_BYTES <= self.bytes.len()
     }
 }
@@ -127,32 +127,32 @@ impl<S: Source> Reader<S> {
     /// [`Error`].
     pub fn open(source: S) -> Result<Self, Error> {
         let len = source.len()?;
-        let meta_at = |at: u64| -> Result<Option<Meta>, Error> {
+        let meta_at = |offset: u64| -> Result<Option<Meta>, Error> {
             let mut bytes = [0; META_BYTES];
-            if at.saturating_add(META_BYTES as u64) > len {
+            if offset.saturating_add(META_BYTES as u64) > len {
                 return Ok(None);
             }
-            source.read_at(&mut bytes, at)?;
+            source.read_at(&mut bytes, offset)?;
             Ok(Meta::decode(&bytes))
         };
-        let mut best = meta_at(0)?;
+        let mut newest = meta_at(0)?;
         // Where the second one lies depends on the page size, which the first may not tell.
         let mut page_bytes = PAGE_BYTES_MIN;
         while page_bytes <= PAGE_BYTES_MAX {
             if let Some(meta) = meta_at(page_bytes as u64)?
                 && meta.page_bytes == page_bytes
-                && best.is_none_or(|best| meta.transaction > best.transaction)
+                && newest.is_none_or(|newest| meta.transaction > newest.transaction)
             {
-                best = Some(meta);
+                newest = Some(meta);
             }
             page_bytes *= 2;
         }
-        let Some(meta) = best else {
+        let Some(meta) = newest else {
             return Err(Error::NotADatabase("it has no valid meta page"));
         };
-        let want = meta.pages.saturating_mul(meta.page_bytes as u64);
-        if want > len {
-            return Err(Error::CutShort { have: len, want });
+        let expected = meta.pages.saturating_mul(meta.page_bytes as u64);
+        if expected > len {
+            return Err(Error::Truncated { actual: len, expected });
         }
         Ok(Self { source, meta, budget: Cell::new(0) })
     }
@@ -173,17 +173,17 @@ impl<S: Source> Reader<S> {
     /// [`Error`], and what `each` returns.
     pub fn walk<E: From<Error>>(
         &self,
-        mut each: impl FnMut(Place<'_>) -> Result<bool, E>,
+        mut visitor: impl FnMut(Item<'_>) -> Result<bool, E>,
     ) -> Result<(), E> {
         self.budget.set(self.meta.pages);
-        self.tree(self.meta.root, 0, &mut None, &mut |page, flags, key, value| {
+        self.walk_tree(self.meta.root, 0, &mut None, &mut |page, flags, key, value| {
             if flags & IS_BUCKET == 0 {
-                return Err(page.damaged("a pair lies outside of any bucket").into());
+                return Err(page.corrupt("a pair lies outside of any bucket").into());
             }
-            if !each(Place::Bucket(&page.bytes[key]))? {
+            if !visitor(Item::Bucket(&page.bytes[key]))? {
                 return Ok(false);
             }
-            self.bucket(page, value, &mut |key, value| each(Place::Pair(key, value)))
+            self.walk_bucket(page, value, &mut |key, value| visitor(Item::Pair(key, value)))
         })?;
         Ok(())
     }
@@ -196,75 +196,75 @@ impl<S: Source> Reader<S> {
     pub fn pairs<E: From<Error>>(
         &self,
         bucket: &[u8],
-        mut each: impl FnMut(&[u8], &[u8]) -> Result<bool, E>,
+        mut visitor: impl FnMut(&[u8], &[u8]) -> Result<bool, E>,
     ) -> Result<bool, E> {
         self.budget.set(self.meta.pages);
         let mut found = false;
-        self.tree(self.meta.root, 0, &mut None, &mut |page, flags, key, value| {
+        self.walk_tree(self.meta.root, 0, &mut None, &mut |page, flags, key, value| {
             if flags & IS_BUCKET == 0 || &page.bytes[key] != bucket {
                 return Ok(true);
             }
             found = true;
-            self.bucket(page, value, &mut each)?;
+            self.walk_bucket(page, value, &mut visitor)?;
             Ok::<_, E>(false)
         })?;
         Ok(found)
     }
 
     /// Visits the pairs of the bucket whose value lies at `value` in `page`.
-    fn bucket<E: From<Error>>(
+    fn walk_bucket<E: From<Error>>(
         &self,
         page: &Page,
         value: Range<usize>,
-        each: VisitPair<'_, E>,
+        visitor: VisitPair<'_, E>,
     ) -> Result<bool, E> {
         let value = &page.bytes[value];
         let mut visit = |page: &Page, flags: u32, key: Range<usize>, value: Range<usize>| {
             if flags & IS_BUCKET != 0 {
-                return Err(page.damaged("a bucket lies in a bucket").into());
+                return Err(page.corrupt("a bucket lies in a bucket").into());
             }
-            each(&page.bytes[key], &page.bytes[value])
+            visitor(&page.bytes[key], &page.bytes[value])
         };
         match u64_at(value, 0) {
             Some(0) => {
                 let bytes = value.get(BUCKET_BYTES..).unwrap_or_default().to_vec();
                 let header = Header::decode(&bytes)
-                    .ok_or_else(|| page.damaged("an inline bucket is cut short"))?;
+                    .ok_or_else(|| page.corrupt("an inline bucket is cut short"))?;
                 let inline = Page { id: page.id, header, bytes };
                 if header.flags & LEAF == 0 {
-                    return Err(page.damaged("an inline bucket is no leaf").into());
+                    return Err(page.corrupt("an inline bucket is no leaf").into());
                 }
-                Self::elements(&inline, &mut None, &mut visit)
+                Self::walk_leaf(&inline, &mut None, &mut visit)
             }
-            Some(root) => self.tree(root, 0, &mut None, &mut visit),
-            None => Err(page.damaged("a bucket is cut short").into()),
+            Some(root) => self.walk_tree(root, 0, &mut None, &mut visit),
+            None => Err(page.corrupt("a bucket is cut short").into()),
         }
     }
 
     /// Visits the leaf elements below page `id`; false where a visit said so.
-    fn tree<E: From<Error>>(
+    fn walk_tree<E: From<Error>>(
         &self,
         id: u64,
         depth: usize,
         last: &mut Option<Vec<u8>>,
-        each: Visit<'_, E>,
+        visitor: Visit<'_, E>,
     ) -> Result<bool, E> {
-        let page = self.page(id)?;
+        let page = self.read_page(id)?;
         if page.header.flags & LEAF != 0 {
-            return Self::elements(&page, last, each);
+            return Self::walk_leaf(&page, last, visitor);
         }
         if page.header.flags & BRANCH == 0 {
-            return Err(page.damaged("it is neither branch nor leaf").into());
+            return Err(page.corrupt("it is neither branch nor leaf").into());
         }
         if depth >= DEPTH_MAX {
-            return Err(page.damaged("the tree is too deep").into());
+            return Err(page.corrupt("the tree is too deep").into());
         }
-        if !page.has_elements() {
-            return Err(page.damaged("its count does not fit its size").into());
+        if !page.elements_fit() {
+            return Err(page.corrupt("its count does not fit its size").into());
         }
-        for at in 0..usize::from(page.header.count) {
-            let child = page.child(at).ok_or_else(|| page.damaged("a child is missing"))?;
-            if !self.tree(child, depth + 1, last, each)? {
+        for i in 0..usize::from(page.header.count) {
+            let child = page.child(i).ok_or_else(|| page.corrupt("a child is missing"))?;
+            if !self.walk_tree(child, depth + 1, last, visitor)? {
                 return Ok(false);
             }
         }
@@ -272,25 +272,25 @@ impl<S: Source> Reader<S> {
     }
 
     /// Visits the elements of a leaf. `last` is the key before the first one.
-    fn elements<E: From<Error>>(
+    fn walk_leaf<E: From<Error>>(
         page: &Page,
         last: &mut Option<Vec<u8>>,
-        each: Visit<'_, E>,
+        visitor: Visit<'_, E>,
     ) -> Result<bool, E> {
-        if !page.has_elements() {
-            return Err(page.damaged("its count does not fit its size").into());
+        if !page.elements_fit() {
+            return Err(page.corrupt("its count does not fit its size").into());
         }
-        for at in 0..usize::from(page.header.count) {
+        for i in 0..usize::from(page.header.count) {
             let (flags, key, value) =
-                page.leaf(at).ok_or_else(|| page.damaged("an element reaches beyond it"))?;
+                page.leaf(i).ok_or_else(|| page.corrupt("an element reaches beyond it"))?;
             let bytes = &page.bytes[key.clone()];
             if last.as_deref().is_some_and(|last| last >= bytes) {
-                return Err(page.damaged("its keys do not ascend").into());
+                return Err(page.corrupt("its keys do not ascend").into());
             }
             let last = last.get_or_insert_default();
             last.clear();
             last.extend_from_slice(bytes);
-            if !each(page, flags, key, value)? {
+            if !visitor(page, flags, key, value)? {
                 return Ok(false);
             }
         }
@@ -298,30 +298,30 @@ impl<S: Source> Reader<S> {
     }
 
     /// Reads a page with its overflow.
-    fn page(&self, id: u64) -> Result<Page, Error> {
-        let damaged = |detail| Error::Damaged { page: id, detail };
+    fn read_page(&self, id: u64) -> Result<Page, Error> {
+        let corrupt = |detail| Error::Corrupt { page: id, detail };
         if id < 2 || id >= self.meta.pages {
-            return Err(damaged("there is no such page"));
+            return Err(corrupt("there is no such page"));
         }
-        let at = id * self.meta.page_bytes as u64;
+        let offset = id * self.meta.page_bytes as u64;
         let mut head = [0; HEADER_BYTES];
-        self.source.read_at(&mut head, at)?;
-        let header = Header::decode(&head).ok_or_else(|| damaged("it has no header"))?;
+        self.source.read_at(&mut head, offset)?;
+        let header = Header::decode(&head).ok_or_else(|| corrupt("it has no header"))?;
         if header.id != id {
-            return Err(damaged("it bears another number"));
+            return Err(corrupt("it bears another number"));
         }
         let run = u64::from(header.overflow) + 1;
         if run > self.meta.pages - id {
-            return Err(damaged("it reaches beyond the end"));
+            return Err(corrupt("it reaches beyond the end"));
         }
-        let left = self.budget.get().checked_sub(run);
-        self.budget.set(left.ok_or_else(|| damaged("pages are reached more than once"))?);
+        let remaining = self.budget.get().checked_sub(run);
+        self.budget.set(remaining.ok_or_else(|| corrupt("pages are reached more than once"))?);
         let len = run * self.meta.page_bytes as u64;
         if len > RUN_BYTES_MAX {
-            return Err(damaged("it is too long"));
+            return Err(corrupt("it is too long"));
         }
-        let mut bytes = vec![0; usize::try_from(len).map_err(|_| damaged("it is too long"))?];
-        self.source.read_at(&mut bytes, at)?;
+        let mut bytes = vec![0; usize::try_from(len).map_err(|_| corrupt("it is too long"))?];
+        self.source.read_at(&mut bytes, offset)?;
         Ok(Page { id, header, bytes })
     }
 }

@@ -25,7 +25,7 @@ const FREELIST_PAGE: u64 = 2;
 const FIRST_FREE: u64 = 3;
 /// Children that a branch keeps back, so that the last page of a level never has a lone one:
 /// bbolt cannot delete from such a page.
-const KEPT_BACK: usize = 2;
+const CHILDREN_MIN: usize = 2;
 
 /// Elements for one page.
 #[derive(Debug, Default)]
@@ -42,9 +42,10 @@ impl Elements {
     }
 
     fn fits(&self, key: &[u8], value: &[u8]) -> bool {
-        let more = ELEMENT_BYTES + key.len() + value.len();
+        let element_bytes = ELEMENT_BYTES + key.len() + value.len();
         self.items.is_empty()
-            || (HEADER_BYTES + self.bytes + more <= PAGE_BYTES && self.items.len() < ELEMENTS_MAX)
+            || (HEADER_BYTES + self.bytes + element_bytes <= PAGE_BYTES
+                && self.items.len() < ELEMENTS_MAX)
     }
 }
 
@@ -65,7 +66,7 @@ struct Bucket {
 #[derive(Debug)]
 pub struct Writer<W> {
     out: W,
-    next: u64,
+    next_page: u64,
     bucket: Option<Bucket>,
     /// Names and root pages of finished buckets.
     roots: Vec<(Vec<u8>, u64)>,
@@ -83,7 +84,7 @@ impl<W: Write + Seek> Writer<W> {
         let mut page = freelist.encode().to_vec();
         page.resize(PAGE_BYTES, 0);
         out.write_all(&page)?;
-        Ok(Self { out, next: FIRST_FREE, bucket: None, roots: Vec::new() })
+        Ok(Self { out, next_page: FIRST_FREE, bucket: None, roots: Vec::new() })
     }
 
     /// Begins a bucket. Names ascend.
@@ -91,7 +92,7 @@ impl<W: Write + Seek> Writer<W> {
     /// # Errors
     /// As [`Writer::new`]; [`Error::NotEtcd`] for a name out of order.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
-        self.end_bucket()?;
+        self.finish_bucket()?;
         if self.roots.last().is_some_and(|(last, _)| last.as_slice() >= name) {
             return Err(out_of_order());
         }
@@ -106,12 +107,12 @@ impl<W: Write + Seek> Writer<W> {
     /// As [`Writer::bucket`]; also for an empty key or one of more than 32 KiB.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let Some(mut bucket) = self.bucket.take() else { return Err(out_of_order()) };
-        let ascends = bucket.last.as_deref().is_none_or(|last| last < key);
-        if !ascends || key.is_empty() || key.len() > KEY_BYTES_MAX {
+        let is_ascending = bucket.last.as_deref().is_none_or(|last| last < key);
+        if !is_ascending || key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(out_of_order());
         }
         if !bucket.leaf.fits(key, value) {
-            self.leaf(&mut bucket)?;
+            self.flush_leaf(&mut bucket)?;
         }
         bucket.leaf.push(0, key, value);
         let last = bucket.last.get_or_insert_default();
@@ -126,96 +127,96 @@ impl<W: Write + Seek> Writer<W> {
     /// # Errors
     /// As [`Writer::new`].
     pub fn finish(mut self) -> Result<(W, u64), Error> {
-        self.end_bucket()?;
+        self.finish_bucket()?;
         let mut root =
             Bucket { name: Vec::new(), leaf: Elements::default(), levels: Vec::new(), last: None };
         for (name, page) in std::mem::take(&mut self.roots) {
             // Root page and sequence.
             let value = [page.to_le_bytes(), [0; 8]].concat();
             if !root.leaf.fits(&name, &value) {
-                self.leaf(&mut root)?;
+                self.flush_leaf(&mut root)?;
             }
             root.leaf.push(IS_BUCKET, &name, &value);
         }
-        let root = self.top(root)?;
+        let root = self.finish_tree(root)?;
         let meta = Meta {
             page_bytes: PAGE_BYTES,
             root,
             freelist: FREELIST_PAGE,
-            pages: self.next,
+            pages: self.next_page,
             transaction: 1,
         };
         self.out.seek(SeekFrom::Start(0))?;
         self.out.write_all(&meta.encode(0))?;
         self.out.write_all(&Meta { transaction: 0, ..meta }.encode(1))?;
         self.out.flush()?;
-        Ok((self.out, self.next * PAGE_BYTES as u64))
+        Ok((self.out, self.next_page * PAGE_BYTES as u64))
     }
 
-    fn end_bucket(&mut self) -> Result<(), Error> {
+    fn finish_bucket(&mut self) -> Result<(), Error> {
         let Some(mut bucket) = self.bucket.take() else { return Ok(()) };
         let name = std::mem::take(&mut bucket.name);
-        let root = self.top(bucket)?;
+        let root = self.finish_tree(bucket)?;
         self.roots.push((name, root));
         Ok(())
     }
 
     /// Writes the leaf being filled and hands it to the level above.
-    fn leaf(&mut self, bucket: &mut Bucket) -> Result<(), Error> {
+    fn flush_leaf(&mut self, bucket: &mut Bucket) -> Result<(), Error> {
         let leaf = std::mem::take(&mut bucket.leaf);
         let first = leaf.items.first().map(|item| item.1.clone()).unwrap_or_default();
         let page = self.write_leaf(&leaf)?;
-        self.child(bucket, 0, first, page)
+        self.add_child(bucket, 0, first, page)
     }
 
     /// Adds a child to a level; writes the level's pages that are full.
-    fn child(
+    fn add_child(
         &mut self,
         bucket: &mut Bucket,
-        at: usize,
+        height: usize,
         first: Vec<u8>,
         page: u64,
     ) -> Result<(), Error> {
-        if bucket.levels.len() == at {
+        if bucket.levels.len() == height {
             bucket.levels.push(Level::new());
         }
-        let Some(level) = bucket.levels.get_mut(at) else { return Ok(()) };
+        let Some(level) = bucket.levels.get_mut(height) else { return Ok(()) };
         level.push((first, page));
-        let full = full_branch(level);
-        if level.len() < full + KEPT_BACK {
+        let capacity = branch_capacity(level);
+        if level.len() < capacity + CHILDREN_MIN {
             return Ok(());
         }
-        let children: Level = level.drain(..full).collect();
+        let children: Level = level.drain(..capacity).collect();
         let (first, page) = self.write_branch(children)?;
-        self.child(bucket, at + 1, first, page)
+        self.add_child(bucket, height + 1, first, page)
     }
 
     /// Writes what is left of a tree; its root page.
-    fn top(&mut self, mut bucket: Bucket) -> Result<u64, Error> {
+    fn finish_tree(&mut self, mut bucket: Bucket) -> Result<u64, Error> {
         if bucket.levels.is_empty() {
             return self.write_leaf(&bucket.leaf);
         }
-        self.leaf(&mut bucket)?;
-        let mut at = 0;
-        while let Some(level) = bucket.levels.get_mut(at) {
+        self.flush_leaf(&mut bucket)?;
+        let mut height = 0;
+        while let Some(level) = bucket.levels.get_mut(height) {
             let mut children = std::mem::take(level);
-            let is_top = at + 1 == bucket.levels.len();
+            let is_top = height + 1 == bucket.levels.len();
             if let (true, [(_, only)]) = (is_top, children.as_slice()) {
                 return Ok(*only);
             }
-            let full = full_branch(&children);
-            if full < children.len() && children.len() >= 2 * KEPT_BACK {
-                let rest = children.split_off(children.len() - KEPT_BACK);
+            let capacity = branch_capacity(&children);
+            if capacity < children.len() && children.len() >= 2 * CHILDREN_MIN {
+                let rest = children.split_off(children.len() - CHILDREN_MIN);
                 let (first, page) = self.write_branch(children)?;
-                self.child(&mut bucket, at + 1, first, page)?;
+                self.add_child(&mut bucket, height + 1, first, page)?;
                 children = rest;
             }
             let (first, page) = self.write_branch(children)?;
-            if at + 1 == bucket.levels.len() {
+            if height + 1 == bucket.levels.len() {
                 return Ok(page);
             }
-            self.child(&mut bucket, at + 1, first, page)?;
-            at += 1;
+            self.add_child(&mut bucket, height + 1, first, page)?;
+            height += 1;
         }
         Err(out_of_order())
     }
@@ -223,9 +224,9 @@ impl<W: Write + Seek> Writer<W> {
     fn write_leaf(&mut self, leaf: &Elements) -> Result<u64, Error> {
         let mut table = Vec::with_capacity(leaf.items.len() * ELEMENT_BYTES);
         let mut body = Vec::with_capacity(leaf.bytes);
-        for (at, (flags, key, value)) in leaf.items.iter().enumerate() {
-            let offset = (leaf.items.len() - at) * ELEMENT_BYTES + body.len();
-            for number in [*flags, length(offset)?, length(key.len())?, length(value.len())?] {
+        for (i, (flags, key, value)) in leaf.items.iter().enumerate() {
+            let offset = (leaf.items.len() - i) * ELEMENT_BYTES + body.len();
+            for number in [*flags, to_u32(offset)?, to_u32(key.len())?, to_u32(value.len())?] {
                 table.extend_from_slice(&number.to_le_bytes());
             }
             body.extend_from_slice(key);
@@ -238,9 +239,9 @@ impl<W: Write + Seek> Writer<W> {
     fn write_branch(&mut self, children: Level) -> Result<(Vec<u8>, u64), Error> {
         let mut table = Vec::with_capacity(children.len() * ELEMENT_BYTES);
         let mut body = Vec::new();
-        for (at, (key, page)) in children.iter().enumerate() {
-            let offset = (children.len() - at) * ELEMENT_BYTES + body.len();
-            for number in [length(offset)?, length(key.len())?] {
+        for (i, (key, page)) in children.iter().enumerate() {
+            let offset = (children.len() - i) * ELEMENT_BYTES + body.len();
+            for number in [to_u32(offset)?, to_u32(key.len())?] {
                 table.extend_from_slice(&number.to_le_bytes());
             }
             table.extend_from_slice(&page.to_le_bytes());
@@ -258,22 +259,22 @@ impl<W: Write + Seek> Writer<W> {
         table: &[u8],
         body: &[u8],
     ) -> Result<u64, Error> {
-        let id = self.next;
+        let id = self.next_page;
         let bytes = HEADER_BYTES + table.len() + body.len();
         let pages = bytes.div_ceil(PAGE_BYTES);
         let count = u16::try_from(count).map_err(|_| out_of_order())?;
-        let header = Header { id, flags, count, overflow: length(pages - 1)? };
+        let header = Header { id, flags, count, overflow: to_u32(pages - 1)? };
         self.out.write_all(&header.encode())?;
         self.out.write_all(table)?;
         self.out.write_all(body)?;
         self.out.write_all(&[0; PAGE_BYTES_MAX][..pages * PAGE_BYTES - bytes])?;
-        self.next += pages as u64;
+        self.next_page += pages as u64;
         Ok(id)
     }
 }
 
 /// How many of `children` fit into one page; two at least, so that a tree gets narrower upwards.
-fn full_branch(children: &[(Vec<u8>, u64)]) -> usize {
+fn branch_capacity(children: &[(Vec<u8>, u64)]) -> usize {
     let mut bytes = HEADER_BYTES;
     let mut count = 0;
     for (key, _) in children {
@@ -286,7 +287,7 @@ fn full_branch(children: &[(Vec<u8>, u64)]) -> usize {
     count.max(2)
 }
 
-fn length(number: usize) -> Result<u32, Error> {
+fn to_u32(number: usize) -> Result<u32, Error> {
     u32::try_from(number).map_err(|_| Error::NotEtcd("a value of 4 GiB does not fit".to_owned()))
 }
 

@@ -40,7 +40,7 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     .map_err(|error| Error::Malformed(describe(&error)))?;
     match body.len() - used {
         0 => Ok(value),
-        left => Err(Error::TrailingBytes(left)),
+        remaining => Err(Error::TrailingBytes(remaining)),
     }
 }
 

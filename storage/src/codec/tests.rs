@@ -6,7 +6,7 @@ use super::*;
 use crate::command::{Command, Put, Txn, TxnOp};
 
 #[test]
-fn bytes_on_disk_stay_as_they_are() {
+fn encoding_is_stable() {
     // Golden: a change here is a change of the stored format.
     let put = Command::Put(Put {
         key: Bytes::from_static(b"k"),
@@ -20,13 +20,13 @@ fn bytes_on_disk_stay_as_they_are() {
 }
 
 #[test]
-fn bytes_that_are_no_value_are_refused_with_a_reason() {
+fn rejects_invalid_input() {
     let cases: [(&str, &[u8], &str); 6] = [
         ("empty", &[], "empty record"),
         ("other format", &[9, 0], "unknown record format 9, this version reads 1"),
-        ("cut", &[1, 5, b'a'], "malformed record: it ends too early"),
+        ("truncated", &[1, 5, b'a'], "malformed record: unexpected end of input"),
         ("left over", &[1, 1, b'a', 7, 7], "2 bytes left over after a record"),
-        ("no text", &[1, 1, 0xff], "malformed record: "),
+        ("not UTF-8", &[1, 1, 0xff], "malformed record: "),
         ("huge length", &[1, 253, 255, 255, 255, 255, 255, 255, 255, 127], "malformed record: "),
     ];
     for (name, bytes, want) in cases {
@@ -43,16 +43,16 @@ fn bytes_that_are_no_value_are_refused_with_a_reason() {
 #[test]
 fn a_forged_length_allocates_nothing() {
     // Each claims 2^62 bytes or elements; believing one would abort the process.
-    let claim = [1, 253, 0, 0, 0, 0, 0, 0, 0, 0x40];
-    assert!(decode::<String>(&claim).is_err());
-    assert!(decode::<Bytes>(&claim).is_err());
-    assert!(decode::<Vec<u64>>(&claim).is_err());
-    assert!(decode::<Vec<[u64; 32]>>(&claim).is_err());
-    assert!(decode::<std::collections::BTreeMap<u64, String>>(&claim).is_err());
+    let forged = [1, 253, 0, 0, 0, 0, 0, 0, 0, 0x40];
+    assert!(decode::<String>(&forged).is_err());
+    assert!(decode::<Bytes>(&forged).is_err());
+    assert!(decode::<Vec<u64>>(&forged).is_err());
+    assert!(decode::<Vec<[u64; 32]>>(&forged).is_err());
+    assert!(decode::<std::collections::BTreeMap<u64, String>>(&forged).is_err());
 }
 
 #[test]
-fn nesting_is_followed_to_a_bound_and_no_further() {
+fn limits_nesting_depth() {
     fn nested(levels: usize) -> Command {
         let mut txn = Txn::default();
         for _ in 0..levels {
@@ -60,8 +60,8 @@ fn nesting_is_followed_to_a_bound_and_no_further() {
         }
         Command::Txn(txn)
     }
-    let fine = nested(40);
-    assert_eq!(decode::<Command>(&encode(&fine)).unwrap(), fine);
+    let valid = nested(40);
+    assert_eq!(decode::<Command>(&encode(&valid)).unwrap(), valid);
     // Forged by hand: 100,000 levels of "no compares, one success, a transaction".
     let mut forged = vec![FORMAT, 2];
     for _ in 0..100_000 {
@@ -72,24 +72,24 @@ fn nesting_is_followed_to_a_bound_and_no_further() {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Every {
+enum Sample {
     Unit,
     New(i64),
     Tuple(u8, String),
     Struct { maybe: Option<Bytes>, list: Vec<u32>, map: std::collections::BTreeMap<String, u64> },
 }
 
-fn every() -> impl Strategy<Value = Every> {
+fn any_sample() -> impl Strategy<Value = Sample> {
     prop_oneof![
-        Just(Every::Unit),
-        any::<i64>().prop_map(Every::New),
-        (any::<u8>(), ".{0,20}").prop_map(|(a, b)| Every::Tuple(a, b)),
+        Just(Sample::Unit),
+        any::<i64>().prop_map(Sample::New),
+        (any::<u8>(), ".{0,20}").prop_map(|(a, b)| Sample::Tuple(a, b)),
         (
             proptest::option::of(proptest::collection::vec(any::<u8>(), 0..300)),
             proptest::collection::vec(any::<u32>(), 0..20),
             proptest::collection::btree_map(".{0,5}", any::<u64>(), 0..5),
         )
-            .prop_map(|(maybe, list, map)| Every::Struct {
+            .prop_map(|(maybe, list, map)| Sample::Struct {
                 maybe: maybe.map(Bytes::from),
                 list,
                 map
@@ -99,19 +99,19 @@ fn every() -> impl Strategy<Value = Every> {
 
 proptest! {
     #[test]
-    fn every_shape_comes_back_as_it_was(value in proptest::collection::vec(every(), 0..10)) {
+    fn round_trips_all_variant_kinds(value in proptest::collection::vec(any_sample(), 0..10)) {
         let encoded = encode(&value);
-        prop_assert_eq!(decode::<Vec<Every>>(&encoded).unwrap(), value);
+        prop_assert_eq!(decode::<Vec<Sample>>(&encoded).unwrap(), value);
     }
 
     #[test]
     fn arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode::<Command>(&bytes);
-        let _ = decode::<Vec<Every>>(&bytes);
+        let _ = decode::<Vec<Sample>>(&bytes);
         if let Some(first) = bytes.first_mut() {
             *first = FORMAT;
             let _ = decode::<Command>(&bytes);
-            let _ = decode::<Vec<Every>>(&bytes);
+            let _ = decode::<Vec<Sample>>(&bytes);
         }
     }
 }

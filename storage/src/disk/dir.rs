@@ -26,7 +26,7 @@ const LOCK_FILE: &str = "lock";
 /// A program that closes a store and opens it again may have threads that still let go of it: so often,
 /// and so far apart, a taken lock is tried.
 const LOCK_ATTEMPTS_MAX: u32 = 40;
-const LOCK_RETRY: Duration = Duration::from_millis(25);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 /// Smallest page of memory. What is shorter never covers one whole.
 const PAGE_BYTES: u64 = 4096;
 
@@ -46,12 +46,12 @@ impl DirDisk {
     pub fn open(path: &Path) -> io::Result<Self> {
         if !path.is_dir() {
             fs::create_dir_all(path)?;
-            sync_above(path)?;
+            sync_ancestors(path)?;
         }
         Ok(Self { path: path.to_owned(), dir: File::open(path)? })
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn file_path(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 }
@@ -60,16 +60,16 @@ impl DirDisk {
 ///
 /// # Errors
 /// What the system says.
-pub fn sync_above(path: &Path) -> io::Result<()> {
+pub fn sync_ancestors(path: &Path) -> io::Result<()> {
     let device = path.metadata()?.dev();
-    for level in path.ancestors().skip(1) {
-        let level = if level.as_os_str().is_empty() { Path::new(".") } else { level };
+    for dir in path.ancestors().skip(1) {
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         // Nothing above a mount is new, and not every file system knows a sync: a system's read-only image does not.
-        if level.metadata()?.dev() != device {
+        if dir.metadata()?.dev() != device {
             break;
         }
-        match File::open(level) {
-            Ok(level) => level.sync_all()?,
+        match File::open(dir) {
+            Ok(dir) => dir.sync_all()?,
             // This user may pass it and not read it: the whole file system instead, with all that is above.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Ok(rustix::fs::syncfs(File::open(path)?)?);
@@ -97,21 +97,22 @@ impl Disk for DirDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).open(self.at(name))?;
+        let file = OpenOptions::new().read(true).write(true).open(self.file_path(name))?;
         Ok(Arc::new(RealFile(file)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(self.at(name));
+        let file =
+            OpenOptions::new().read(true).write(true).create_new(true).open(self.file_path(name));
         Ok(Arc::new(RealFile(file?)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.at(from), self.at(to))
+        fs::rename(self.file_path(from), self.file_path(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.at(name))
+        fs::remove_file(self.file_path(name))
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -120,10 +121,10 @@ impl Disk for DirDisk {
 
     fn lock(&self) -> io::Result<Box<dyn DiskLock>> {
         let options = OpenOptions::new().write(true).create(true).truncate(false).clone();
-        let file = options.open(self.at(LOCK_FILE))?;
+        let file = options.open(self.file_path(LOCK_FILE))?;
         for _ in 1..LOCK_ATTEMPTS_MAX {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Err(Errno::WOULDBLOCK) => thread::sleep(LOCK_RETRY),
+                Err(Errno::WOULDBLOCK) => thread::sleep(LOCK_RETRY_INTERVAL),
                 locked => return Ok(locked.map(|()| Box::new(Flock(file)))?),
             }
         }
@@ -165,7 +166,7 @@ impl DiskFile for RealFile {
 
     /// Linux begins to write what it is told is not needed, and then drops the pages covered whole,
     /// which takes it long for those on their way to the disk. So only short writes are announced.
-    fn expect_sync(&self, offset: u64, bytes: u64) {
+    fn start_writeback(&self, offset: u64, bytes: u64) {
         if let Some(bytes) = NonZeroU64::new(bytes).filter(|bytes| bytes.get() < PAGE_BYTES) {
             // A file system that takes no advice does without.
             let _ = rustix::fs::fadvise(&self.0, offset, Some(bytes), Advice::DontNeed);
@@ -190,7 +191,7 @@ impl DiskFile for RealFile {
 ///
 /// # Errors
 /// What the system says.
-pub fn private_file(path: &Path) -> io::Result<File> {
+pub fn create_private_file(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

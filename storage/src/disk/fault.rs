@@ -15,7 +15,7 @@ const SECTOR_BYTES: usize = 512;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// The power fails in the middle of this operation (1: the next). Everything fails from
-    /// then on, until [`FaultDisk::power_cut`] brings the disk back.
+    /// then on, until [`FaultDisk::power_cycle`] brings the disk back.
     pub power_fails_at_operation: Option<u64>,
     /// This sync (1: the next), of a file or the directory, fails with `EIO`. The file's
     /// writes are forgotten as page caches do: readers see them, later syncs succeed without
@@ -37,7 +37,7 @@ struct State {
     faults: Faults,
     powered: bool,
     /// Counts power cuts; handles from before one are dead.
-    life: u64,
+    epoch: u64,
     locked: bool,
     operations: u64,
     syncs: u64,
@@ -45,40 +45,40 @@ struct State {
     next_inode: u64,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
-    unsynced_names: Vec<NameChange>,
+    unsynced_dir_ops: Vec<DirOp>,
 }
 
 #[derive(Debug, Default)]
 struct Inode {
-    now: Vec<u8>,
+    cached: Vec<u8>,
     durable: Vec<u8>,
     unsynced_sectors: BTreeSet<usize>,
 }
 
 #[derive(Debug)]
-enum NameChange {
+enum DirOp {
     Set(String, u64),
     Move(String, String),
     Remove(String),
 }
 
-fn apply(change: NameChange, names: &mut BTreeMap<String, u64>) {
+fn apply(change: DirOp, names: &mut BTreeMap<String, u64>) {
     match change {
-        NameChange::Set(name, inode) => {
+        DirOp::Set(name, inode) => {
             names.insert(name, inode);
         }
-        NameChange::Move(from, to) => {
+        DirOp::Move(from, to) => {
             if let Some(inode) = names.remove(&from) {
                 names.insert(to, inode);
             }
         }
-        NameChange::Remove(name) => {
+        DirOp::Remove(name) => {
             names.remove(&name);
         }
     }
 }
 
-fn input_output_error() -> io::Error {
+fn eio() -> io::Error {
     io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error())
 }
 
@@ -93,60 +93,60 @@ impl State {
     }
 
     /// Counts an operation. `Ok(true)`: the power fails while it runs.
-    fn operation(&mut self) -> io::Result<bool> {
+    fn count_operation(&mut self) -> io::Result<bool> {
         if !self.powered {
-            return Err(input_output_error());
+            return Err(eio());
         }
         self.operations += 1;
-        if let Some(left) = &mut self.faults.power_fails_at_operation {
-            *left = left.saturating_sub(1);
-            self.powered = *left > 0;
+        if let Some(remaining) = &mut self.faults.power_fails_at_operation {
+            *remaining = remaining.saturating_sub(1);
+            self.powered = *remaining > 0;
         }
         Ok(!self.powered)
     }
 
     /// As `operation`, for those that do nothing at all if the power fails.
-    fn whole_operation(&mut self) -> io::Result<()> {
-        if self.operation()? { Err(input_output_error()) } else { Ok(()) }
+    fn count_atomic_operation(&mut self) -> io::Result<()> {
+        if self.count_operation()? { Err(eio()) } else { Ok(()) }
     }
 
     /// Counts a sync; true if it has to fail.
     fn sync_fails(&mut self) -> bool {
         self.syncs += 1;
-        let Some(left) = &mut self.faults.sync_fails_at else { return false };
-        *left = left.saturating_sub(1);
-        if *left == 0 {
+        let Some(remaining) = &mut self.faults.sync_fails_at else { return false };
+        *remaining = remaining.saturating_sub(1);
+        if *remaining == 0 {
             self.faults.sync_fails_at = None;
             return true;
         }
         false
     }
 
-    fn rename(&mut self, change: NameChange, missing: Option<&str>) -> io::Result<()> {
-        self.whole_operation()?;
-        if missing.is_some_and(|name| !self.names.contains_key(name)) {
+    fn apply_dir_op(&mut self, change: DirOp, must_exist: Option<&str>) -> io::Result<()> {
+        self.count_atomic_operation()?;
+        if must_exist.is_some_and(|name| !self.names.contains_key(name)) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let again = match &change {
-            NameChange::Set(name, inode) => NameChange::Set(name.clone(), *inode),
-            NameChange::Move(from, to) => NameChange::Move(from.clone(), to.clone()),
-            NameChange::Remove(name) => NameChange::Remove(name.clone()),
+        let copy = match &change {
+            DirOp::Set(name, inode) => DirOp::Set(name.clone(), *inode),
+            DirOp::Move(from, to) => DirOp::Move(from.clone(), to.clone()),
+            DirOp::Remove(name) => DirOp::Remove(name.clone()),
         };
         apply(change, &mut self.names);
-        self.unsynced_names.push(again);
+        self.unsynced_dir_ops.push(copy);
         Ok(())
     }
 
-    fn power_cut(&mut self) {
+    fn power_cycle(&mut self) {
         // The file system's journal keeps name changes in order: some first ones survive.
-        let changes = std::mem::take(&mut self.unsynced_names);
-        let survive = self.random() % (changes.len() as u64 + 1);
-        for (_, change) in (0..survive).zip(changes) {
+        let changes = std::mem::take(&mut self.unsynced_dir_ops);
+        let surviving = self.random() % (changes.len() as u64 + 1);
+        for (_, change) in (0..surviving).zip(changes) {
             apply(change, &mut self.durable_names);
         }
         self.names = self.durable_names.clone();
-        let named: BTreeSet<u64> = self.names.values().copied().collect();
-        self.files.retain(|inode, _| named.contains(inode));
+        let linked: BTreeSet<u64> = self.names.values().copied().collect();
+        self.files.retain(|inode, _| linked.contains(inode));
         let mut files = std::mem::take(&mut self.files);
         for file in files.values_mut() {
             // Sectors reach the platter in any order, or not.
@@ -161,10 +161,10 @@ impl State {
                     file.persist(sector);
                 }
             }
-            file.now = file.durable.clone();
+            file.cached = file.durable.clone();
         }
         self.files = files;
-        self.life += 1;
+        self.epoch += 1;
         self.locked = false;
         self.powered = true;
         self.faults = Faults::default();
@@ -173,20 +173,20 @@ impl State {
 
 impl Inode {
     fn persist(&mut self, sector: usize) {
-        let start = (sector * SECTOR_BYTES).min(self.now.len());
-        let end = (start + SECTOR_BYTES).min(self.now.len());
+        let start = (sector * SECTOR_BYTES).min(self.cached.len());
+        let end = (start + SECTOR_BYTES).min(self.cached.len());
         if self.durable.len() < end {
             self.durable.resize(end, 0);
         }
-        self.durable[start..end].copy_from_slice(&self.now[start..end]);
+        self.durable[start..end].copy_from_slice(&self.cached[start..end]);
     }
 
     fn write(&mut self, bytes: &[u8], offset: usize) {
         let end = offset + bytes.len();
-        if self.now.len() < end {
-            self.now.resize(end, 0);
+        if self.cached.len() < end {
+            self.cached.resize(end, 0);
         }
-        self.now[offset..end].copy_from_slice(bytes);
+        self.cached[offset..end].copy_from_slice(bytes);
         if !bytes.is_empty() {
             self.unsynced_sectors.extend(offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
         }
@@ -200,7 +200,7 @@ impl FaultDisk {
             random: seed,
             faults: Faults::default(),
             powered: true,
-            life: 0,
+            epoch: 0,
             locked: false,
             operations: 0,
             syncs: 0,
@@ -208,7 +208,7 @@ impl FaultDisk {
             next_inode: 0,
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
-            unsynced_names: Vec::new(),
+            unsynced_dir_ops: Vec::new(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -220,14 +220,14 @@ impl FaultDisk {
 
     /// The power goes and comes back: what was not durable is torn or lost, open handles are
     /// dead, the lock is free, faults are over.
-    pub fn power_cut(&self) {
-        self.state().power_cut();
+    pub fn power_cycle(&self) {
+        self.state().power_cycle();
     }
 
     /// The process dies, the machine lives on: nothing is lost, open handles are dead.
-    pub fn process_killed(&self) {
+    pub fn kill_process(&self) {
         let mut state = self.state();
-        state.life += 1;
+        state.epoch += 1;
         state.locked = false;
         state.powered = true;
         state.faults = Faults::default();
@@ -244,7 +244,7 @@ impl FaultDisk {
         let mut state = self.state();
         let Some(&inode) = state.names.get(name) else { return false };
         let Some(file) = state.files.get_mut(&inode) else { return false };
-        for bytes in [&mut file.now, &mut file.durable] {
+        for bytes in [&mut file.cached, &mut file.durable] {
             match bytes.get_mut(offset) {
                 Some(byte) => *byte ^= 1 << (bit % 8),
                 None => return false,
@@ -256,28 +256,28 @@ impl FaultDisk {
     /// The bytes of a file as a reader sees them now.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.state();
-        state.files.get(state.names.get(name)?).map(|file| file.now.clone())
+        state.files.get(state.names.get(name)?).map(|file| file.cached.clone())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn handle(&self, inode: u64, life: u64) -> Arc<dyn DiskFile> {
-        Arc::new(FaultFile { disk: self.clone(), inode, life })
+    fn handle(&self, inode: u64, epoch: u64) -> Arc<dyn DiskFile> {
+        Arc::new(FaultFile { disk: self.clone(), inode, epoch })
     }
 }
 
 #[derive(Debug)]
 struct HeldLock {
     disk: FaultDisk,
-    life: u64,
+    epoch: u64,
 }
 impl DiskLock for HeldLock {}
 impl Drop for HeldLock {
     fn drop(&mut self) {
         let mut state = self.disk.state();
-        if state.life == self.life {
+        if state.epoch == self.epoch {
             state.locked = false;
         }
     }
@@ -286,15 +286,15 @@ impl Drop for HeldLock {
 impl Disk for FaultDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut state = self.state();
-        state.whole_operation()?;
+        state.count_atomic_operation()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
-        state.whole_operation()?;
+        state.count_atomic_operation()?;
         let inode = state.names.get(name).copied().ok_or(io::ErrorKind::NotFound)?;
-        Ok(self.handle(inode, state.life))
+        Ok(self.handle(inode, state.epoch))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -303,28 +303,28 @@ impl Disk for FaultDisk {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let inode = state.next_inode;
-        state.rename(NameChange::Set(name.to_owned(), inode), None)?;
+        state.apply_dir_op(DirOp::Set(name.to_owned(), inode), None)?;
         state.next_inode += 1;
         state.files.insert(inode, Inode::default());
-        Ok(self.handle(inode, state.life))
+        Ok(self.handle(inode, state.epoch))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.state().rename(NameChange::Move(from.to_owned(), to.to_owned()), Some(from))
+        self.state().apply_dir_op(DirOp::Move(from.to_owned(), to.to_owned()), Some(from))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.state().rename(NameChange::Remove(name.to_owned()), Some(name))
+        self.state().apply_dir_op(DirOp::Remove(name.to_owned()), Some(name))
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.whole_operation()?;
+        state.count_atomic_operation()?;
         if state.sync_fails() {
             // Unlike a page, a change of names stays in the journal.
-            return Err(input_output_error());
+            return Err(eio());
         }
-        for change in std::mem::take(&mut state.unsynced_names) {
+        for change in std::mem::take(&mut state.unsynced_dir_ops) {
             apply(change, &mut state.durable_names);
         }
         Ok(())
@@ -332,11 +332,11 @@ impl Disk for FaultDisk {
 
     fn lock(&self) -> io::Result<Box<dyn DiskLock>> {
         let mut state = self.state();
-        state.whole_operation()?;
+        state.count_atomic_operation()?;
         if std::mem::replace(&mut state.locked, true) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(HeldLock { disk: self.clone(), life: state.life }))
+        Ok(Box::new(HeldLock { disk: self.clone(), epoch: state.epoch }))
     }
 
     fn salt(&self) -> u64 {
@@ -356,45 +356,45 @@ impl Disk for FaultDisk {
 struct FaultFile {
     disk: FaultDisk,
     inode: u64,
-    life: u64,
+    epoch: u64,
 }
 
 impl FaultFile {
     /// Runs `act` on the live file; it learns whether the power fails meanwhile.
-    fn with<T>(
+    fn with_inode<T>(
         &self,
-        act: impl FnOnce(&mut State, &mut Inode, bool) -> io::Result<T>,
+        op: impl FnOnce(&mut State, &mut Inode, bool) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.disk.state();
-        if state.life != self.life {
-            return Err(input_output_error());
+        if state.epoch != self.epoch {
+            return Err(eio());
         }
-        let fails = state.operation()?;
-        let mut file = state.files.remove(&self.inode).ok_or_else(input_output_error)?;
-        let result = act(&mut state, &mut file, fails);
+        let power_lost = state.count_operation()?;
+        let mut file = state.files.remove(&self.inode).ok_or_else(eio)?;
+        let result = op(&mut state, &mut file, power_lost);
         state.files.insert(self.inode, file);
-        if fails { Err(input_output_error()) } else { result }
+        if power_lost { Err(eio()) } else { result }
     }
 }
 
-fn position(offset: u64) -> io::Result<usize> {
+fn to_usize(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
 impl DiskFile for FaultFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let start = position(offset)?;
-        self.with(|_, file, _| {
-            let bytes = file.now.get(start..start + buffer.len());
+        let start = to_usize(offset)?;
+        self.with_inode(|_, file, _| {
+            let bytes = file.cached.get(start..start + buffer.len());
             buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         })
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let start = position(offset)?;
-        self.with(|state, file, fails| {
-            let growth = (start + bytes.len()).saturating_sub(file.now.len()) as u64;
+        let start = to_usize(offset)?;
+        self.with_inode(|state, file, power_lost| {
+            let growth = (start + bytes.len()).saturating_sub(file.cached.len()) as u64;
             match &mut state.faults.free_bytes {
                 Some(free) if *free < growth => {
                     *free = 0;
@@ -405,44 +405,44 @@ impl DiskFile for FaultFile {
                 None => {}
             }
             // At a power cut only a first part was handed over.
-            let handed = if fails { bytes.len() / 2 } else { bytes.len() };
-            file.write(&bytes[..handed], start);
+            let written = if power_lost { bytes.len() / 2 } else { bytes.len() };
+            file.write(&bytes[..written], start);
             Ok(())
         })
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(|state, file, fails| {
-            let failed = state.sync_fails();
+        self.with_inode(|state, file, power_lost| {
+            let sync_failed = state.sync_fails();
             let mut sectors = std::mem::take(&mut file.unsynced_sectors);
-            if failed {
+            if sync_failed {
                 // The system forgets the pages it could not write.
-                return Err(input_output_error());
+                return Err(eio());
             }
-            if fails {
+            if power_lost {
                 // Half done: some are down, the others still at risk.
-                let rest = sectors.len() / 2;
-                let middle = sectors.iter().nth(rest).copied();
+                let half = sectors.len() / 2;
+                let middle = sectors.iter().nth(half).copied();
                 file.unsynced_sectors = middle.map(|m| sectors.split_off(&m)).unwrap_or_default();
             }
             for sector in sectors {
                 file.persist(sector);
             }
-            if !fails && file.durable.len() != file.now.len() {
-                file.durable.resize(file.now.len(), 0);
+            if !power_lost && file.durable.len() != file.cached.len() {
+                file.durable.resize(file.cached.len(), 0);
             }
             Ok(())
         })
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.with(|_, file, _| Ok(file.now.len() as u64))
+        self.with_inode(|_, file, _| Ok(file.cached.len() as u64))
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        let bytes = position(bytes)?;
-        self.with(|_, file, _| {
-            file.now.resize(bytes, 0);
+        let bytes = to_usize(bytes)?;
+        self.with_inode(|_, file, _| {
+            file.cached.resize(bytes, 0);
             Ok(())
         })
     }

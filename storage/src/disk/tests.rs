@@ -9,7 +9,7 @@ fn disks() -> Vec<(&'static str, Arc<dyn Disk>, Option<tempfile::TempDir>)> {
 }
 
 #[test]
-fn both_disks_do_the_same() {
+fn real_and_simulated_disks_behave_alike() {
     for (name, disk, _dir) in disks() {
         let file = disk.create("b").unwrap();
         assert!(file.is_empty().unwrap(), "{name}");
@@ -40,26 +40,26 @@ fn both_disks_do_the_same() {
 }
 
 #[test]
-fn a_directory_is_made_below_a_file_system_that_knows_no_sync() {
+fn creates_dir_under_file_system_without_fsync() {
     let dir = tempfile::tempdir().unwrap();
-    let below = format!("/proc/self/root{}/made", dir.path().display());
-    DirDisk::open(below.as_ref()).unwrap();
+    let path = format!("/proc/self/root{}/made", dir.path().display());
+    DirDisk::open(path.as_ref()).unwrap();
     assert!(dir.path().join("made").is_dir());
 }
 
 #[test]
-fn a_directory_has_one_holder_at_a_time() {
+fn directory_lock_is_exclusive() {
     for (name, disk, _dir) in disks() {
-        let held = disk.lock().unwrap();
+        let lock = disk.lock().unwrap();
         assert_eq!(disk.lock().unwrap_err().kind(), io::ErrorKind::WouldBlock, "{name}");
-        drop(held);
+        drop(lock);
         disk.lock().unwrap();
     }
 }
 
 #[test]
-fn a_power_cut_tears_what_was_not_synced_and_nothing_else() {
-    let (mut old, mut new, mut lost, mut kept) = (0, 0, 0, 0);
+fn power_loss_affects_only_unsynced_data() {
+    let (mut old, mut new, mut lost, mut survived) = (0, 0, 0, 0);
     for seed in 0..50 {
         let disk = FaultDisk::new(seed);
         let file = disk.create("named").unwrap();
@@ -68,7 +68,7 @@ fn a_power_cut_tears_what_was_not_synced_and_nothing_else() {
         disk.sync().unwrap();
         file.write_at(&[2; 4096], 512).unwrap();
         disk.create("unnamed").unwrap().sync().unwrap();
-        disk.power_cut();
+        disk.power_cycle();
 
         assert!(file.len().is_err(), "a handle outlived its power");
         let bytes = disk.contents("named").unwrap();
@@ -77,13 +77,13 @@ fn a_power_cut_tears_what_was_not_synced_and_nothing_else() {
             assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is torn");
             if sector[0] == 1 { old += 1 } else { new += 1 }
         }
-        if disk.contents("unnamed").is_some() { kept += 1 } else { lost += 1 }
+        if disk.contents("unnamed").is_some() { survived += 1 } else { lost += 1 }
     }
-    assert!(old > 50 && new > 50 && lost > 10 && kept > 10, "{old} {new} {lost} {kept}");
+    assert!(old > 50 && new > 50 && lost > 10 && survived > 10, "{old} {new} {lost} {survived}");
 }
 
 #[test]
-fn a_failed_sync_forgets_what_it_should_have_written() {
+fn failed_sync_drops_dirty_pages() {
     let disk = FaultDisk::new(3);
     let file = disk.create("f").unwrap();
     file.write_at(&[1; 512], 0).unwrap();
@@ -94,12 +94,12 @@ fn a_failed_sync_forgets_what_it_should_have_written() {
     assert!(file.sync().is_err());
     file.sync().expect("the second sync lies");
     assert_eq!(disk.contents("f").unwrap(), [2; 512]);
-    disk.power_cut();
+    disk.power_cycle();
     assert_eq!(disk.contents("f").unwrap(), [1; 512]);
 }
 
 #[test]
-fn a_disk_is_full_and_a_power_fails_when_told_to() {
+fn injects_full_disk_and_power_loss() {
     let disk = FaultDisk::new(4);
     let file = disk.create("f").unwrap();
     disk.set_faults(Faults { free_bytes: Some(1000), ..Faults::default() });
@@ -112,6 +112,6 @@ fn a_disk_is_full_and_a_power_fails_when_told_to() {
     file.write_at(&[4; 512], 0).unwrap();
     assert!(file.sync().is_err());
     assert!(disk.list().is_err());
-    disk.power_cut();
+    disk.power_cycle();
     assert!(disk.list().is_ok());
 }

@@ -1,8 +1,8 @@
 //! A member's data directory: a log holds all pairs, an index says where.
 //!
 //! ```text
-//! DIR/<sequence>.wal    the log, one row a batch (see `row`)
-//! DIR/index-*           the index, worthless after the process ends
+//! DIR/<sequence>.wal    the log, one entry per batch (see `batch`)
+//! DIR/index-*           the index, rebuilt at every startup
 //! ```
 //! Invariants:
 //! - the log alone is the truth. It is read once at every start, which verifies all of it and makes the
@@ -16,10 +16,10 @@
 //! Space: when more than half of the log is of no use, the pairs of the oldest rows that are still
 //! needed are written again at its end, a little with each batch.
 
+mod batch;
 mod index;
-mod next;
-mod row;
-mod rows;
+mod replacement;
+mod usage;
 
 use std::{
     collections::BTreeMap,
@@ -35,31 +35,31 @@ use std::{
 use bytes::Bytes;
 
 use self::{
-    index::{Index, Indexes, Moved, Place, SledIndexes},
-    next::Next,
-    row::Change,
-    rows::Rows,
+    batch::Change,
+    index::{Index, IndexUpdate, Indexes, Location, SledIndexes},
+    replacement::DiskReplacement,
+    usage::LogUsage,
 };
-use super::{Engine, Successor, WriteBatch, is_empty_range};
+use super::{Engine, Replacement, WriteBatch, is_empty_range};
 use crate::{
     Error,
     disk::{DirDisk, Disk, DiskFile},
     keys::corrupt,
-    log::{Position, Space, Wal, WalOptions, damaged},
+    log::{Position, Preallocation, Wal, WalOptions, corrupt_segment},
 };
 
 /// Sizes of a member's store. An empty one takes one segment.
-const SIZES: Sizes = Sizes { segment_bytes: 8 << 20, waste_bytes: 32 << 20 };
+const SIZES: Sizes = Sizes { segment_bytes: 8 << 20, garbage_bytes: 32 << 20 };
 /// Meta record: generation of the key space in use; 0 without one.
 const META_GENERATION: u8 = 1;
 /// What a batch may move of old rows, besides twice its own bytes.
-const MOVED_BYTES: u64 = 256 << 10;
+const RELOCATE_BYTES: u64 = 256 << 10;
 /// Old rows are moved together up to this many bytes.
-const MOVED_ROW_BYTES: u64 = 1 << 20;
+const RELOCATE_STEP_BYTES: u64 = 1 << 20;
 /// Bytes of rows moved between two syncs.
 const SYNC_BYTES: u64 = 64 << 20;
 /// Keys put into the index at a time at the start.
-const INDEX_KEYS: usize = 1 << 10;
+const INDEX_BATCH_KEYS: usize = 1 << 10;
 /// How often a value may move while it is being looked up.
 const LOOKUPS_MAX: usize = 1000;
 
@@ -67,9 +67,9 @@ const LOOKUPS_MAX: usize = 1000;
 #[derive(Debug)]
 pub struct DiskEngine {
     store: Arc<Store>,
-    space: RwLock<Arc<KeySpace>>,
+    keyspace: RwLock<Arc<KeySpace>>,
     /// This is the key space that a start finds, and not one on its way there.
-    is_in_use: bool,
+    is_active: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +77,7 @@ struct Sizes {
     /// Of the log's segments.
     segment_bytes: u64,
     /// What the log may hold for nothing, besides as much as it holds for use.
-    waste_bytes: u64,
+    garbage_bytes: u64,
 }
 
 /// Pairs of one generation. Its index goes with the last reader.
@@ -90,7 +90,7 @@ struct KeySpace {
 
 impl KeySpace {
     fn empty(generation: u64, indexes: &Arc<dyn Indexes>) -> Result<Self, Error> {
-        Ok(Self { generation, index: indexes.make(generation)?, indexes: indexes.clone() })
+        Ok(Self { generation, index: indexes.create(generation)?, indexes: indexes.clone() })
     }
 }
 
@@ -106,7 +106,7 @@ impl Drop for KeySpace {
 #[derive(Debug)]
 struct Store {
     dir: String,
-    waste_bytes: u64,
+    garbage_bytes: u64,
     indexes: Arc<dyn Indexes>,
     writer: Mutex<Writer>,
     /// The log's segments, for readers.
@@ -117,14 +117,14 @@ struct Store {
 #[derive(Debug)]
 struct Writer {
     log: Wal,
-    rows: Rows,
+    usage: LogUsage,
     /// All key spaces that rows may belong to.
-    spaces: BTreeMap<u64, Arc<KeySpace>>,
+    keyspaces: BTreeMap<u64, Arc<KeySpace>>,
     next_generation: u64,
 }
 
 /// Places of one key space while the log is read.
-type Places = BTreeMap<Vec<u8>, Place>;
+type Locations = BTreeMap<Vec<u8>, Location>;
 
 impl DiskEngine {
     /// Opens the store in `dir`, making it if need be. Cost: reads all of it once.
@@ -151,138 +151,146 @@ impl DiskEngine {
         open_indexes: impl FnOnce(&str) -> Result<Arc<dyn Indexes>, Error>,
     ) -> Result<Self, Error> {
         let dir = disk.path();
-        let options = WalOptions { segment_bytes: sizes.segment_bytes, space: Space::Reserved };
-        let mut found = Found::default();
-        let log = Wal::open_reading(disk, options, &mut |number, position, payload| {
-            found.row(number, position, payload)
+        let options = WalOptions {
+            segment_bytes: sizes.segment_bytes,
+            preallocation: Preallocation::Reserved,
+        };
+        let mut replay = Replay::default();
+        let log = Wal::open_with_visitor(disk, options, &mut |index, position, payload| {
+            replay.apply_entry(index, position, payload)
         })?;
         let generation = match log.meta(META_GENERATION) {
             None => 0,
             Some(bytes) => u64::from_le_bytes((&bytes[..]).try_into().map_err(|_| {
-                corrupt(format!("the store in {dir}"), "its generation is malformed")
+                corrupt(format!("the store in {dir}"), "malformed generation record")
             })?),
         };
-        let places = found.spaces.remove(&generation).unwrap_or_default();
+        let locations = replay.keyspaces.remove(&generation).unwrap_or_default();
         let next_generation =
-            found.spaces.last_key_value().map_or(0, |(last, _)| *last).max(generation) + 1;
-        drop(found.spaces);
-        let mut rows = found
-            .rows
-            .unwrap_or_else(|| Rows::starting_at(log.purged().map_or(1, |(index, _)| index + 1)));
+            replay.keyspaces.last_key_value().map_or(0, |(last, _)| *last).max(generation) + 1;
+        drop(replay.keyspaces);
+        let mut usage = replay.usage.unwrap_or_else(|| {
+            LogUsage::starting_at(log.purged().map_or(1, |(index, _)| index + 1))
+        });
         let indexes = open_indexes(&dir)?;
-        let space = KeySpace::empty(generation, &indexes)?;
-        for (key, place) in &places {
-            let is_held = rows.hold(place.row, pair_bytes(key, place.len));
-            let is_purged = log.purged().is_some_and(|(purged, _)| place.row <= purged);
-            if !is_held || is_purged {
-                let detail = format!("row {} was removed while it was in use", place.row);
+        let keyspace = KeySpace::empty(generation, &indexes)?;
+        for (key, location) in &locations {
+            let is_tracked = usage.add_live(location.entry, pair_bytes(key, location.len));
+            let is_purged = log.purged().is_some_and(|(purged, _)| location.entry <= purged);
+            if !is_tracked || is_purged {
+                let detail = format!("row {} was removed while it was in use", location.entry);
                 return Err(corrupt(format!("the store in {dir}"), detail));
             }
         }
-        let places: Vec<Moved> =
-            places.into_iter().map(|(key, place)| (key, Some(place))).collect();
-        for places in places.chunks(INDEX_KEYS) {
-            space.index.write(places)?;
+        let locations: Vec<IndexUpdate> =
+            locations.into_iter().map(|(key, location)| (key, Some(location))).collect();
+        for locations in locations.chunks(INDEX_BATCH_KEYS) {
+            keyspace.index.write(locations)?;
         }
-        let space = Arc::new(space);
-        let spaces = BTreeMap::from([(generation, space.clone())]);
-        let writer = Writer { log, rows, spaces, next_generation };
+        let keyspace = Arc::new(keyspace);
+        let keyspaces = BTreeMap::from([(generation, keyspace.clone())]);
+        let writer = Writer { log, usage, keyspaces, next_generation };
         let store = Store {
             dir,
-            waste_bytes: sizes.waste_bytes,
+            garbage_bytes: sizes.garbage_bytes,
             indexes,
             files: RwLock::new(writer.files()),
             bytes: AtomicU64::new(0),
             writer: Mutex::new(writer),
         };
-        store.forget_useless(&mut store.writer())?;
-        Ok(Self { store: Arc::new(store), space: RwLock::new(space), is_in_use: true })
+        store.purge_dead(&mut store.writer())?;
+        Ok(Self { store: Arc::new(store), keyspace: RwLock::new(keyspace), is_active: true })
     }
 
-    fn space(&self) -> Arc<KeySpace> {
-        self.space.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn keyspace(&self) -> Arc<KeySpace> {
+        self.keyspace.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Puts `next` into the place of this key space, for good. Returns when that is on disk.
-    fn put_in_use(&self, next: Arc<KeySpace>) -> Result<(), Error> {
+    fn activate(&self, next: Arc<KeySpace>) -> Result<(), Error> {
         let mut writer = self.store.writer();
-        if self.is_in_use {
+        if self.is_active {
             writer.log.set_meta(META_GENERATION, &next.generation.to_le_bytes())?;
             writer.sync()?;
         }
-        let before = {
-            let mut space = self.space.write().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut *space, next)
+        let previous = {
+            let mut keyspace = self.keyspace.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *keyspace, next)
         };
-        self.store.abandon(&mut writer, before.generation)
+        self.store.discard(&mut writer, previous.generation)
     }
 
     /// Reads from the key space in use; anew where another one took its place meanwhile, as the pairs of
     /// the one before may be gone by then.
     fn read<T>(&self, read: impl Fn(&KeySpace) -> Result<T, Error>) -> Result<T, Error> {
         loop {
-            let space = self.space();
-            match read(&space) {
-                Err(_) if self.space().generation != space.generation => {}
+            let keyspace = self.keyspace();
+            match read(&keyspace) {
+                Err(_) if self.keyspace().generation != keyspace.generation => {}
                 result => return result,
             }
         }
     }
 
     /// The value at `place`, where `key` had it a moment ago.
-    fn value(
+    fn read_value(
         &self,
-        space: &KeySpace,
+        keyspace: &KeySpace,
         key: &[u8],
-        mut place: Place,
+        mut location: Location,
     ) -> Result<Option<Bytes>, Error> {
         for _ in 0..LOOKUPS_MAX {
-            if let Some(value) = self.store.read(place)? {
+            if let Some(value) = self.store.read(location)? {
                 return Ok(Some(value));
             }
             // Moved meanwhile, and the file has another life; or damaged.
-            match space.index.get(key)? {
+            match keyspace.index.get(key)? {
                 None => return Ok(None),
-                Some(now) if now == place => break,
-                Some(now) => place = now,
+                Some(current) if current == location => break,
+                Some(current) => location = current,
             }
         }
         let detail = "a value there does not verify";
-        Err(damaged(&self.store.dir, place.segment, u64::from(place.offset), detail))
+        Err(corrupt_segment(&self.store.dir, location.segment, u64::from(location.offset), detail))
     }
 }
 
 /// What the rows say, while the log is read.
 #[derive(Default)]
-struct Found {
-    spaces: BTreeMap<u64, Places>,
-    rows: Option<Rows>,
+struct Replay {
+    keyspaces: BTreeMap<u64, Locations>,
+    usage: Option<LogUsage>,
 }
 
-impl Found {
-    fn row(&mut self, number: u64, position: Position, payload: &[u8]) -> Result<(), String> {
-        let row = row::decode(payload)?;
-        let rows = self.rows.get_or_insert_with(|| Rows::starting_at(number));
-        if rows.next() != number {
-            return Err(format!("row {number} is there where {} has to follow", rows.next()));
+impl Replay {
+    fn apply_entry(
+        &mut self,
+        index: u64,
+        position: Position,
+        payload: &[u8],
+    ) -> Result<(), String> {
+        let batch = batch::decode(payload)?;
+        let usage = self.usage.get_or_insert_with(|| LogUsage::starting_at(index));
+        if usage.next_index() != index {
+            return Err(format!("row {index} is there where {} has to follow", usage.next_index()));
         }
-        rows.push(row.generation, payload.len() as u64);
-        let places = self.spaces.entry(row.generation).or_default();
-        for (key, extent) in row.changes {
+        usage.push(batch.generation, payload.len() as u64);
+        let locations = self.keyspaces.entry(batch.generation).or_default();
+        for (key, extent) in batch.changes {
             match extent {
-                Some(extent) => drop(places.insert(key.to_vec(), place(number, position, extent))),
-                None => drop(places.remove(key)),
-            }
+                Some(extent) => locations.insert(key.to_vec(), locate(index, position, extent)),
+                None => locations.remove(key),
+            };
         }
         Ok(())
     }
 }
 
-fn place(row: u64, position: Position, extent: row::Extent) -> Place {
-    let row::Extent { offset, len, crc } = extent;
+fn locate(entry: u64, position: Position, extent: batch::Extent) -> Location {
+    let batch::Extent { offset, len, crc } = extent;
     // A segment is at most 4 GiB long.
-    Place {
-        row,
+    Location {
+        entry,
         segment: position.segment,
         offset: position.offset.saturating_add(offset),
         len,
@@ -294,9 +302,9 @@ fn pair_bytes(key: &[u8], value_len: u32) -> u64 {
     key.len() as u64 + u64::from(value_len)
 }
 
-fn ends(mut numbers: impl DoubleEndedIterator<Item = u64>) -> Option<(u64, u64)> {
-    let first = numbers.next()?;
-    Some((first, numbers.next_back().unwrap_or(first)))
+fn first_and_last(mut sequences: impl DoubleEndedIterator<Item = u64>) -> Option<(u64, u64)> {
+    let first = sequences.next()?;
+    Some((first, sequences.next_back().unwrap_or(first)))
 }
 
 impl Store {
@@ -310,168 +318,185 @@ impl Store {
     }
 
     /// The value at `place`; `None` where something else lies there.
-    fn read(&self, place: Place) -> Result<Option<Bytes>, Error> {
+    fn read(&self, location: Location) -> Result<Option<Bytes>, Error> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(file) = files.get(&place.segment).cloned() else { return Ok(None) };
+        let Some(file) = files.get(&location.segment).cloned() else { return Ok(None) };
         drop(files);
-        let mut value = vec![0; place.len as usize];
-        match file.read_at(&mut value, u64::from(place.offset)) {
+        let mut value = vec![0; location.len as usize];
+        match file.read_at(&mut value, u64::from(location.offset)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read.map_err(|source| Error::Io {
-                action: format!("read segment {:016x} of the store in {}", place.segment, self.dir),
+                action: format!(
+                    "read segment {:016x} of the store in {}",
+                    location.segment, self.dir
+                ),
                 source,
             })?,
         }
-        Ok((crc32c::crc32c(&value) == place.crc).then(|| value.into()))
+        Ok((crc32c::crc32c(&value) == location.crc).then(|| value.into()))
     }
 
     /// Appends a row and tells the index. Of `changes`, each key is there once.
     fn append(
         &self,
         writer: &mut Writer,
-        space: &KeySpace,
+        keyspace: &KeySpace,
         changes: Vec<Change>,
     ) -> Result<u64, Error> {
-        let mut before = Vec::with_capacity(changes.len());
-        let mut kept = Vec::with_capacity(changes.len());
+        let mut previous = Vec::with_capacity(changes.len());
+        let mut effective = Vec::with_capacity(changes.len());
         for change in changes {
-            let place = space.index.get(&change.0)?;
+            let location = keyspace.index.get(&change.0)?;
             // The removal of a key that is not there need not be remembered.
-            if place.is_some() || change.1.is_some() {
-                before.push(place);
-                kept.push(change);
+            if location.is_some() || change.1.is_some() {
+                previous.push(location);
+                effective.push(change);
             }
         }
-        if kept.is_empty() {
+        if effective.is_empty() {
             return Ok(0);
         }
-        let number = writer.rows.next();
-        let (head, extents) = row::encode(space.generation, &kept).ok_or_else(|| Error::Io {
-            action: "write a batch of 4 GiB and more".to_owned(),
-            source: io::ErrorKind::InvalidInput.into(),
-        })?;
-        let values = kept.iter().filter_map(|(_, value)| value.as_deref());
-        let parts: Vec<&[u8]> = std::iter::once(&head[..]).chain(values).collect();
+        let index = writer.usage.next_index();
+        let (header, extents) =
+            batch::encode(keyspace.generation, &effective).ok_or_else(|| Error::Io {
+                action: "write a batch of 4 GiB and more".to_owned(),
+                source: io::ErrorKind::InvalidInput.into(),
+            })?;
+        let values = effective.iter().filter_map(|(_, value)| value.as_deref());
+        let parts: Vec<&[u8]> = std::iter::once(&header[..]).chain(values).collect();
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        let position = writer.log.append(number, &parts)?;
+        let position = writer.log.append(index, &parts)?;
         writer.log.write()?;
         self.publish_files(writer);
-        writer.rows.push(space.generation, bytes);
-        let mut moved = Vec::with_capacity(kept.len());
-        for (((key, _), extent), before) in kept.into_iter().zip(extents).zip(before) {
-            if let Some(before) = before {
-                writer.rows.release(before.row, pair_bytes(&key, before.len));
+        writer.usage.push(keyspace.generation, bytes);
+        let mut updates = Vec::with_capacity(effective.len());
+        for (((key, _), extent), old) in effective.into_iter().zip(extents).zip(previous) {
+            if let Some(previous) = old {
+                writer.usage.remove_live(previous.entry, pair_bytes(&key, previous.len));
             }
             if let Some(extent) = extent {
-                writer.rows.hold(number, pair_bytes(&key, extent.len));
+                writer.usage.add_live(index, pair_bytes(&key, extent.len));
             }
-            moved.push((key, extent.map(|extent| place(number, position, extent))));
+            updates.push((key, extent.map(|extent| locate(index, position, extent))));
         }
-        space.index.write(&moved)?;
-        self.bytes.store(writer.rows.bytes(), Ordering::Relaxed);
+        keyspace.index.write(&updates)?;
+        self.bytes.store(writer.usage.bytes(), Ordering::Relaxed);
         Ok(bytes)
     }
 
     /// Lets readers find the segments that are in use now.
     fn publish_files(&self, writer: &Writer) {
-        let is_known = {
+        let is_current = {
             // Their numbers follow each other.
             let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-            ends(files.keys().copied()) == ends(writer.log.segments().map(|(number, _)| number))
+            first_and_last(files.keys().copied())
+                == first_and_last(writer.log.segments().map(|(sequence, _)| sequence))
         };
-        if !is_known {
+        if !is_current {
             *self.files.write().unwrap_or_else(PoisonError::into_inner) = writer.files();
         }
     }
 
     /// Forgets the oldest rows as far as nothing in them is needed.
-    fn forget_useless(&self, writer: &mut Writer) -> Result<(), Error> {
-        if let Some(last) = writer.rows.pop_useless() {
+    fn purge_dead(&self, writer: &mut Writer) -> Result<(), Error> {
+        if let Some(last) = writer.usage.pop_dead() {
             writer.log.purge_to(last, &[])?;
             self.publish_files(writer);
         }
-        self.bytes.store(writer.rows.bytes(), Ordering::Relaxed);
+        self.bytes.store(writer.usage.bytes(), Ordering::Relaxed);
         Ok(())
     }
 
     /// Writes what is needed of the oldest rows again, up to row `last` and about `bytes_max` of
     /// them. Returns how many bytes of rows it went through.
-    fn move_oldest(&self, writer: &mut Writer, last: u64, bytes_max: u64) -> Result<u64, Error> {
-        let Some((first, oldest)) = writer.rows.oldest() else { return Ok(0) };
-        let space = writer.spaces.get(&oldest.generation).cloned();
-        let space = space.ok_or_else(|| self.corrupt("a row in use belongs to no key space"))?;
-        let (mut number, mut bytes) = (first, 0);
+    fn relocate_oldest(
+        &self,
+        writer: &mut Writer,
+        last: u64,
+        bytes_max: u64,
+    ) -> Result<u64, Error> {
+        let Some((first, oldest)) = writer.usage.oldest() else { return Ok(0) };
+        let keyspace = writer.keyspaces.get(&oldest.generation).cloned();
+        let keyspace =
+            keyspace.ok_or_else(|| self.corrupt("a row in use belongs to no key space"))?;
+        let (mut index, mut bytes) = (first, 0);
         let mut changes = BTreeMap::new();
-        while let Some(row) = writer.rows.get(number)
-            && number <= last
-            && row.generation == space.generation
-            && (number == first || bytes + row.bytes <= bytes_max)
+        while let Some(entry) = writer.usage.get(index)
+            && index <= last
+            && entry.generation == keyspace.generation
+            && (index == first || bytes + entry.bytes <= bytes_max)
         {
-            let needed = self.needed(writer, &space, number)?;
-            if needed.len() != row.live_pairs as usize {
-                let (want, found) = (row.live_pairs, needed.len());
-                let detail = format!("of row {number}, {want} pairs are needed and {found} there");
+            let live = self.live_changes(writer, &keyspace, index)?;
+            if live.len() != entry.live_pairs as usize {
+                let (expected, actual) = (entry.live_pairs, live.len());
+                let detail =
+                    format!("of row {index}, {expected} pairs are needed and {actual} there");
                 return Err(self.corrupt(detail));
             }
-            changes.extend(needed);
-            bytes += row.bytes;
-            number += 1;
+            changes.extend(live);
+            bytes += entry.bytes;
+            index += 1;
         }
-        self.append(writer, &space, changes.into_iter().collect())?;
-        self.forget_useless(writer)?;
+        self.append(writer, &keyspace, changes.into_iter().collect())?;
+        self.purge_dead(writer)?;
         Ok(bytes)
     }
 
     /// The pairs of a row that no later one has changed.
-    fn needed(&self, writer: &Writer, space: &KeySpace, number: u64) -> Result<Vec<Change>, Error> {
-        let read = writer.log.read(number, number + 1, 1)?;
-        let row = read.into_iter().next();
-        let payload = row.ok_or_else(|| self.corrupt(format!("row {number} is gone")))?.payload;
-        let row = row::decode(&payload).map_err(|detail| self.corrupt(detail))?;
-        let mut needed = Vec::new();
-        for (key, extent) in row.changes {
+    fn live_changes(
+        &self,
+        writer: &Writer,
+        keyspace: &KeySpace,
+        index: u64,
+    ) -> Result<Vec<Change>, Error> {
+        let entries = writer.log.read(index, index + 1, 1)?;
+        let entry = entries.into_iter().next();
+        let payload = entry.ok_or_else(|| self.corrupt(format!("row {index} is gone")))?.payload;
+        let batch = batch::decode(&payload).map_err(|detail| self.corrupt(detail))?;
+        let mut live = Vec::new();
+        for (key, extent) in batch.changes {
             let Some(extent) = extent else { continue };
-            if space.index.get(key)?.is_some_and(|place| place.row == number) {
+            if keyspace.index.get(key)?.is_some_and(|location| location.entry == index) {
                 let start = extent.offset as usize;
                 let value = payload.slice(start..start + extent.len as usize);
-                needed.push((key.to_vec(), Some(value)));
+                live.push((key.to_vec(), Some(value)));
             }
         }
-        Ok(needed)
+        Ok(live)
     }
 
     /// Nobody needs the pairs of a generation any more.
-    fn abandon(&self, writer: &mut Writer, generation: u64) -> Result<(), Error> {
-        writer.spaces.remove(&generation);
-        writer.rows.abandon(generation);
-        self.forget_useless(writer)
+    fn discard(&self, writer: &mut Writer, generation: u64) -> Result<(), Error> {
+        writer.keyspaces.remove(&generation);
+        writer.usage.discard(generation);
+        self.purge_dead(writer)
     }
 
     /// An empty key space of a generation that never was.
-    fn begin_space(&self, writer: &mut Writer) -> Result<Arc<KeySpace>, Error> {
+    fn new_keyspace(&self, writer: &mut Writer) -> Result<Arc<KeySpace>, Error> {
         let generation = writer.next_generation;
         writer.next_generation += 1;
-        let space = Arc::new(KeySpace::empty(generation, &self.indexes)?);
-        writer.spaces.insert(generation, space.clone());
-        Ok(space)
+        let keyspace = Arc::new(KeySpace::empty(generation, &self.indexes)?);
+        writer.keyspaces.insert(generation, keyspace.clone());
+        Ok(keyspace)
     }
 }
 
 impl Writer {
     fn files(&self) -> BTreeMap<u64, Arc<dyn DiskFile>> {
-        self.log.segments().map(|(number, file)| (number, Arc::clone(file))).collect()
+        self.log.segments().map(|(sequence, file)| (sequence, Arc::clone(file))).collect()
     }
 
     fn sync(&mut self) -> Result<(), Error> {
         self.log.sync()?;
-        self.log.note_synced()
+        self.log.write_sync_marker()
     }
 }
 
 impl Engine for DiskEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.read(|space| match space.index.get(key)? {
-            Some(place) => self.value(space, key, place),
+        self.read(|keyspace| match keyspace.index.get(key)? {
+            Some(location) => self.read_value(keyspace, key, location),
             None => Ok(None),
         })
     }
@@ -484,16 +509,16 @@ impl Engine for DiskEngine {
         if is_empty_range(&range) || limit == 0 {
             return Ok(Vec::new());
         }
-        self.read(|space| {
+        self.read(|keyspace| {
             let mut pairs = Vec::new();
             let mut from = range.0.map(<[u8]>::to_vec);
             loop {
                 let rest = (from.as_ref().map(Vec::as_slice), range.1);
-                let found = space.index.scan(rest, limit - pairs.len())?;
-                let is_last = found.len() < limit - pairs.len();
-                let last = found.last().map(|(key, _)| key.to_vec());
-                for (key, place) in found {
-                    if let Some(value) = self.value(space, &key, place)? {
+                let page = keyspace.index.scan(rest, limit - pairs.len())?;
+                let is_last = page.len() < limit - pairs.len();
+                let last = page.last().map(|(key, _)| key.to_vec());
+                for (key, location) in page {
+                    if let Some(value) = self.read_value(keyspace, &key, location)? {
                         pairs.push((key, value));
                     }
                 }
@@ -507,11 +532,11 @@ impl Engine for DiskEngine {
     }
 
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        self.read(|space| {
-            while let Some((found, place)) = space.index.last_at_or_below(key)? {
+        self.read(|keyspace| {
+            while let Some((last_key, location)) = keyspace.index.last_at_or_below(key)? {
                 // Removed at this moment: the one before it is the last then.
-                if let Some(value) = self.value(space, &found, place)? {
-                    return Ok(Some((found, value)));
+                if let Some(value) = self.read_value(keyspace, &last_key, location)? {
+                    return Ok(Some((last_key, value)));
                 }
             }
             Ok(None)
@@ -521,14 +546,15 @@ impl Engine for DiskEngine {
     fn write(&self, batch: WriteBatch) -> Result<(), Error> {
         let changes: BTreeMap<_, _> = batch.writes.into_iter().collect();
         let mut writer = self.store.writer();
-        let space = self.space();
-        let written = self.store.append(&mut writer, &space, changes.into_iter().collect())?;
-        self.store.forget_useless(&mut writer)?;
-        let mut left = MOVED_BYTES + 2 * written;
-        while left > 0 && writer.rows.is_wasteful(self.store.waste_bytes) {
-            let last = writer.rows.next();
-            let moved = self.store.move_oldest(&mut writer, last, left.min(MOVED_ROW_BYTES))?;
-            left = left.saturating_sub(moved.max(1));
+        let keyspace = self.keyspace();
+        let written = self.store.append(&mut writer, &keyspace, changes.into_iter().collect())?;
+        self.store.purge_dead(&mut writer)?;
+        let mut budget = RELOCATE_BYTES + 2 * written;
+        while budget > 0 && writer.usage.needs_gc(self.store.garbage_bytes) {
+            let last = writer.usage.next_index();
+            let moved =
+                self.store.relocate_oldest(&mut writer, last, budget.min(RELOCATE_STEP_BYTES))?;
+            budget = budget.saturating_sub(moved.max(1));
         }
         Ok(())
     }
@@ -543,22 +569,22 @@ impl Engine for DiskEngine {
     }
 
     fn clear(&self) -> Result<(), Error> {
-        let next = self.store.begin_space(&mut self.store.writer())?;
-        self.put_in_use(next)
+        let next = self.store.new_keyspace(&mut self.store.writer())?;
+        self.activate(next)
     }
 
-    fn give_back_space(&self) -> Result<(), Error> {
-        let last = self.store.writer().rows.next().saturating_sub(1);
+    fn defragment(&self) -> Result<(), Error> {
+        let last = self.store.writer().usage.next_index().saturating_sub(1);
         let mut unsynced = 0;
         loop {
             // Others may write between two steps.
             let mut writer = self.store.writer();
-            let is_left = writer.rows.oldest().is_some_and(|(number, _)| number <= last);
-            if !is_left {
+            let has_more = writer.usage.oldest().is_some_and(|(index, _)| index <= last);
+            if !has_more {
                 writer.sync()?;
                 return writer.log.release_spare();
             }
-            unsynced += self.store.move_oldest(&mut writer, last, MOVED_ROW_BYTES)?;
+            unsynced += self.store.relocate_oldest(&mut writer, last, RELOCATE_STEP_BYTES)?;
             if unsynced >= SYNC_BYTES {
                 // Only then are the segments it went through used again.
                 writer.sync()?;
@@ -571,11 +597,11 @@ impl Engine for DiskEngine {
         self.store.writer().log.close();
     }
 
-    fn successor(&self) -> Result<Box<dyn Successor + '_>, Error> {
-        let space = self.store.begin_space(&mut self.store.writer())?;
-        let filled =
-            Self { store: self.store.clone(), space: RwLock::new(space), is_in_use: false };
-        Ok(Box::new(Next::new(self, Arc::new(filled))))
+    fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
+        let keyspace = self.store.new_keyspace(&mut self.store.writer())?;
+        let staged =
+            Self { store: self.store.clone(), keyspace: RwLock::new(keyspace), is_active: false };
+        Ok(Box::new(DiskReplacement::new(self, Arc::new(staged))))
     }
 }
 

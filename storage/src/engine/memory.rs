@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Engine, Successor, WriteBatch, is_empty_range};
+use super::{Engine, Replacement, WriteBatch, is_empty_range};
 use crate::Error;
 
 /// Keeps everything in memory. [`MemoryEngine::crash`] forgets what was not synced.
@@ -21,26 +21,26 @@ pub struct MemoryEngine {
 struct State {
     pairs: BTreeMap<Bytes, Bytes>,
     /// What each key written since the last sync held at that sync.
-    synced: BTreeMap<Bytes, Option<Bytes>>,
+    undo: BTreeMap<Bytes, Option<Bytes>>,
     bytes: u64,
 }
 
 impl State {
     fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         let key_bytes = key.len() as u64;
-        let before = match value {
+        let previous = match value {
             Some(value) => {
                 self.bytes += key_bytes + value.len() as u64;
                 self.pairs.insert(key, value)
             }
             None => self.pairs.remove(&key),
         };
-        self.bytes -= before.map_or(0, |before| key_bytes + before.len() as u64);
+        self.bytes -= previous.map_or(0, |previous| key_bytes + previous.len() as u64);
     }
 
-    fn remember(&mut self, key: &Bytes) {
-        if !self.synced.contains_key(key) {
-            self.synced.insert(key.clone(), self.pairs.get(key).cloned());
+    fn record_undo(&mut self, key: &Bytes) {
+        if !self.undo.contains_key(key) {
+            self.undo.insert(key.clone(), self.pairs.get(key).cloned());
         }
     }
 }
@@ -54,7 +54,7 @@ impl MemoryEngine {
     /// What a power cut does: everything written after the last sync is gone.
     pub fn crash(&self) {
         let mut state = self.write_lock();
-        for (key, value) in std::mem::take(&mut state.synced) {
+        for (key, value) in std::mem::take(&mut state.undo) {
             state.set(key, value);
         }
     }
@@ -97,14 +97,14 @@ impl Engine for MemoryEngine {
         let mut state = self.write_lock();
         for (key, value) in batch.writes {
             let key = Bytes::from(key);
-            state.remember(&key);
+            state.record_undo(&key);
             state.set(key, value);
         }
         Ok(())
     }
 
     fn sync(&self) -> Result<(), Error> {
-        self.write_lock().synced.clear();
+        self.write_lock().undo.clear();
         Ok(())
     }
 
@@ -117,24 +117,24 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn successor(&self) -> Result<Box<dyn Successor + '_>, Error> {
-        Ok(Box::new(Next { before: self, filled: Arc::default() }))
+    fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
+        Ok(Box::new(MemoryReplacement { target: self, staged: Arc::default() }))
     }
 }
 
-struct Next<'a> {
-    before: &'a MemoryEngine,
-    filled: Arc<MemoryEngine>,
+struct MemoryReplacement<'a> {
+    target: &'a MemoryEngine,
+    staged: Arc<MemoryEngine>,
 }
 
-impl Successor for Next<'_> {
+impl Replacement for MemoryReplacement<'_> {
     fn engine(&self) -> Arc<dyn Engine> {
-        Arc::<MemoryEngine>::clone(&self.filled)
+        Arc::<MemoryEngine>::clone(&self.staged)
     }
 
-    fn take_over(&mut self) -> Result<(), Error> {
-        self.filled.sync()?;
-        *self.before.write_lock() = std::mem::take(&mut *self.filled.write_lock());
+    fn commit(&mut self) -> Result<(), Error> {
+        self.staged.sync()?;
+        *self.target.write_lock() = std::mem::take(&mut *self.staged.write_lock());
         Ok(())
     }
 }

@@ -7,14 +7,14 @@ use proptest::prelude::*;
 use super::*;
 
 /// An engine that can be shut and opened again.
-trait Bench {
+trait Fixture {
     fn engine(&self) -> &dyn Engine;
     /// Syncs, closes and opens.
     fn reopen(&mut self);
 }
 
 struct InMemory(MemoryEngine);
-impl Bench for InMemory {
+impl Fixture for InMemory {
     fn engine(&self) -> &dyn Engine {
         &self.0
     }
@@ -38,7 +38,7 @@ impl OnDisk {
         DiskEngine::open(&dir.join("store")).unwrap()
     }
 }
-impl Bench for OnDisk {
+impl Fixture for OnDisk {
     fn engine(&self) -> &dyn Engine {
         self.engine.as_ref().unwrap()
     }
@@ -48,7 +48,7 @@ impl Bench for OnDisk {
     }
 }
 
-fn both() -> [(&'static str, Box<dyn Bench>); 2] {
+fn fixtures() -> [(&'static str, Box<dyn Fixture>); 2] {
     [("memory", Box::new(InMemory(MemoryEngine::new()))), ("disk", Box::new(OnDisk::new()))]
 }
 
@@ -59,17 +59,17 @@ fn batch(writes: &[(&str, Option<&str>)]) -> WriteBatch {
     WriteBatch { writes: writes.iter().map(write).collect() }
 }
 
-fn text(pairs: Vec<(Bytes, Bytes)>) -> Vec<String> {
-    let show = |(key, value): (Bytes, Bytes)| {
+fn format_pairs(pairs: Vec<(Bytes, Bytes)>) -> Vec<String> {
+    let format_pair = |(key, value): (Bytes, Bytes)| {
         format!("{}={}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };
-    pairs.into_iter().map(show).collect()
+    pairs.into_iter().map(format_pair).collect()
 }
 
 #[test]
 fn a_batch_is_applied_in_order_and_read_back() {
-    for (name, bench) in both() {
-        let engine = bench.engine();
+    for (name, fixture) in fixtures() {
+        let engine = fixture.engine();
         engine.write(batch(&[("a", Some("1")), ("b", Some("2")), ("a", Some("3"))])).unwrap();
         engine.write(batch(&[("b", None), ("c", Some("")), ("missing", None)])).unwrap();
         assert_eq!(engine.get(b"a").unwrap().unwrap(), "3", "{name}");
@@ -80,7 +80,7 @@ fn a_batch_is_applied_in_order_and_read_back() {
 }
 
 #[test]
-fn a_scan_keeps_bounds_order_and_limit() {
+fn scan_respects_bounds_order_and_limit() {
     use Bound::{Excluded, Included, Unbounded};
     type Range = (Bound<&'static [u8]>, Bound<&'static [u8]>);
     let cases: [(Range, usize, &[&str]); 12] = [
@@ -97,87 +97,94 @@ fn a_scan_keeps_bounds_order_and_limit() {
         ((Unbounded, Excluded(b"")), 9, &[]),
         ((Excluded(b"c"), Unbounded), 9, &[]),
     ];
-    for (name, bench) in both() {
-        let engine = bench.engine();
+    for (name, fixture) in fixtures() {
+        let engine = fixture.engine();
         let writes = [("c", Some("4")), ("ba", Some("3")), ("a", Some("1")), ("b", Some("2"))];
         engine.write(batch(&writes)).unwrap();
         for (range, limit, want) in cases {
-            let got = text(engine.scan(range, limit).unwrap());
+            let got = format_pairs(engine.scan(range, limit).unwrap());
             assert_eq!(got, want, "{name} {range:?} limit {limit}");
         }
     }
 }
 
 #[test]
-fn the_last_pair_at_or_below_a_key_is_found() {
+fn finds_last_pair_at_or_below_key() {
     let cases = [("a", None), ("b", Some("b=1")), ("c", Some("b=1")), ("da", Some("d=2"))];
-    for (name, bench) in both() {
-        let engine = bench.engine();
+    for (name, fixture) in fixtures() {
+        let engine = fixture.engine();
         assert!(engine.last_at_or_below(b"z").unwrap().is_none(), "{name}: empty");
         engine.write(batch(&[("b", Some("1")), ("d", Some("2"))])).unwrap();
         for (key, want) in cases {
-            let got = text(engine.last_at_or_below(key.as_bytes()).unwrap().into_iter().collect());
+            let got = format_pairs(
+                engine.last_at_or_below(key.as_bytes()).unwrap().into_iter().collect(),
+            );
             assert_eq!(got.first().map(String::as_str), want, "{name} {key}");
         }
     }
 }
 
 #[test]
-fn a_cleared_engine_is_empty_stays_empty_and_takes_new_pairs() {
-    for (name, mut bench) in both() {
+fn clear_is_durable_and_allows_new_writes() {
+    for (name, mut fixture) in fixtures() {
         let value = Bytes::from(vec![7; 200]);
-        let many = (0..2000).map(|n: u32| (n.to_be_bytes().to_vec(), Some(value.clone())));
-        bench.engine().write(WriteBatch { writes: many.collect() }).unwrap();
-        bench.engine().clear().unwrap();
+        let writes = (0..2000).map(|n: u32| (n.to_be_bytes().to_vec(), Some(value.clone())));
+        fixture.engine().write(WriteBatch { writes: writes.collect() }).unwrap();
+        fixture.engine().clear().unwrap();
         let everything = (Bound::Unbounded, Bound::Unbounded);
-        assert!(bench.engine().scan(everything, 9).unwrap().is_empty(), "{name}");
-        bench.reopen();
-        assert!(bench.engine().scan(everything, 9).unwrap().is_empty(), "{name}: reopened");
-        bench.engine().write(batch(&[("new", Some("1"))])).unwrap();
-        bench.reopen();
-        assert_eq!(text(bench.engine().scan(everything, 9).unwrap()), ["new=1"], "{name}");
+        assert!(fixture.engine().scan(everything, 9).unwrap().is_empty(), "{name}");
+        fixture.reopen();
+        assert!(fixture.engine().scan(everything, 9).unwrap().is_empty(), "{name}: reopened");
+        fixture.engine().write(batch(&[("new", Some("1"))])).unwrap();
+        fixture.reopen();
+        assert_eq!(
+            format_pairs(fixture.engine().scan(everything, 9).unwrap()),
+            ["new=1"],
+            "{name}"
+        );
     }
 }
 
 /// A snapshot is installed so: readers have the old state until the new one is whole.
 #[test]
-fn a_successor_is_seen_by_nobody_until_it_takes_over_and_by_all_after() {
-    let all =
-        |engine: &dyn Engine| text(engine.scan((Bound::Unbounded, Bound::Unbounded), 99).unwrap());
-    for (name, mut bench) in both() {
-        bench.engine().write(batch(&[("a", Some("1"))])).unwrap();
-        let given_up = bench.engine().successor().unwrap();
-        given_up.engine().write(batch(&[("b", Some("2"))])).unwrap();
-        drop(given_up);
-        assert_eq!(all(bench.engine()), ["a=1"], "{name}: given up");
-        let mut next = bench.engine().successor().unwrap();
-        assert_eq!(all(&*next.engine()), [""; 0], "{name}: it begins empty");
-        next.engine().write(batch(&[("c", Some("3"))])).unwrap();
-        assert_eq!(all(bench.engine()), ["a=1"], "{name}: not yet");
-        next.take_over().unwrap();
-        assert_eq!(all(bench.engine()), ["c=3"], "{name}: taken over");
-        drop(next);
-        bench.engine().write(batch(&[("d", Some("4"))])).unwrap();
-        bench.reopen();
-        assert_eq!(all(bench.engine()), ["c=3", "d=4"], "{name}: reopened");
+fn replacement_is_invisible_until_committed() {
+    let all = |engine: &dyn Engine| {
+        format_pairs(engine.scan((Bound::Unbounded, Bound::Unbounded), 99).unwrap())
+    };
+    for (name, mut fixture) in fixtures() {
+        fixture.engine().write(batch(&[("a", Some("1"))])).unwrap();
+        let aborted = fixture.engine().stage_replacement().unwrap();
+        aborted.engine().write(batch(&[("b", Some("2"))])).unwrap();
+        drop(aborted);
+        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: given up");
+        let mut replacement = fixture.engine().stage_replacement().unwrap();
+        assert_eq!(all(&*replacement.engine()), [""; 0], "{name}: it begins empty");
+        replacement.engine().write(batch(&[("c", Some("3"))])).unwrap();
+        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: not yet");
+        replacement.commit().unwrap();
+        assert_eq!(all(fixture.engine()), ["c=3"], "{name}: taken over");
+        drop(replacement);
+        fixture.engine().write(batch(&[("d", Some("4"))])).unwrap();
+        fixture.reopen();
+        assert_eq!(all(fixture.engine()), ["c=3", "d=4"], "{name}: reopened");
     }
 }
 
 #[test]
-fn synced_pairs_outlive_the_process() {
-    for (name, mut bench) in both() {
-        bench.engine().write(batch(&[("a", Some("1")), ("b", Some("2"))])).unwrap();
-        bench.reopen();
-        bench.engine().write(batch(&[("a", None)])).unwrap();
-        bench.reopen();
-        let pairs = bench.engine().scan((Bound::Unbounded, Bound::Unbounded), 9).unwrap();
-        assert_eq!(text(pairs), ["b=2"], "{name}");
-        assert!(bench.engine().size_bytes().unwrap() > 0, "{name}");
+fn synced_pairs_survive_restart() {
+    for (name, mut fixture) in fixtures() {
+        fixture.engine().write(batch(&[("a", Some("1")), ("b", Some("2"))])).unwrap();
+        fixture.reopen();
+        fixture.engine().write(batch(&[("a", None)])).unwrap();
+        fixture.reopen();
+        let pairs = fixture.engine().scan((Bound::Unbounded, Bound::Unbounded), 9).unwrap();
+        assert_eq!(format_pairs(pairs), ["b=2"], "{name}");
+        assert!(fixture.engine().size_bytes().unwrap() > 0, "{name}");
     }
 }
 
 #[test]
-fn a_crash_of_the_memory_engine_keeps_exactly_what_was_synced() {
+fn memory_engine_crash_keeps_only_synced_writes() {
     let engine = MemoryEngine::new();
     engine.write(batch(&[("a", Some("1")), ("b", Some("2"))])).unwrap();
     engine.sync().unwrap();
@@ -185,12 +192,12 @@ fn a_crash_of_the_memory_engine_keeps_exactly_what_was_synced() {
     engine.write(batch(&[("c", None), ("d", Some("4"))])).unwrap();
     engine.crash();
     let pairs = engine.scan((Bound::Unbounded, Bound::Unbounded), 9).unwrap();
-    assert_eq!(text(pairs), ["a=1", "b=2"]);
+    assert_eq!(format_pairs(pairs), ["a=1", "b=2"]);
     assert_eq!(engine.size_bytes().unwrap(), 4);
 }
 
 #[test]
-fn a_second_opener_of_a_directory_is_refused() {
+fn rejects_second_open_of_directory() {
     let dir = tempfile::tempdir().unwrap();
     let first = DiskEngine::open(dir.path()).unwrap();
     let second = DiskEngine::open(dir.path());
@@ -220,7 +227,7 @@ proptest! {
 
     #[test]
     fn engines_agree_with_an_ordered_map(steps in steps()) {
-        for (name, mut bench) in both() {
+        for (name, mut fixture) in fixtures() {
             let mut model = BTreeMap::<Vec<u8>, Bytes>::new();
             for step in &steps {
                 match step {
@@ -235,20 +242,20 @@ proptest! {
                                 None => model.remove(&key),
                             };
                         }
-                        bench.engine().write(batch).unwrap();
+                        fixture.engine().write(batch).unwrap();
                     }
                     Step::Clear => {
-                        bench.engine().clear().unwrap();
+                        fixture.engine().clear().unwrap();
                         model.clear();
                     }
-                    Step::Reopen => bench.reopen(),
+                    Step::Reopen => fixture.reopen(),
                 }
-                let all = bench.engine().scan((Bound::Unbounded, Bound::Unbounded), 100).unwrap();
+                let all = fixture.engine().scan((Bound::Unbounded, Bound::Unbounded), 100).unwrap();
                 let all: Vec<_> = all.into_iter().map(|(k, v)| (k.to_vec(), v)).collect();
                 let want: Vec<_> = model.iter().map(|(k, v)| (k.clone(), v.clone())).collect();
                 prop_assert_eq!(all, want, "{}", name);
                 for key in 0..41_u8 {
-                    let got = bench.engine().last_at_or_below(&[key]).unwrap();
+                    let got = fixture.engine().last_at_or_below(&[key]).unwrap();
                     let want = model.range(..=vec![key]).next_back();
                     prop_assert_eq!(
                         got.map(|(k, v)| (k.to_vec(), v)),

@@ -1,6 +1,6 @@
 //! Users and roles in an etcd backend.
 
-use super::wire::{Value, fields, put_bytes, put_number};
+use super::wire::{Value, for_each_field, put_bytes, put_number};
 
 /// The authentication tables of a backend, in order of names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,14 +67,14 @@ impl User {
     #[must_use]
     pub fn decode(message: &[u8]) -> Option<Self> {
         let mut user = Self::default();
-        fields(message, |field, value| {
+        for_each_field(message, |field, value| {
             match (field, value) {
                 (1, Value::Bytes(name)) => user.name = name.to_vec(),
                 (2, Value::Bytes(hash)) => user.password_hash = hash.to_vec(),
-                (3, Value::Bytes(role)) => user.roles.push(text(role)?),
+                (3, Value::Bytes(role)) => user.roles.push(parse_utf8(role)?),
                 (4, Value::Bytes(options)) => {
                     user.has_options = true;
-                    fields(options, |field, value| {
+                    for_each_field(options, |field, value| {
                         user.no_password |= field == 1 && value == Value::Number(1);
                         Some(())
                     })?;
@@ -132,7 +132,7 @@ impl Role {
     #[must_use]
     pub fn decode(message: &[u8]) -> Option<Self> {
         let mut role = Self::default();
-        fields(message, |field, value| {
+        for_each_field(message, |field, value| {
             match (field, value) {
                 (1, Value::Bytes(name)) => role.name = name.to_vec(),
                 (2, Value::Bytes(permission)) => {
@@ -149,7 +149,7 @@ impl Role {
 
 fn decode_permission(message: &[u8]) -> Option<Permission> {
     let mut permission = Permission::default();
-    fields(message, |field, value| {
+    for_each_field(message, |field, value| {
         match (field, value) {
             (1, Value::Number(kind)) => permission.kind = kind,
             (2, Value::Bytes(key)) => permission.key = key.to_vec(),
@@ -162,6 +162,6 @@ fn decode_permission(message: &[u8]) -> Option<Permission> {
     Some(permission)
 }
 
-fn text(bytes: &[u8]) -> Option<String> {
+fn parse_utf8(bytes: &[u8]) -> Option<String> {
     String::from_utf8(bytes.to_vec()).ok()
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error, Revision,
-    apply::{LeaseInfo, Mark, StateMachine},
+    apply::{LastApplied, LeaseInfo, StateMachine},
     bbolt::{self, Writer},
     command::AlarmKind,
     history::{Block, next_rev},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// A page of changes is closed once it has this many bytes.
-const PAGE_BYTES_FULL: usize = 1 << 20;
+const PAGE_BYTES_TARGET: usize = 1 << 20;
 /// Changes looked at for one page at most: bounds the time a reader holds the lock.
 const PAGE_CHANGES_MAX: usize = 20_000;
 
@@ -28,7 +28,7 @@ const STORAGE_VERSION: &[u8] = b"3.6.0";
 
 /// What the file says about the cluster besides its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct About {
+pub struct BackupMetadata {
     /// Raft term.
     pub term: u64,
     /// For example `3.5.0`.
@@ -63,7 +63,7 @@ pub struct Backup {
     index: u64,
     leases: Vec<LeaseInfo>,
     alarms: Vec<(u64, AlarmKind)>,
-    names: Vec<(u64, String, Vec<String>)>,
+    member_attributes: Vec<(u64, String, Vec<String>)>,
     auth: AuthTables,
     from: Rev,
     pin: Arc<()>,
@@ -74,10 +74,10 @@ impl Backup {
         Self {
             revision: machine.revision(),
             compact_revision: machine.compact_revision(),
-            index: machine.mark().map_or(0, |mark: &Mark| mark.index),
+            index: machine.last_applied().map_or(0, |state: &LastApplied| state.index),
             leases: machine.leases(),
             alarms: machine.alarms(),
-            names: machine.all_member_attributes(),
+            member_attributes: machine.all_member_attributes(),
             auth,
             from: Rev::default(),
             pin,
@@ -86,7 +86,7 @@ impl Backup {
 
     /// True where `machine` is the one the backup is from: an installed snapshot replaces it.
     #[must_use]
-    pub fn is_of(&self, machine: &StateMachine) -> bool {
+    pub fn belongs_to(&self, machine: &StateMachine) -> bool {
         machine.is_pinned_by(&self.pin)
     }
 
@@ -103,29 +103,34 @@ impl Backup {
     /// [`Error`]: the node must stop.
     pub fn next_page(&mut self, machine: &StateMachine) -> Result<Option<Page>, Error> {
         let mut page = Page::default();
-        let (mut bytes, mut seen) = (0, 0);
-        while bytes < PAGE_BYTES_FULL && seen < PAGE_CHANGES_MAX {
+        let (mut bytes, mut scanned) = (0, 0);
+        while bytes < PAGE_BYTES_TARGET && scanned < PAGE_CHANGES_MAX {
             let block = machine.history_block(self.from)?;
             let block = block.filter(|block| block.last() >= self.from);
             let Some(block) = block.filter(|block| block.first().main <= self.revision) else {
                 let is_end = page.pairs.is_empty();
                 return Ok(if is_end { None } else { Some(page) });
             };
-            bytes += self.take(machine, &block, &mut page)?;
-            seen += block.len();
+            bytes += self.add_block(machine, &block, &mut page)?;
+            scanned += block.len();
             self.from = next_rev(block.last());
         }
         Ok(Some(page))
     }
 
     /// Adds what this view has of a block; the bytes added.
-    fn take(&self, machine: &StateMachine, block: &Block, page: &mut Page) -> Result<usize, Error> {
+    fn add_block(
+        &self,
+        machine: &StateMachine,
+        block: &Block,
+        page: &mut Page,
+    ) -> Result<usize, Error> {
         let mut bytes = 0;
-        for at in block.position(self.from)..block.len() {
-            let change = block.at(at)?;
+        for i in block.position(self.from)..block.len() {
+            let change = block.change_at(i)?;
             if change.rev.main > self.revision
-                || machine.is_dropped(change.rev)
-                || !machine.is_kept(&change, self.compact_revision)
+                || machine.is_dead(change.rev)
+                || !machine.is_retained(&change, self.compact_revision)
             {
                 continue;
             }
@@ -151,13 +156,13 @@ impl<W: Write + Seek> BackupWriter<W> {
     ///
     /// # Errors
     /// [`bbolt::Error`], here and below: the file cannot be written.
-    pub fn begin(out: W, backup: &Backup, about: &About) -> Result<Self, bbolt::Error> {
+    pub fn begin(out: W, backup: &Backup, metadata: &BackupMetadata) -> Result<Self, bbolt::Error> {
         let mut writer = Writer::new(out)?;
         writer.bucket(bucket::ALARM)?;
         let mut alarms: Vec<_> = backup
             .alarms
             .iter()
-            .map(|&(member_id, alarm)| wire::alarm(member_id, alarm.number()))
+            .map(|&(member_id, alarm)| wire::encode_alarm(member_id, alarm.number()))
             .collect();
         alarms.sort_unstable();
         for alarm in alarms {
@@ -178,7 +183,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             writer.put(&user.name, &user.encode())?;
         }
         writer.bucket(bucket::CLUSTER)?;
-        writer.put(b"clusterVersion", about.cluster_version.as_bytes())?;
+        writer.put(b"clusterVersion", metadata.cluster_version.as_bytes())?;
         writer.bucket(bucket::KEY)?;
         Ok(Self { writer })
     }
@@ -187,7 +192,7 @@ impl<W: Write + Seek> BackupWriter<W> {
     ///
     /// # Errors
     /// As [`BackupWriter::begin`].
-    pub fn page(&mut self, page: &Page) -> Result<(), bbolt::Error> {
+    pub fn write_page(&mut self, page: &Page) -> Result<(), bbolt::Error> {
         page.pairs.iter().try_for_each(|(key, value)| self.writer.put(key, value))
     }
 
@@ -195,22 +200,30 @@ impl<W: Write + Seek> BackupWriter<W> {
     ///
     /// # Errors
     /// As [`BackupWriter::begin`].
-    pub fn finish(mut self, backup: &Backup, about: &About) -> Result<(W, u64), bbolt::Error> {
+    pub fn finish(
+        mut self,
+        backup: &Backup,
+        metadata: &BackupMetadata,
+    ) -> Result<(W, u64), bbolt::Error> {
         let writer = &mut self.writer;
         writer.bucket(bucket::LEASE)?;
         // In order of their bytes: negative ids come last.
         let mut leases: Vec<&LeaseInfo> = backup.leases.iter().collect();
         leases.sort_unstable_by_key(|lease| lease.id.cast_unsigned());
         for lease in leases {
-            let part = if lease.remaining_s < lease.ttl_s { lease.remaining_s } else { 0 };
-            writer.put(&lease.id.to_be_bytes(), &wire::lease(lease.id, lease.ttl_s, part))?;
+            let remaining_s = if lease.remaining_s < lease.ttl_s { lease.remaining_s } else { 0 };
+            writer.put(
+                &lease.id.to_be_bytes(),
+                &wire::encode_lease(lease.id, lease.ttl_s, remaining_s),
+            )?;
         }
         writer.bucket(bucket::MEMBERS)?;
-        let mut members: Vec<&BackupMember> = about.members.iter().collect();
+        let mut members: Vec<&BackupMember> = metadata.members.iter().collect();
         members.sort_unstable_by_key(|member| member.id);
         for member in &members {
-            let named = backup.names.iter().find(|(id, ..)| *id == member.id);
-            writer.put(format!("{:016x}", member.id).as_bytes(), &member_json(member, named))?;
+            let attributes = backup.member_attributes.iter().find(|(id, ..)| *id == member.id);
+            writer
+                .put(format!("{:016x}", member.id).as_bytes(), &member_json(member, attributes))?;
         }
         writer.bucket(bucket::MEMBERS_REMOVED)?;
         writer.bucket(bucket::META)?;
@@ -224,12 +237,12 @@ impl<W: Write + Seek> BackupWriter<W> {
         }
         // Since 3.6; earlier releases leave it alone.
         writer.put(b"storageVersion", STORAGE_VERSION)?;
-        writer.put(b"term", &about.term.to_be_bytes())?;
+        writer.put(b"term", &metadata.term.to_be_bytes())?;
         self.writer.finish()
     }
 }
 
-fn member_json(member: &BackupMember, named: Option<&(u64, String, Vec<String>)>) -> Vec<u8> {
+fn member_json(member: &BackupMember, attributes: Option<&(u64, String, Vec<String>)>) -> Vec<u8> {
     let mut parts = vec![
         format!("\"id\":{}", member.id),
         format!("\"peerURLs\":{}", json_list(&member.peer_urls)),
@@ -237,9 +250,9 @@ fn member_json(member: &BackupMember, named: Option<&(u64, String, Vec<String>)>
     if member.is_learner {
         parts.push("\"isLearner\":true".to_owned());
     }
-    if let Some((_, name, client_urls)) = named {
+    if let Some((_, name, client_urls)) = attributes {
         if !name.is_empty() {
-            parts.push(format!("\"name\":{}", json_text(name)));
+            parts.push(format!("\"name\":{}", json_string(name)));
         }
         if !client_urls.is_empty() {
             parts.push(format!("\"clientURLs\":{}", json_list(client_urls)));
@@ -260,10 +273,10 @@ fn conf_state(members: &[&BackupMember]) -> Vec<u8> {
 }
 
 fn json_list(texts: &[String]) -> String {
-    format!("[{}]", texts.iter().map(|text| json_text(text)).collect::<Vec<_>>().join(","))
+    format!("[{}]", texts.iter().map(|text| json_string(text)).collect::<Vec<_>>().join(","))
 }
 
-fn json_text(text: &str) -> String {
+fn json_string(text: &str) -> String {
     let mut json = String::from("\"");
     for c in text.chars() {
         match c {

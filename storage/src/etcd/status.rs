@@ -3,7 +3,7 @@
 use super::{bucket, wire};
 use crate::{
     Revision,
-    bbolt::{Error, Place, Reader, Source},
+    bbolt::{Error, Item, Reader, Source},
 };
 
 /// Hash and counts of a file, as etcdutl computes them.
@@ -29,19 +29,19 @@ pub fn file_status<S: Source>(reader: &Reader<S>) -> Result<FileStatus, Error> {
     let mut status = FileStatus { total_bytes: reader.size_bytes(), ..FileStatus::default() };
     let mut current = Vec::new();
     let mut has_keys = false;
-    reader.walk(|place| {
-        match place {
-            Place::Bucket(name) => {
+    reader.walk(|item| {
+        match item {
+            Item::Bucket(name) => {
                 has_keys |= name == bucket::KEY;
                 status.hash = crc32c::crc32c_append(status.hash, name);
                 current = name.to_vec();
             }
-            Place::Pair(key, value) => {
+            Item::Pair(key, value) => {
                 status.hash = crc32c::crc32c_append(status.hash, key);
                 status.hash = crc32c::crc32c_append(status.hash, value);
                 status.total_keys += 1;
                 if current == bucket::KEY {
-                    let rev = wire::rev_of_key(key);
+                    let rev = wire::decode_rev_key(key);
                     let rev = rev.ok_or_else(|| Error::NotEtcd("a key is no revision".into()))?;
                     status.revision = rev.0.main;
                 }

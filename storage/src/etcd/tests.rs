@@ -3,7 +3,7 @@ use std::{io::Cursor, sync::Arc};
 use super::*;
 use crate::{
     apply::{
-        Mark, StateMachine,
+        LastApplied, StateMachine,
         tests::{machine, options, put},
     },
     auth::{AuthChange, PasswordHash},
@@ -14,13 +14,13 @@ use crate::{
     types::Rev,
 };
 
-fn mark() -> Mark {
-    Mark { index: 0, payload: bytes::Bytes::from_static(b"mark") }
+fn last_applied() -> LastApplied {
+    LastApplied { index: 0, payload: bytes::Bytes::from_static(b"mark") }
 }
 
-fn about() -> About {
+fn metadata() -> BackupMetadata {
     let member = BackupMember { id: 7, peer_urls: vec!["http://a:1".into()], is_learner: false };
-    About { term: 3, cluster_version: "3.5.0".into(), members: vec![member] }
+    BackupMetadata { term: 3, cluster_version: "3.5.0".into(), members: vec![member] }
 }
 
 fn delete(key: &str) -> Command {
@@ -28,19 +28,19 @@ fn delete(key: &str) -> Command {
 }
 
 /// Everything that a backend knows of.
-fn filled() -> StateMachine {
+fn populated_machine() -> StateMachine {
     let mut machine = machine();
-    machine.one(Command::LeaseGrant { id: -3, ttl_s: 60 });
-    machine.one(Command::LeaseGrant { id: 9, ttl_s: 100 });
-    machine.one(Command::LeaseCheckpoint { remaining_s: vec![(9, 40)], term: 1 });
-    for at in 0..900 {
-        machine.one(Command::Put(put(&format!("key{}", at % 300), &format!("value {at}"))));
+    machine.apply_one(Command::LeaseGrant { id: -3, ttl_s: 60 });
+    machine.apply_one(Command::LeaseGrant { id: 9, ttl_s: 100 });
+    machine.apply_one(Command::LeaseCheckpoint { remaining_s: vec![(9, 40)], term: 1 });
+    for i in 0..900 {
+        machine.apply_one(Command::Put(put(&format!("key{}", i % 300), &format!("value {i}"))));
     }
-    machine.one(delete("key7"));
+    machine.apply_one(delete("key7"));
     let leased = Put { key: "leased".into(), value: "x".into(), lease: -3, ..Put::default() };
-    machine.one(Command::Put(leased));
-    machine.one(Command::Compact(Compact { revision: 500 }));
-    machine.one(delete("key8"));
+    machine.apply_one(Command::Put(leased));
+    machine.apply_one(Command::Compact(Compact { revision: 500 }));
+    machine.apply_one(delete("key8"));
     let permission = crate::auth::Permission { kind: 0, key: "a".into(), range_end: "b".into() };
     for change in [
         AuthChange::RoleAdd { name: "reader".into() },
@@ -49,9 +49,9 @@ fn filled() -> StateMachine {
         AuthChange::UserAdd { name: "bob".into(), password: None },
         AuthChange::UserGrantRole { user: "ann".into(), role: "reader".into() },
     ] {
-        machine.one(Command::Auth(change));
+        machine.apply_one(Command::Auth(change));
     }
-    machine.one(Command::Alarm {
+    machine.apply_one(Command::Alarm {
         action: AlarmAction::Activate,
         member_id: 7,
         alarm: AlarmKind::NoSpace,
@@ -59,20 +59,24 @@ fn filled() -> StateMachine {
     machine
 }
 
-fn file(machine: &mut StateMachine) -> Vec<u8> {
+fn backup_bytes(machine: &mut StateMachine) -> Vec<u8> {
     let mut backup = machine.backup();
-    let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &about()).unwrap();
+    let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &metadata()).unwrap();
     while let Some(page) = backup.next_page(machine).unwrap() {
-        writer.page(&page).unwrap();
+        writer.write_page(&page).unwrap();
     }
-    writer.finish(&backup, &about()).unwrap().0.into_inner()
+    writer.finish(&backup, &metadata()).unwrap().0.into_inner()
 }
 
-fn import_bytes(bytes: Vec<u8>, bump: Option<Bump>) -> Result<(StateMachine, Imported), String> {
+fn import_bytes(
+    bytes: Vec<u8>,
+    bump: Option<RevisionBump>,
+) -> Result<(StateMachine, ImportSummary), String> {
     let reader = Reader::open(bytes).map_err(|error| error.to_string())?;
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-    let imported = import(&reader, &engine, &mark(), bump).map_err(|error| error.to_string())?;
-    Ok((StateMachine::open(engine, options()).map_err(|error| error.to_string())?, imported))
+    let summary =
+        import(&reader, &engine, &last_applied(), bump).map_err(|error| error.to_string())?;
+    Ok((StateMachine::open(engine, options()).map_err(|error| error.to_string())?, summary))
 }
 
 fn range_at(machine: &StateMachine, revision: i64) -> Vec<crate::KeyValue> {
@@ -81,13 +85,13 @@ fn range_at(machine: &StateMachine, revision: i64) -> Vec<crate::KeyValue> {
 }
 
 #[test]
-fn a_state_survives_the_way_through_a_backend() {
-    let mut machine = filled();
-    let bytes = file(&mut machine);
+fn state_round_trips_through_backend() {
+    let mut machine = populated_machine();
+    let bytes = backup_bytes(&mut machine);
     assert_eq!(bytes.len() % 4096, 0);
-    let (copy, imported) = import_bytes(bytes, None).unwrap();
-    assert_eq!((imported.revision, imported.compact_revision), (machine.revision(), 500));
-    assert_eq!((imported.leases, imported.orphans), (2, 0));
+    let (copy, summary) = import_bytes(bytes, None).unwrap();
+    assert_eq!((summary.revision, summary.compact_revision), (machine.revision(), 500));
+    assert_eq!((summary.leases, summary.orphans), (2, 0));
     for revision in [500, 501, 700, machine.revision()] {
         assert_eq!(range_at(&copy, revision), range_at(&machine, revision), "at {revision}");
         assert_eq!(copy.hash_kv(revision).unwrap(), machine.hash_kv(revision).unwrap());
@@ -98,84 +102,85 @@ fn a_state_survives_the_way_through_a_backend() {
     assert_eq!(copy.auth_hash(), machine.auth_hash());
     assert_eq!(copy.user_roles("ann").unwrap(), ["reader"]);
     assert_eq!(copy.auth_revision(), machine.auth_revision());
-    assert_eq!(copy.mark(), Some(&mark()));
+    assert_eq!(copy.last_applied(), Some(&last_applied()));
 }
 
 #[test]
-fn a_backup_is_of_the_moment_it_began() {
-    let mut machine = filled();
-    let want = file(&mut machine);
+fn backup_ignores_concurrent_changes() {
+    let mut machine = populated_machine();
+    let want = backup_bytes(&mut machine);
     let mut backup = machine.backup();
-    let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &about()).unwrap();
-    let mut at = 0;
+    let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &metadata()).unwrap();
+    let mut i = 0;
     loop {
         // Half way through, more is written, compacted and pruned.
-        machine.one(Command::Put(put("key1", &format!("later {at}"))));
-        if at == 1 {
+        machine.apply_one(Command::Put(put("key1", &format!("later {i}"))));
+        if i == 1 {
             let revision = machine.revision();
-            machine.one(Command::Compact(Compact { revision }));
+            machine.apply_one(Command::Compact(Compact { revision }));
         }
         machine.compact_step(usize::MAX).unwrap();
-        at += 1;
+        i += 1;
         let Some(page) = backup.next_page(&machine).unwrap() else { break };
-        writer.page(&page).unwrap();
+        writer.write_page(&page).unwrap();
     }
-    let have = writer.finish(&backup, &about()).unwrap().0.into_inner();
-    assert!(have == want, "the file has changes from after its beginning");
+    let got = writer.finish(&backup, &metadata()).unwrap().0.into_inner();
+    assert!(got == want, "the file has changes from after its beginning");
 }
 
 #[test]
-fn a_bumped_revision_leaves_only_the_newest_state() {
-    let mut machine = filled();
-    let now = machine.revision();
-    let (copy, imported) = import_bytes(file(&mut machine), Some(Bump { by: 1000 })).unwrap();
-    assert_eq!(imported.revision, now + 1000);
-    assert_eq!((copy.revision(), copy.compact_revision()), (now + 1000, now + 1000));
+fn revision_bump_compacts_history() {
+    let mut machine = populated_machine();
+    let revision = machine.revision();
+    let (copy, summary) =
+        import_bytes(backup_bytes(&mut machine), Some(RevisionBump { amount: 1000 })).unwrap();
+    assert_eq!(summary.revision, revision + 1000);
+    assert_eq!((copy.revision(), copy.compact_revision()), (revision + 1000, revision + 1000));
     assert_eq!(range_at(&copy, 0), range_at(&machine, 0));
+    assert!(copy.range(&Range { key: "a".into(), revision, ..Range::default() }).unwrap().is_err());
     assert!(
-        copy.range(&Range { key: "a".into(), revision: now, ..Range::default() }).unwrap().is_err()
+        import_bytes(backup_bytes(&mut machine), Some(RevisionBump { amount: u64::MAX })).is_err()
     );
-    assert!(import_bytes(file(&mut machine), Some(Bump { by: u64::MAX })).is_err());
 }
 
 #[test]
-fn a_key_whose_lease_is_gone_is_kept_without_it() {
-    let mut machine = filled();
-    let bytes = file(&mut machine);
+fn detaches_key_from_missing_lease() {
+    let mut machine = populated_machine();
+    let bytes = backup_bytes(&mut machine);
     let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     let reader = Reader::open(bytes).unwrap();
     let mut in_leases = false;
     reader
-        .walk(|place| {
-            match place {
-                crate::bbolt::Place::Bucket(name) => {
+        .walk(|item| {
+            match item {
+                crate::bbolt::Item::Bucket(name) => {
                     in_leases = name == bucket::LEASE;
                     writer.bucket(name)?;
                 }
-                crate::bbolt::Place::Pair(key, value) if !in_leases => writer.put(key, value)?,
-                crate::bbolt::Place::Pair(..) => {}
+                crate::bbolt::Item::Pair(key, value) if !in_leases => writer.put(key, value)?,
+                crate::bbolt::Item::Pair(..) => {}
             }
             Ok::<_, crate::bbolt::Error>(true)
         })
         .unwrap();
     let bytes = writer.finish().unwrap().0.into_inner();
-    let (copy, imported) = import_bytes(bytes, None).unwrap();
-    assert_eq!((imported.leases, imported.orphans), (0, 1));
-    let kept = copy.version_at(b"leased", copy.revision()).unwrap().unwrap();
-    assert_eq!((kept.lease, &kept.value[..]), (0, &b"x"[..]));
+    let (copy, summary) = import_bytes(bytes, None).unwrap();
+    assert_eq!((summary.leases, summary.orphans), (0, 1));
+    let kv = copy.version_at(b"leased", copy.revision()).unwrap().unwrap();
+    assert_eq!((kv.lease, &kv.value[..]), (0, &b"x"[..]));
 }
 
 /// As etcd 3.6 added `storageVersion` to `meta`.
 #[test]
-fn what_later_releases_add_is_left_alone() {
-    let mut machine = filled();
-    let reader = Reader::open(file(&mut machine)).unwrap();
+fn ignores_unknown_buckets_keys_and_fields() {
+    let mut machine = populated_machine();
+    let reader = Reader::open(backup_bytes(&mut machine)).unwrap();
     let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     let mut added = Vec::new();
     reader
-        .walk(|place| {
-            match place {
-                crate::bbolt::Place::Bucket(name) => {
+        .walk(|item| {
+            match item {
+                crate::bbolt::Item::Bucket(name) => {
                     // In order of their names, as all buckets are.
                     if *name > b"later"[..] && added.is_empty() {
                         writer.bucket(b"later")?;
@@ -184,16 +189,16 @@ fn what_later_releases_add_is_left_alone() {
                     }
                     writer.bucket(name)?;
                 }
-                crate::bbolt::Place::Pair(key, value) => {
+                crate::bbolt::Item::Pair(key, value) => {
                     if key == b"term" {
                         writer.put(b"sum", b"of something")?;
                         added.push("sum");
                     }
                     // A field that 3.5 does not know, at the end of a lease.
                     let is_lease = key == 9_i64.to_be_bytes();
-                    let more: &[u8] = if is_lease { b"\xf2\x07\x03new" } else { b"" };
+                    let extra: &[u8] = if is_lease { b"\xf2\x07\x03new" } else { b"" };
                     added.extend(is_lease.then_some("field"));
-                    writer.put(key, &[value, more].concat())?;
+                    writer.put(key, &[value, extra].concat())?;
                 }
             }
             Ok::<_, crate::bbolt::Error>(true)
@@ -207,7 +212,7 @@ fn what_later_releases_add_is_left_alone() {
 }
 
 #[test]
-fn rows_that_are_none_of_etcds_are_refused() {
+fn rejects_malformed_rows() {
     type Case<'a> = (&'a str, &'a [u8], &'a [u8], &'a [u8]);
     let cases: [Case<'_>; 6] = [
         ("no revision", b"key", b"short", b""),
@@ -215,7 +220,7 @@ fn rows_that_are_none_of_etcds_are_refused() {
         ("no message", b"key", b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", b"\xff"),
         ("a lease without id", b"lease", b"x", b""),
         ("a lease with another id", b"lease", b"\0\0\0\0\0\0\0\x02", b"\x08\x03\x10\x3c"),
-        ("a user cut short", b"authUsers", b"u", b"\x0a\x09u"),
+        ("a truncated user", b"authUsers", b"u", b"\x0a\x09u"),
     ];
     for (name, bucket, key, value) in cases {
         let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
@@ -226,15 +231,15 @@ fn rows_that_are_none_of_etcds_are_refused() {
             }
         }
         let bytes = writer.finish().unwrap().0.into_inner();
-        let refused = import_bytes(bytes, None).err();
-        assert!(refused.is_some_and(|text| text.contains("no etcd data")), "{name}");
+        let error = import_bytes(bytes, None).err();
+        assert!(error.is_some_and(|text| text.contains("invalid etcd data")), "{name}");
     }
     let bytes = Writer::new(Cursor::new(Vec::new())).unwrap().finish().unwrap().0.into_inner();
     assert!(import_bytes(bytes, None).is_err(), "no buckets at all");
 }
 
 #[test]
-fn revisions_ascend_and_a_compaction_at_0_is_one() {
+fn accepts_compaction_at_0_and_rejects_duplicate_revision() {
     let change = ChangeRef { key: b"k", create: 2, version: 1, ..ChangeRef::default() };
     let mut value = Vec::new();
     wire::put_change(&mut value, &ChangeRef { rev: Rev { main: 2, sub: 0 }, ..change });
@@ -249,41 +254,41 @@ fn revisions_ascend_and_a_compaction_at_0_is_one() {
     };
     assert_eq!(range_at(&import(&[rev]).unwrap(), 0).len(), 1);
     // The same revision as a write and as a delete.
-    let refused = import(&[rev, &[&rev[..], b"t"].concat()]).unwrap_err();
-    assert!(refused.contains("do not ascend"), "{refused}");
+    let error = import(&[rev, &[&rev[..], b"t"].concat()]).unwrap_err();
+    assert!(error.contains("out of order"), "{error}");
 }
 
 #[test]
-fn an_interrupted_import_is_noticed_at_open() {
-    let mut machine = filled();
-    let mut bytes = file(&mut machine);
+fn open_detects_interrupted_import() {
+    let mut machine = populated_machine();
+    let mut bytes = backup_bytes(&mut machine);
     // Damage a page of changes, behind much that is sound.
-    let at = bytes.len() / 8192 * 4096;
-    bytes[at..at + 16].fill(0xff);
+    let offset = bytes.len() / 8192 * 4096;
+    bytes[offset..offset + 16].fill(0xff);
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
     let reader = Reader::open(bytes).unwrap();
-    assert!(import(&reader, &engine, &mark(), None).is_err());
+    assert!(import(&reader, &engine, &last_applied(), None).is_err());
     assert!(StateMachine::open(engine, options()).is_err());
 }
 
 #[test]
-fn users_and_roles_keep_every_byte() {
+fn users_and_roles_round_trip_exactly() {
     // As etcd 3.5.1 stored them.
     let role = b"\n\x02r1\x12\x08\x08\x02\x12\x01k\x1a\x01l";
     assert_eq!(Role::decode(role).unwrap().encode(), role);
     let user = b"\n\x02u1\x12\x04hash\x1a\x02r1\"\x00";
     assert_eq!(User::decode(user).unwrap().encode(), user);
-    let mut alone = User::decode(user).unwrap();
-    alone.no_password = true;
-    assert_eq!(User::decode(&alone.encode()).unwrap(), alone);
-    assert!(!format!("{alone:?}").contains("hash\""));
+    let mut no_password_user = User::decode(user).unwrap();
+    no_password_user.no_password = true;
+    assert_eq!(User::decode(&no_password_user.encode()).unwrap(), no_password_user);
+    assert!(!format!("{no_password_user:?}").contains("hash\""));
 }
 
 #[test]
-fn status_counts_what_is_in_the_file() {
-    let mut machine = filled();
+fn status_matches_file_contents() {
+    let mut machine = populated_machine();
     let revision = machine.revision();
-    let bytes = file(&mut machine);
+    let bytes = backup_bytes(&mut machine);
     let reader = Reader::open(bytes.clone()).unwrap();
     let status = file_status(&reader).unwrap();
     assert_eq!((status.revision, status.total_bytes), (revision, bytes.len() as u64));

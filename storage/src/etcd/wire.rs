@@ -45,34 +45,34 @@ pub(crate) enum Value<'a> {
 /// Takes the next field off `rest`: its number and value. `None` for malformed bytes.
 fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = take_varint(rest)?;
-    let fixed = |rest: &mut &'a [u8], len: usize| {
-        let (_, after) = rest.split_at_checked(len)?;
-        *rest = after;
+    let skip_fixed = |rest: &mut &'a [u8], len: usize| {
+        let (_, tail) = rest.split_at_checked(len)?;
+        *rest = tail;
         Some(Value::Other)
     };
     let value = match tag & 7 {
         VARINT => Value::Number(take_varint(rest)?.cast_signed()),
         BYTES => {
             let len = usize::try_from(take_varint(rest)?).ok()?;
-            let (bytes, after) = rest.split_at_checked(len)?;
-            *rest = after;
+            let (bytes, tail) = rest.split_at_checked(len)?;
+            *rest = tail;
             Value::Bytes(bytes)
         }
-        FIXED64 => fixed(rest, 8)?,
-        FIXED32 => fixed(rest, 4)?,
+        FIXED64 => skip_fixed(rest, 8)?,
+        FIXED32 => skip_fixed(rest, 4)?,
         _ => return None,
     };
     Some((tag >> 3, value))
 }
 
 /// Visits the fields of a message; `None` where it is malformed.
-pub(crate) fn fields<'a>(
+pub(crate) fn for_each_field<'a>(
     mut message: &'a [u8],
-    mut each: impl FnMut(u64, Value<'a>) -> Option<()>,
+    mut visit: impl FnMut(u64, Value<'a>) -> Option<()>,
 ) -> Option<()> {
     while !message.is_empty() {
         let (field, value) = take_field(&mut message)?;
-        each(field, value)?;
+        visit(field, value)?;
     }
     Some(())
 }
@@ -88,9 +88,9 @@ pub(crate) fn put_rev_key(out: &mut Vec<u8>, rev: Rev, tombstone: bool) {
 }
 
 /// Revision in a key of bucket `key`, and whether it is a delete.
-pub(crate) fn rev_of_key(key: &[u8]) -> Option<(Rev, bool)> {
-    let (rev, mark) = key.split_first_chunk::<REV_BYTES>()?;
-    let tombstone = match mark {
+pub(crate) fn decode_rev_key(key: &[u8]) -> Option<(Rev, bool)> {
+    let (rev, suffix) = key.split_first_chunk::<REV_BYTES>()?;
+    let tombstone = match suffix {
         [] => false,
         [TOMBSTONE] => true,
         _ => return None,
@@ -115,16 +115,16 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &ChangeRef<'_>) {
 }
 
 /// The change that a pair of bucket `key` is; `None` where it is none.
-pub(crate) fn change_of<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef<'a>> {
+pub(crate) fn decode_change<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef<'a>> {
     // Only a compaction may be of revision 0.
-    let (rev, tombstone) = rev_of_key(key).filter(|(rev, _)| rev.main > 0)?;
+    let (rev, tombstone) = decode_rev_key(key).filter(|(rev, _)| rev.main > 0)?;
     let mut change = ChangeRef { rev, tombstone, ..ChangeRef::default() };
     let mut main = None;
-    fields(value, |field, value| {
+    for_each_field(value, |field, value| {
         match (field, value) {
             (1, Value::Bytes(key)) => change.key = key,
             (2, Value::Number(create)) => change.create = create,
-            (3, Value::Number(found)) => main = Some(found),
+            (3, Value::Number(revision)) => main = Some(revision),
             (4, Value::Number(version)) => change.version = version,
             (5, Value::Bytes(value)) => change.value = value,
             (6, Value::Number(lease)) => change.lease = lease,
@@ -140,7 +140,7 @@ pub(crate) fn change_of<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef<'a>
 }
 
 /// A `leasepb.Lease`: id, TTL and remaining TTL in seconds.
-pub(crate) fn lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
+pub(crate) fn encode_lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
     let mut out = Vec::new();
     put_number(&mut out, 1, id);
     put_number(&mut out, 2, ttl_s);
@@ -149,20 +149,20 @@ pub(crate) fn lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
 }
 
 /// Numbers of the fields 1, 2 and 3 of a message; those missing are 0.
-pub(crate) fn three_numbers(message: &[u8]) -> Option<[i64; 3]> {
+pub(crate) fn decode_three_ints(message: &[u8]) -> Option<[i64; 3]> {
     let mut numbers = [0; 3];
-    fields(message, |field, value| {
-        let at = usize::try_from(field).ok().and_then(|field| field.checked_sub(1));
-        let Some(place) = at.and_then(|at| numbers.get_mut(at)) else { return Some(()) };
+    for_each_field(message, |field, value| {
+        let index = usize::try_from(field).ok().and_then(|field| field.checked_sub(1));
+        let Some(slot) = index.and_then(|index| numbers.get_mut(index)) else { return Some(()) };
         let Value::Number(number) = value else { return None };
-        *place = number;
+        *slot = number;
         Some(())
     })?;
     Some(numbers)
 }
 
 /// An `etcdserverpb.AlarmMember`.
-pub(crate) fn alarm(member_id: u64, alarm: u8) -> Vec<u8> {
+pub(crate) fn encode_alarm(member_id: u64, alarm: u8) -> Vec<u8> {
     let mut out = Vec::new();
     put_number(&mut out, 1, member_id.cast_signed());
     put_number(&mut out, 2, i64::from(alarm));

@@ -20,18 +20,18 @@ use crate::{
 pub(crate) const CHANGES_MAX: usize = 256;
 /// A block is full once its records take this many bytes. Reading one change of history reads
 /// one block, so larger blocks make writes cheaper and single old reads dearer.
-pub(crate) const RECORDS_BYTES_FULL: usize = 7 << 10;
+pub(crate) const RECORDS_BYTES_TARGET: usize = 7 << 10;
 /// Room for records kept from block to block: a full one goes over the limit by its last change.
-const RECORDS_BYTES_KEPT: usize = 2 * RECORDS_BYTES_FULL;
+const RECORDS_CAPACITY: usize = 2 * RECORDS_BYTES_TARGET;
 
 /// A change of so many bytes has a block of its own: it goes from the disk when it is dropped, whatever lives beside it, and
 /// those of one block are of a size.
 const LARGE_BYTES: usize = 2 << 10;
 
 const FORMAT: u8 = 1;
-const CRC_AT: usize = 1;
-const COUNT_AT: usize = 5;
-const MAIN_AT: usize = 9;
+const CRC_OFFSET: usize = 1;
+const COUNT_OFFSET: usize = 5;
+const MAIN_OFFSET: usize = 9;
 const HEADER_BYTES: usize = 17;
 const ENTRY_BYTES: usize = 12;
 
@@ -112,7 +112,7 @@ impl Builder {
     pub(crate) fn push(&mut self, change: ChangeRef<'_>) -> u64 {
         if self.entries.is_empty() {
             self.entries.reserve_exact(CHANGES_MAX);
-            self.records.reserve(RECORDS_BYTES_KEPT);
+            self.records.reserve(RECORDS_CAPACITY);
         }
         let offset = self.records.len();
         // A full block is sealed before the next push, so offsets stay far below 4 GiB.
@@ -123,12 +123,12 @@ impl Builder {
 
     pub(crate) fn is_full(&self) -> bool {
         self.entries.len() >= CHANGES_MAX
-            || self.records.len() >= RECORDS_BYTES_FULL
+            || self.records.len() >= RECORDS_BYTES_TARGET
             || self.entries.len() == 1 && self.records.len() >= LARGE_BYTES
     }
 
     /// True where a block has to end before `change`: it is full, or the change is large or too far above the first one.
-    pub(crate) fn ends_before(&self, change: &ChangeRef<'_>) -> bool {
+    pub(crate) fn must_seal_before(&self, change: &ChangeRef<'_>) -> bool {
         let Some(first) = self.first() else { return false };
         self.is_full()
             || change.key.len() + change.value.len() >= LARGE_BYTES
@@ -149,13 +149,13 @@ impl Builder {
 
     /// The change at exactly `rev`.
     pub(crate) fn get(&self, rev: Rev) -> Option<ChangeRef<'_>> {
-        let at = self.entries.binary_search_by_key(&rev, |entry| entry.0).ok()?;
-        self.at(at)
+        let index = self.entries.binary_search_by_key(&rev, |entry| entry.0).ok()?;
+        self.change_at(index)
     }
 
-    fn at(&self, at: usize) -> Option<ChangeRef<'_>> {
-        let (rev, start) = *self.entries.get(at)?;
-        let end = self.entries.get(at + 1).map_or(self.records.len(), |next| next.1 as usize);
+    fn change_at(&self, index: usize) -> Option<ChangeRef<'_>> {
+        let (rev, start) = *self.entries.get(index)?;
+        let end = self.entries.get(index + 1).map_or(self.records.len(), |next| next.1 as usize);
         ChangeRef::decode(rev, self.records.get(start as usize..end)?)
     }
 
@@ -165,8 +165,8 @@ impl Builder {
     }
 
     /// Changes from position `at` on.
-    pub(crate) fn changes(&self, at: usize) -> impl Iterator<Item = ChangeRef<'_>> {
-        (at..self.entries.len()).filter_map(|at| self.at(at))
+    pub(crate) fn changes(&self, index: usize) -> impl Iterator<Item = ChangeRef<'_>> {
+        (index..self.entries.len()).filter_map(|index| self.change_at(index))
     }
 
     /// The block of what was added, and a new beginning; `None` when there is nothing.
@@ -174,7 +174,7 @@ impl Builder {
         let block = self.block();
         self.entries.clear();
         self.records.clear();
-        self.records.shrink_to(RECORDS_BYTES_KEPT);
+        self.records.shrink_to(RECORDS_CAPACITY);
         block
     }
 
@@ -194,8 +194,8 @@ impl Builder {
             bytes.extend_from_slice(&offset.to_le_bytes());
         }
         bytes.extend_from_slice(&self.records);
-        let crc = crc32c::crc32c(&bytes[COUNT_AT..]);
-        bytes[CRC_AT..COUNT_AT].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[COUNT_OFFSET..]);
+        bytes[CRC_OFFSET..COUNT_OFFSET].copy_from_slice(&crc.to_le_bytes());
         Some(Block { bytes: Bytes::from(bytes), count, first, last })
     }
 }
@@ -222,18 +222,18 @@ impl Block {
         if header[0] != FORMAT {
             return Err(bad(&format!("unknown format {}", header[0])));
         }
-        let crc = u32_at(&bytes, CRC_AT).unwrap_or_default();
-        if crc32c::crc32c(&bytes[COUNT_AT..]) != crc {
+        let crc = u32_at(&bytes, CRC_OFFSET).unwrap_or_default();
+        if crc32c::crc32c(&bytes[COUNT_OFFSET..]) != crc {
             return Err(bad("its checksum does not match"));
         }
-        let count = u32_at(&bytes, COUNT_AT).unwrap_or_default() as usize;
-        let table = bytes.len().saturating_sub(HEADER_BYTES) / ENTRY_BYTES;
-        if count == 0 || count > table {
+        let count = u32_at(&bytes, COUNT_OFFSET).unwrap_or_default() as usize;
+        let count_max = bytes.len().saturating_sub(HEADER_BYTES) / ENTRY_BYTES;
+        if count == 0 || count > count_max {
             return Err(bad("its count does not fit its size"));
         }
         let mut block = Self { bytes, count, first, last: first };
-        let found = block.rev(0).ok_or_else(|| bad("it has no first change"))?;
-        if found != first {
+        let actual = block.rev(0).ok_or_else(|| bad("it has no first change"))?;
+        if actual != first {
             return Err(bad("its key is not its first change"));
         }
         block.last = block.rev(count - 1).ok_or_else(|| bad("it has no last change"))?;
@@ -260,20 +260,20 @@ impl Block {
         self.first <= rev && rev <= self.last
     }
 
-    pub(crate) fn rev(&self, at: usize) -> Option<Rev> {
-        let entry = HEADER_BYTES + at * ENTRY_BYTES;
-        let base = i64::from_le_bytes(*self.bytes.get(MAIN_AT..)?.first_chunk()?);
+    pub(crate) fn rev(&self, index: usize) -> Option<Rev> {
+        let entry = HEADER_BYTES + index * ENTRY_BYTES;
+        let base = i64::from_le_bytes(*self.bytes.get(MAIN_OFFSET..)?.first_chunk()?);
         let main = base.checked_add(i64::from(u32_at(&self.bytes, entry)?))?;
         Some(Rev { main, sub: u32_at(&self.bytes, entry + 4)? })
     }
 
     /// Where the record at position `at` lies.
-    fn span(&self, at: usize) -> Option<(usize, usize)> {
+    fn span(&self, index: usize) -> Option<(usize, usize)> {
         let records = HEADER_BYTES + self.count * ENTRY_BYTES;
-        let offset = |at: usize| u32_at(&self.bytes, HEADER_BYTES + at * ENTRY_BYTES + 8);
-        let start = records.checked_add(offset(at)? as usize)?;
-        let end = if at + 1 < self.count {
-            records.checked_add(offset(at + 1)? as usize)?
+        let offset = |index: usize| u32_at(&self.bytes, HEADER_BYTES + index * ENTRY_BYTES + 8);
+        let start = records.checked_add(offset(index)? as usize)?;
+        let end = if index + 1 < self.count {
+            records.checked_add(offset(index + 1)? as usize)?
         } else {
             self.bytes.len()
         };
@@ -281,13 +281,13 @@ impl Block {
     }
 
     /// The change at position `at`.
-    pub(crate) fn at(&self, at: usize) -> Result<ChangeRef<'_>, Error> {
-        let found = || {
-            let rev = self.rev(at)?;
-            let (start, end) = self.span(at)?;
+    pub(crate) fn change_at(&self, index: usize) -> Result<ChangeRef<'_>, Error> {
+        let decode = || {
+            let rev = self.rev(index)?;
+            let (start, end) = self.span(index)?;
             ChangeRef::decode(rev, &self.bytes[start..end])
         };
-        found().ok_or_else(|| {
+        decode().ok_or_else(|| {
             let first = self.first;
             corrupt(format!("history block {}.{}", first.main, first.sub), "a record is malformed")
         })
@@ -298,7 +298,7 @@ impl Block {
         let (mut low, mut high) = (0, self.count);
         while low < high {
             let middle = usize::midpoint(low, high);
-            if self.rev(middle).is_some_and(|found| found < rev) {
+            if self.rev(middle).is_some_and(|actual| actual < rev) {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -309,11 +309,11 @@ impl Block {
 
     /// The change at exactly `rev`.
     pub(crate) fn get(&self, rev: Rev) -> Result<Option<ChangeRef<'_>>, Error> {
-        let at = self.position(rev);
-        if at >= self.count || self.rev(at) != Some(rev) {
+        let index = self.position(rev);
+        if index >= self.count || self.rev(index) != Some(rev) {
             return Ok(None);
         }
-        self.at(at).map(Some)
+        self.change_at(index).map(Some)
     }
 
     /// `change` of this block as a version that shares the block's bytes.
@@ -332,8 +332,8 @@ impl Block {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 #[cfg(test)]
@@ -374,12 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_read_alone_and_in_order() {
+    fn reads_changes_by_index_and_revision() {
         let built = build();
         let block = Block::decode(built.first(), built.bytes().clone()).unwrap();
         assert_eq!((block.len(), block.last()), (4, Rev { main: 900, sub: 2 }));
-        for (at, change) in changes().into_iter().enumerate() {
-            assert_eq!(block.at(at).unwrap(), change);
+        for (index, change) in changes().into_iter().enumerate() {
+            assert_eq!(block.change_at(index).unwrap(), change);
             assert_eq!(block.get(change.rev).unwrap(), Some(change));
         }
         assert_eq!(block.get(Rev { main: 8, sub: 1 }).unwrap(), None);
@@ -388,14 +388,17 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_and_any_cut_is_noticed() {
+    fn detects_bit_flips_and_truncation() {
         let block = build();
         let bytes = block.bytes().to_vec();
-        for at in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut flipped = bytes.clone();
-            flipped[at] ^= 1;
-            assert!(Block::decode(block.first(), flipped.into()).is_err(), "byte {at}");
-            assert!(Block::decode(block.first(), bytes[..at].to_vec().into()).is_err(), "cut {at}");
+            flipped[index] ^= 1;
+            assert!(Block::decode(block.first(), flipped.into()).is_err(), "byte {index}");
+            assert!(
+                Block::decode(block.first(), bytes[..index].to_vec().into()).is_err(),
+                "length {index}"
+            );
         }
         assert!(Block::decode(Rev { main: 1, sub: 0 }, bytes.into()).is_err());
     }

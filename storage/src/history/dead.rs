@@ -31,8 +31,8 @@ impl DeadSet {
     pub(crate) fn insert(&mut self, rev: Rev) -> bool {
         match self.revs.binary_search_by_key(&rev, |packed| packed.rev()) {
             Ok(_) => false,
-            Err(at) => {
-                self.revs.insert(at, PackedRev::new(rev, false));
+            Err(i) => {
+                self.revs.insert(i, PackedRev::new(rev, false));
                 true
             }
         }
@@ -54,12 +54,12 @@ impl DeadSet {
     /// The stored list of `block`.
     pub(crate) fn decode(bytes: &[u8], block: &Block) -> Result<Self, Error> {
         if bytes == ALL_DROPPED {
-            let revs = (0..block.len()).filter_map(|at| block.rev(at));
+            let revs = (0..block.len()).filter_map(|i| block.rev(i));
             return Ok(Self { revs: revs.map(|rev| PackedRev::new(rev, false)).collect() });
         }
         let (entries, rest) = bytes.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() {
-            return Err(corrupt("list of dropped changes", "its length is odd"));
+            return Err(corrupt("dead set", "invalid length"));
         }
         let mut set = Self::default();
         for entry in entries {

@@ -5,12 +5,12 @@ use crate::engine::{MemoryEngine, WriteBatch};
 
 /// Writes a batch right after it was asked for the block at a place: the worst moment.
 #[derive(Debug)]
-struct Overtaken {
+struct RacingEngine {
     engine: MemoryEngine,
     batch: Mutex<Option<WriteBatch>>,
 }
 
-impl Engine for Overtaken {
+impl Engine for RacingEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.engine.get(key)
     }
@@ -22,10 +22,10 @@ impl Engine for Overtaken {
         self.engine.scan(range, limit)
     }
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
-        let found = self.engine.last_at_or_below(key);
+        let result = self.engine.last_at_or_below(key);
         match self.batch.lock().unwrap().take() {
-            Some(batch) => self.engine.write(batch).and(found),
-            None => found,
+            Some(batch) => self.engine.write(batch).and(result),
+            None => result,
         }
     }
     fn write(&self, batch: WriteBatch) -> Result<(), Error> {
@@ -63,16 +63,17 @@ fn writes(writes: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> WriteBatch {
 
 /// Compaction merges neighbours while somebody reads from one to the next.
 #[test]
-fn blocks_merged_between_two_looks_hide_nothing() {
+fn merge_between_lookups_skips_no_changes() {
     for (has_third, has_sealed) in [(true, false), (false, false), (false, true)] {
-        let [one, two, three] = [block(1..10), block(20..30), block(30..40)];
+        let [first, second, third] = [block(1..10), block(20..30), block(30..40)];
         let merged = block(5..30);
-        let gone = |block: &Block| (rev_key(keys::HISTORY, block.first()), None);
-        let merging = writes(vec![gone(&one), gone(&two), row(&merged)]);
-        let engine = Overtaken { engine: MemoryEngine::new(), batch: Mutex::new(Some(merging)) };
-        engine.write(writes([&one, &two].map(row).into())).unwrap();
+        let delete = |block: &Block| (rev_key(keys::HISTORY, block.first()), None);
+        let merge_batch = writes(vec![delete(&first), delete(&second), row(&merged)]);
+        let engine =
+            RacingEngine { engine: MemoryEngine::new(), batch: Mutex::new(Some(merge_batch)) };
+        engine.write(writes([&first, &second].map(row).into())).unwrap();
         if has_third {
-            engine.write(writes(vec![row(&three)])).unwrap();
+            engine.write(writes(vec![row(&third)])).unwrap();
         }
         let mut history = History::new(Arc::new(engine));
         if has_sealed {
@@ -90,7 +91,7 @@ fn blocks_merged_between_two_looks_hide_nothing() {
 /// An engine may show the later pairs of a batch first: sled's iterators go from page to page, and the
 /// places made before a batch hide what is not there yet.
 #[test]
-fn a_flush_seen_in_part_hides_nothing() {
+fn partially_visible_flush_skips_no_changes() {
     let engine = Arc::new(MemoryEngine::new());
     let mut history = History::new(engine.clone());
     let mut revision = 0;
@@ -107,13 +108,13 @@ fn a_flush_seen_in_part_hides_nothing() {
         let rows = blocks.iter().map(|block| row(block));
         engine.write(writes(rows.collect())).unwrap();
     };
-    let seen = |history: &History| {
+    let scan_all = |history: &History| {
         let mut seen = Vec::new();
-        let note = |change: ChangeRef<'_>| {
+        let visit = |change: ChangeRef<'_>| {
             seen.push(change.rev.main);
             Ok(true)
         };
-        history.scan(Rev::default(), note).unwrap();
+        history.scan(Rev::default(), visit).unwrap();
         seen
     };
     fill(&mut history, 3);
@@ -125,8 +126,8 @@ fn a_flush_seen_in_part_hides_nothing() {
     let flushing = history.begin_flush();
     for part in [&flushing[2..3], &flushing[1..], &flushing[..]] {
         write(part);
-        assert_eq!(seen(&history), all, "{} of {}", part.len(), flushing.len());
+        assert_eq!(scan_all(&history), all, "{} of {}", part.len(), flushing.len());
     }
     history.end_flush(flushing.len());
-    assert_eq!(seen(&history), all, "flushed");
+    assert_eq!(scan_all(&history), all, "flushed");
 }

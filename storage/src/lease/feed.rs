@@ -33,36 +33,36 @@ pub enum LeaseChange {
 #[derive(Debug)]
 pub(crate) struct LeaseFeed {
     changes: Vec<LeaseChange>,
-    overflown: bool,
+    overflowed: bool,
 }
 
 impl Default for LeaseFeed {
     /// Nobody has read the table yet.
     fn default() -> Self {
-        Self { changes: Vec::new(), overflown: true }
+        Self { changes: Vec::new(), overflowed: true }
     }
 }
 
 impl LeaseFeed {
     pub(crate) fn push(&mut self, change: LeaseChange) {
-        if self.overflown {
+        if self.overflowed {
             return;
         }
         if self.changes.len() >= CHANGES_MAX {
             self.changes = Vec::new();
-            self.overflown = true;
+            self.overflowed = true;
             return;
         }
         self.changes.push(change);
     }
 
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.overflown || !self.changes.is_empty()
+    pub(crate) fn has_pending(&self) -> bool {
+        self.overflowed || !self.changes.is_empty()
     }
 
     pub(crate) fn take(&mut self) -> Option<Vec<LeaseChange>> {
         let changes = std::mem::take(&mut self.changes);
-        (!std::mem::take(&mut self.overflown)).then_some(changes)
+        (!std::mem::take(&mut self.overflowed)).then_some(changes)
     }
 }
 
@@ -71,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_come_once_and_an_overflow_is_told_once() {
+    fn reports_changes_and_overflow_once() {
         let mut feed = LeaseFeed::default();
         assert_eq!(feed.take(), None, "nothing was read yet");
-        assert!(!feed.is_waiting());
+        assert!(!feed.has_pending());
         feed.push(LeaseChange::Revoked { id: 1 });
         assert_eq!(feed.take(), Some(vec![LeaseChange::Revoked { id: 1 }]));
         for id in 0..=i64::try_from(CHANGES_MAX).unwrap() {

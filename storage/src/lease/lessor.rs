@@ -50,7 +50,7 @@ struct Deadline {
 #[derive(Debug, Default)]
 pub struct Lessor {
     /// Term this member leads in.
-    leads_in: Option<u64>,
+    leader_term: Option<u64>,
     /// What each lease gets on top when an election may have kept its holder from renewing it.
     extend_ms: u64,
     deadlines: BTreeMap<LeaseId, Deadline>,
@@ -67,43 +67,43 @@ impl Lessor {
 
     /// Term this member leads in, as of the last [`Lessor::follow`].
     #[must_use]
-    pub fn leads_in(&self) -> Option<u64> {
-        self.leads_in
+    pub fn leader_term(&self) -> Option<u64> {
+        self.leader_term
     }
 
     /// Brings the deadlines in line with leadership and the table. `changes` are those of the table since
     /// the last call, or none if nobody knows; `leases` tells the whole table.
-    pub fn follow(
+    pub fn sync(
         &mut self,
-        leads_in: Option<u64>,
+        leader_term: Option<u64>,
         now_ms: u64,
         changes: Option<Vec<LeaseChange>>,
         leases: impl FnOnce() -> Vec<LeaseInfo>,
     ) {
-        if leads_in.is_none() {
-            self.forget();
-        } else if leads_in != self.leads_in {
-            self.take_in(now_ms, self.extend_ms, leases());
+        if leader_term.is_none() {
+            self.clear();
+        } else if leader_term != self.leader_term {
+            self.reload(now_ms, self.extend_ms, leases());
             for change in changes.unwrap_or_default() {
                 // No election kept anybody from renewing these: they get no more than their time.
                 if let LeaseChange::Granted { id, ttl_s } = change
                     && self.deadlines.contains_key(&id)
                 {
-                    self.set(id, ttl_s, now_ms, seconds_ms(ttl_s), false);
+                    self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), false);
                 }
             }
         } else if let Some(changes) = changes {
-            changes.into_iter().for_each(|change| self.change(change, now_ms));
+            changes.into_iter().for_each(|change| self.apply_change(change, now_ms));
         } else {
-            self.take_in(now_ms, 0, leases());
+            self.reload(now_ms, 0, leases());
         }
-        self.leads_in = leads_in;
+        self.leader_term = leader_term;
     }
 
-    fn change(&mut self, change: LeaseChange, now_ms: u64) {
+    fn apply_change(&mut self, change: LeaseChange, now_ms: u64) {
         match change {
             LeaseChange::Granted { id, ttl_s } => {
-                self.set(id, ttl_s, now_ms, seconds_ms(ttl_s), false);
+                self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), false);
             }
             LeaseChange::Revoked { id } => self.remove(id),
             // 0 seconds clear a checkpoint.
@@ -116,16 +116,16 @@ impl Lessor {
     }
 
     /// Gives each lease its remaining time, and `extend_ms` more.
-    fn take_in(&mut self, now_ms: u64, extend_ms: u64, leases: Vec<LeaseInfo>) {
-        self.forget();
+    fn reload(&mut self, now_ms: u64, extend_ms: u64, leases: Vec<LeaseInfo>) {
+        self.clear();
         for lease in leases {
-            let left_ms = seconds_ms(lease.remaining_s).saturating_add(extend_ms);
+            let remaining_ms = secs_to_ms(lease.remaining_s).saturating_add(extend_ms);
             let checkpointed = lease.remaining_s < lease.ttl_s;
-            self.set(lease.id, lease.ttl_s, now_ms, left_ms, checkpointed);
+            self.set(lease.id, lease.ttl_s, now_ms, remaining_ms, checkpointed);
         }
     }
 
-    fn forget(&mut self) {
+    fn clear(&mut self) {
         self.deadlines.clear();
         self.by_due.clear();
         self.by_checkpoint.clear();
@@ -138,11 +138,11 @@ impl Lessor {
         }
     }
 
-    fn set(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64, left_ms: u64, checkpointed: bool) {
+    fn set(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64, remaining_ms: u64, checkpointed: bool) {
         self.remove(id);
-        let expires_ms = now_ms.saturating_add(left_ms);
+        let expires_ms = now_ms.saturating_add(remaining_ms);
         // A lease shorter than a checkpoint step never needs one.
-        let checkpoint_ms = if left_ms > CHECKPOINT_INTERVAL_MS {
+        let checkpoint_ms = if remaining_ms > CHECKPOINT_INTERVAL_MS {
             now_ms.saturating_add(CHECKPOINT_INTERVAL_MS)
         } else {
             u64::MAX
@@ -163,28 +163,33 @@ impl Lessor {
             return Renewal::Expired;
         }
         let ttl_s = deadline.ttl_s;
-        self.set(id, ttl_s, now_ms, seconds_ms(ttl_s), deadline.checkpointed);
+        self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), deadline.checkpointed);
         Renewal::Renewed { ttl_s, clear_checkpoint: deadline.checkpointed }
     }
 
     /// Whole seconds left, rounded down, 0 once expired; `None` for an unknown lease.
     #[must_use]
     pub fn remaining_s(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
-        let left_ms = self.deadlines.get(&id)?.expires_ms.saturating_sub(now_ms);
-        i64::try_from(left_ms / 1000).ok()
+        let remaining_ms = self.deadlines.get(&id)?.expires_ms.saturating_sub(now_ms);
+        i64::try_from(remaining_ms / 1000).ok()
     }
 
     /// Up to `max` expired leases, earliest first; each is shown again only after
     /// [`EXPIRED_RETRY_MS`].
     pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
-        let due: Vec<_> =
-            self.by_due.iter().take_while(|(at, _)| *at <= now_ms).take(max).copied().collect();
-        for &(at, id) in &due {
-            let again_ms = now_ms.saturating_add(EXPIRED_RETRY_MS);
-            self.by_due.remove(&(at, id));
-            self.by_due.insert((again_ms, id));
+        let due: Vec<_> = self
+            .by_due
+            .iter()
+            .take_while(|(time_ms, _)| *time_ms <= now_ms)
+            .take(max)
+            .copied()
+            .collect();
+        for &(time_ms, id) in &due {
+            let retry_ms = now_ms.saturating_add(EXPIRED_RETRY_MS);
+            self.by_due.remove(&(time_ms, id));
+            self.by_due.insert((retry_ms, id));
             if let Some(deadline) = self.deadlines.get_mut(&id) {
-                deadline.due_ms = again_ms;
+                deadline.due_ms = retry_ms;
             }
         }
         due.into_iter().map(|(_, id)| id).collect()
@@ -193,24 +198,25 @@ impl Lessor {
     /// Up to `max` checkpoints that are due; each lease's next is a step later.
     pub fn checkpoints_due(&mut self, now_ms: u64, max: usize) -> Vec<Checkpoint> {
         let due: Vec<_> = (self.by_checkpoint.iter())
-            .take_while(|(at, _)| *at <= now_ms)
+            .take_while(|(time_ms, _)| *time_ms <= now_ms)
             .take(max)
             .copied()
             .collect();
         let mut checkpoints = Vec::new();
-        for (at, id) in due {
-            self.by_checkpoint.remove(&(at, id));
+        for (time_ms, id) in due {
+            self.by_checkpoint.remove(&(time_ms, id));
             let Some(deadline) = self.deadlines.get_mut(&id) else { continue };
-            let left_ms = deadline.expires_ms.saturating_sub(now_ms);
+            let remaining_ms = deadline.expires_ms.saturating_sub(now_ms);
             deadline.checkpoint_ms = u64::MAX;
-            if left_ms > CHECKPOINT_INTERVAL_MS {
+            if remaining_ms > CHECKPOINT_INTERVAL_MS {
                 deadline.checkpoint_ms = now_ms.saturating_add(CHECKPOINT_INTERVAL_MS);
                 self.by_checkpoint.insert((deadline.checkpoint_ms, id));
             }
-            if left_ms > 0 {
+            if remaining_ms > 0 {
                 // Already now: a renewal before it is applied has to clear it, too.
                 deadline.checkpointed = true;
-                checkpoints.push((id, i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
+                checkpoints
+                    .push((id, i64::try_from(remaining_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
             }
         }
         checkpoints
@@ -228,12 +234,12 @@ impl Lessor {
     /// When [`Lessor::expired`] or [`Lessor::checkpoints_due`] next has something to say.
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
-        let first = |set: &BTreeSet<(u64, LeaseId)>| set.first().map(|&(at, _)| at);
+        let first = |set: &BTreeSet<(u64, LeaseId)>| set.first().map(|&(time_ms, _)| time_ms);
         first(&self.by_due).into_iter().chain(first(&self.by_checkpoint)).min()
     }
 }
 
-fn seconds_ms(seconds: i64) -> u64 {
+fn secs_to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or_default().saturating_mul(1000)
 }
 
@@ -250,26 +256,30 @@ mod tests {
     }
 
     /// Leads from time 0 on, with these leases granted since.
-    fn leading(leases: impl IntoIterator<Item = (LeaseId, i64)>) -> Lessor {
+    fn leader_with(leases: impl IntoIterator<Item = (LeaseId, i64)>) -> Lessor {
         let mut lessor = Lessor::new(0);
-        lessor.follow(Some(1), 0, None, Vec::new);
-        tell(&mut lessor, leases.into_iter().map(|(id, ttl_s)| granted(id, ttl_s)), 0);
+        lessor.sync(Some(1), 0, None, Vec::new);
+        apply_changes(&mut lessor, leases.into_iter().map(|(id, ttl_s)| granted(id, ttl_s)), 0);
         lessor
     }
 
-    fn tell(lessor: &mut Lessor, changes: impl IntoIterator<Item = LeaseChange>, now_ms: u64) {
+    fn apply_changes(
+        lessor: &mut Lessor,
+        changes: impl IntoIterator<Item = LeaseChange>,
+        now_ms: u64,
+    ) {
         let changes = changes.into_iter().collect();
-        lessor.follow(lessor.leads_in(), now_ms, Some(changes), || panic!("not asked for"));
+        lessor.sync(lessor.leader_term(), now_ms, Some(changes), || panic!("not asked for"));
     }
 
     #[test]
-    fn a_new_leader_gives_the_remaining_time_and_the_extension() {
+    fn new_leader_adds_grace_period_to_remaining_ttl() {
         let mut lessor = Lessor::new(500);
-        lessor.follow(None, 0, Some(vec![granted(9, 10)]), || panic!("not asked for"));
+        lessor.sync(None, 0, Some(vec![granted(9, 10)]), || panic!("not asked for"));
         assert_eq!(lessor.renew(9, 0), Renewal::Unknown, "not leading: nothing is known");
         let table = || vec![lease(1, 10, 10), lease(2, 100, 7), lease(3, 2, 2)];
         // The third was granted just before, or since; the fourth is gone again.
-        lessor.follow(Some(4), 1000, Some(vec![granted(3, 2), granted(4, 2)]), table);
+        lessor.sync(Some(4), 1000, Some(vec![granted(3, 2), granted(4, 2)]), table);
         assert_eq!(lessor.remaining_s(1, 1000), Some(10));
         assert_eq!(lessor.remaining_s(2, 1000), Some(7));
         assert_eq!(lessor.by_expiry(), [3, 2, 1]);
@@ -279,47 +289,47 @@ mod tests {
         assert_eq!(lessor.expired(8500, 10), [2]);
         assert_eq!(lessor.renew(1, 2000), Renewal::Renewed { ttl_s: 10, clear_checkpoint: false });
         assert_eq!(lessor.remaining_s(1, 2001), Some(9), "rounded down");
-        lessor.follow(Some(5), 2001, None, table);
+        lessor.sync(Some(5), 2001, None, table);
         assert_eq!(lessor.expired(4500, 10), [], "another term, another extension");
         assert_eq!(lessor.expired(4501, 10), [3]);
-        lessor.follow(None, 4501, None, || panic!("not asked for"));
+        lessor.sync(None, 4501, None, || panic!("not asked for"));
         assert_eq!(lessor.by_expiry(), []);
     }
 
     #[test]
-    fn changes_that_nobody_knows_are_read_from_the_table() {
-        let mut lessor = leading([(1, 10), (2, 10)]);
-        lessor.follow(Some(1), 5000, None, || vec![lease(2, 10, 10), lease(3, 4, 4)]);
+    fn reloads_table_after_lost_changes() {
+        let mut lessor = leader_with([(1, 10), (2, 10)]);
+        lessor.sync(Some(1), 5000, None, || vec![lease(2, 10, 10), lease(3, 4, 4)]);
         assert_eq!(lessor.by_expiry(), [3, 2]);
         assert_eq!(lessor.remaining_s(3, 5000), Some(4), "and no election was held");
     }
 
     #[test]
-    fn expired_leases_come_in_order_bounded_and_again_later() {
-        let mut lessor = leading((1..=5).map(|id| (id, 6 - id)));
+    fn expired_leases_are_ordered_limited_and_retried() {
+        let mut lessor = leader_with((1..=5).map(|id| (id, 6 - id)));
         assert_eq!(lessor.expired(10_000, 2), [5, 4]);
         assert_eq!(lessor.expired(10_000, 9), [3, 2, 1]);
         assert_eq!(lessor.expired(10_000, 9), []);
         assert_eq!(lessor.renew(5, 10_000), Renewal::Expired);
-        tell(&mut lessor, [LeaseChange::Revoked { id: 4 }], 10_000);
+        apply_changes(&mut lessor, [LeaseChange::Revoked { id: 4 }], 10_000);
         assert_eq!(lessor.expired(10_000 + EXPIRED_RETRY_MS, 9), [1, 2, 3, 5]);
         assert_eq!(lessor.remaining_s(5, 10_000), Some(0));
         assert_eq!(lessor.remaining_s(4, 10_000), None);
     }
 
     #[test]
-    fn long_leases_are_checkpointed_every_step_and_short_ones_never() {
-        let mut lessor = leading([(1, 1000), (2, 300)]);
+    fn checkpoints_only_long_leases() {
+        let mut lessor = leader_with([(1, 1000), (2, 300)]);
         let checkpointed = |remaining_s| LeaseChange::Checkpointed { id: 1, remaining_s };
         assert_eq!(lessor.checkpoints_due(CHECKPOINT_INTERVAL_MS - 1, 9), []);
         assert_eq!(lessor.checkpoints_due(CHECKPOINT_INTERVAL_MS, 9), [(1, 700)]);
         assert_eq!(lessor.checkpoints_due(CHECKPOINT_INTERVAL_MS, 9), []);
         let renewed = |clear_checkpoint| Renewal::Renewed { ttl_s: 1000, clear_checkpoint };
         assert_eq!(lessor.renew(1, CHECKPOINT_INTERVAL_MS), renewed(true), "it is on its way");
-        tell(&mut lessor, [checkpointed(700), checkpointed(0)], CHECKPOINT_INTERVAL_MS);
+        apply_changes(&mut lessor, [checkpointed(700), checkpointed(0)], CHECKPOINT_INTERVAL_MS);
         assert_eq!(lessor.renew(1, CHECKPOINT_INTERVAL_MS), renewed(false));
         assert_eq!(lessor.checkpoints_due(2 * CHECKPOINT_INTERVAL_MS, 9), [(1, 700)]);
-        tell(&mut lessor, [checkpointed(700)], 2 * CHECKPOINT_INTERVAL_MS);
+        apply_changes(&mut lessor, [checkpointed(700)], 2 * CHECKPOINT_INTERVAL_MS);
         assert_eq!(lessor.checkpoints_due(3 * CHECKPOINT_INTERVAL_MS, 9), [(1, 400)]);
         assert_eq!(lessor.renew(1, 3 * CHECKPOINT_INTERVAL_MS), renewed(true));
     }

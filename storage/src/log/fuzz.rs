@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use super::{
-    record::{Header, Kind, Stamp, encode_segment_header},
+    record::{Header, Kind, RecordCodec, encode_segment_header},
     recover::check_segment,
 };
 use crate::disk::DiskFile;
@@ -18,17 +18,17 @@ pub fn fuzz_segment(bytes: &[u8]) {
     run(1, bytes.to_vec());
 
     let (sequence, salt) = (u64::from(bytes.first().copied().unwrap_or(1)), 0x5eed);
-    let stamp = Stamp::new(sequence, salt);
-    let mut made = vec![0; 4096];
+    let codec = RecordCodec::new(sequence, salt);
+    let mut segment = vec![0; 4096];
     let mut rest = bytes.get(1..).unwrap_or_default();
-    while let Some((instruction, behind)) = rest.split_first_chunk::<6>() {
+    while let Some((instruction, tail)) = rest.split_first_chunk::<6>() {
         let [kind, arg, index, wide, len, synced] = *instruction;
-        let (payload, behind) = behind.split_at(behind.len().min(usize::from(len)));
-        rest = behind;
-        let kinds = [Kind::Row, Kind::Meta, Kind::Truncate, Kind::Purge, Kind::Base, Kind::Seal];
+        let (payload, tail) = tail.split_at(tail.len().min(usize::from(len)));
+        rest = tail;
+        let kinds = [Kind::Entry, Kind::Meta, Kind::Truncate, Kind::Purge, Kind::Base, Kind::Seal];
         // A base record needs an index for its payload to be judged further.
-        let whole = u64::from(index.saturating_sub(2)).to_le_bytes();
-        let payload = if kind % 6 == 4 { &whole[..] } else { payload };
+        let first_index = u64::from(index.saturating_sub(2)).to_le_bytes();
+        let payload = if kind % 6 == 4 { &first_index[..] } else { payload };
         let header = Header {
             kind: kinds[usize::from(kind) % kinds.len()],
             arg,
@@ -37,29 +37,29 @@ pub fn fuzz_segment(bytes: &[u8]) {
             len: u32::try_from(payload.len()).unwrap_or_default(),
             synced: u32::from(synced) << 8,
         };
-        stamp.encode(header, &[payload], &mut made);
+        codec.encode(header, &[payload], &mut segment);
         if kind > 250 {
             // A gap, so that good records come after a bad one.
-            made.extend_from_slice(&[0; 8]);
+            segment.extend_from_slice(&[0; 8]);
         }
     }
-    made.resize(made.len().next_multiple_of(4096).max(2 * 4096), 0);
-    let header = encode_segment_header(sequence, salt, made.len() as u64);
-    made[..header.len()].copy_from_slice(&header);
-    run(sequence, made);
+    segment.resize(segment.len().next_multiple_of(4096).max(2 * 4096), 0);
+    let header = encode_segment_header(sequence, salt, segment.len() as u64);
+    segment[..header.len()].copy_from_slice(&header);
+    run(sequence, segment);
 }
 
 fn run(sequence: u64, bytes: Vec<u8>) {
-    let file: Arc<dyn DiskFile> = Arc::new(Bytes(bytes));
+    let file: Arc<dyn DiskFile> = Arc::new(ReadOnlyFile(bytes));
     // Either answer is fine; coming back is what is asked for.
     drop(check_segment(sequence, &file));
 }
 
 /// A file that only reads.
 #[derive(Debug)]
-struct Bytes(Vec<u8>);
+struct ReadOnlyFile(Vec<u8>);
 
-impl DiskFile for Bytes {
+impl DiskFile for ReadOnlyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         let end = start.checked_add(buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;

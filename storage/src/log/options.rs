@@ -7,18 +7,18 @@ pub struct WalOptions {
     /// pages of 4 KiB.
     pub segment_bytes: u64,
     /// How a segment's space is made.
-    pub space: Space,
+    pub preallocation: Preallocation,
 }
 
 impl Default for WalOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, space: Space::Zeroed }
+        Self { segment_bytes: 64 << 20, preallocation: Preallocation::Zeroed }
     }
 }
 
 /// How the space of a new segment is made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Space {
+pub enum Preallocation {
     /// Filled with zeros: a sync has no metadata of the file system to write. For a log that is
     /// synced all the time.
     #[default]

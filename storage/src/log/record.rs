@@ -31,7 +31,7 @@ pub(super) const HEADER_USED_BYTES: usize = 36;
 #[repr(u8)]
 pub(super) enum Kind {
     /// A log row; `index` is its.
-    Row = 1,
+    Entry = 1,
     /// A named small record; `arg` is its name.
     Meta = 2,
     /// Rows after `index` are gone; all rows where `arg` is 0.
@@ -48,7 +48,7 @@ pub(super) enum Kind {
 impl Kind {
     fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
-            1 => Self::Row,
+            1 => Self::Entry,
             2 => Self::Meta,
             3 => Self::Truncate,
             4 => Self::Purge,
@@ -73,12 +73,12 @@ pub(super) struct Header {
 
 /// What makes checksums of one segment its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct RecordCodec {
     seed: u32,
     tag: u16,
 }
 
-impl Stamp {
+impl RecordCodec {
     pub(super) fn new(sequence: u64, salt: u64) -> Self {
         let seed =
             crc32c::crc32c_append(crc32c::crc32c(&sequence.to_le_bytes()), &salt.to_le_bytes());
@@ -112,7 +112,7 @@ impl Stamp {
         out.resize(out.len().next_multiple_of(ALIGN), 0);
     }
 
-    /// Reads a header that may be one of this segment; only [`Stamp::verify`] makes it sure.
+    /// Reads a header that may be one of this segment; only [`RecordCodec::verify`] makes it sure.
     pub(super) fn parse(self, bytes: &[u8; RECORD_HEADER_BYTES]) -> Option<Header> {
         if bytes[12..14] != self.tag.to_le_bytes() {
             return None;
@@ -120,9 +120,9 @@ impl Stamp {
         Some(Header {
             kind: Kind::from_byte(bytes[14])?,
             arg: bytes[15],
-            index: u64::from_le_bytes(array(&bytes[16..24])),
-            len: u32::from_le_bytes(array(&bytes[4..8])),
-            synced: u32::from_le_bytes(array(&bytes[8..12])),
+            index: u64::from_le_bytes(to_array(&bytes[16..24])),
+            len: u32::from_le_bytes(to_array(&bytes[4..8])),
+            synced: u32::from_le_bytes(to_array(&bytes[8..12])),
         })
     }
 
@@ -155,29 +155,29 @@ pub(super) fn encode_segment_header(sequence: u64, salt: u64, file_bytes: u64) -
 pub(super) fn decode_segment_header(
     bytes: &[u8; HEADER_USED_BYTES],
     file_bytes: u64,
-) -> Result<(u64, Stamp), String> {
+) -> Result<(u64, RecordCodec), String> {
     if bytes[..8] != MAGIC {
         return Err("it does not begin as a log segment".to_owned());
     }
     if crc32c::crc32c(&bytes[..32]).to_le_bytes() != bytes[32..36] {
         return Err("the checksum of its header does not match".to_owned());
     }
-    let format = u32::from_le_bytes(array(&bytes[8..12]));
+    let format = u32::from_le_bytes(to_array(&bytes[8..12]));
     if format != FORMAT {
         return Err(format!("its format {format} is not {}, which this version reads", FORMAT));
     }
-    let pages = u64::from(u32::from_le_bytes(array(&bytes[12..16])));
+    let pages = u64::from(u32::from_le_bytes(to_array(&bytes[12..16])));
     if pages * SEGMENT_HEADER_BYTES != file_bytes {
-        let made = pages * SEGMENT_HEADER_BYTES;
-        return Err(format!("it was made {made} bytes long and is now {file_bytes}"));
+        let expected = pages * SEGMENT_HEADER_BYTES;
+        return Err(format!("it was made {expected} bytes long and is now {file_bytes}"));
     }
-    let sequence = u64::from_le_bytes(array(&bytes[16..24]));
-    let salt = u64::from_le_bytes(array(&bytes[24..32]));
-    Ok((sequence, Stamp::new(sequence, salt)))
+    let sequence = u64::from_le_bytes(to_array(&bytes[16..24]));
+    let salt = u64::from_le_bytes(to_array(&bytes[24..32]));
+    Ok((sequence, RecordCodec::new(sequence, salt)))
 }
 
 /// A slice whose length its caller has just spelled out, as an array.
-fn array<const N: usize>(bytes: &[u8]) -> [u8; N] {
+fn to_array<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let mut out = [0; N];
     out.copy_from_slice(bytes);
     out
@@ -194,11 +194,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_on_disk_stay_as_they_are() {
+    fn encoding_is_stable() {
         // Golden: a change here is a change of the stored format.
         let mut out = Vec::new();
-        let header = Header { kind: Kind::Row, arg: 0, index: 7, len: 3, synced: 4096 };
-        Stamp::new(9, 0x1122_3344_5566_7788).encode(header, &[b"a", b"bc"], &mut out);
+        let header = Header { kind: Kind::Entry, arg: 0, index: 7, len: 3, synced: 4096 };
+        RecordCodec::new(9, 0x1122_3344_5566_7788).encode(header, &[b"a", b"bc"], &mut out);
         let crc = &out[..4];
         assert_eq!(crc, GOLDEN_RECORD);
         let rest = [

@@ -9,13 +9,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Position, RowVisitor,
-    mark::Synced,
-    payload_offset,
+    EntryVisitor, Position, payload_offset,
+    pool::{SegmentPool, corrupt_segment, segment_name},
     record::{Header, Kind, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES},
     scan::{Record, Scanner, Tail},
     segments::{Segment, Segments},
-    supply::{Supply, damaged, segment_name},
+    watermark::SyncedPosition,
 };
 use crate::{Error, disk::DiskFile};
 
@@ -70,27 +69,28 @@ struct Replay {
 
 /// Reads all segments and makes the last one ready for more.
 pub(super) fn recover(
-    supply: &mut Supply,
+    pool: &mut SegmentPool,
     sequences: &[u64],
-    noted: Option<Synced>,
-    visitor: RowVisitor<'_>,
+    watermark: Option<SyncedPosition>,
+    visitor: EntryVisitor<'_>,
 ) -> Result<Recovered, Error> {
     let mut from = sequences.len().saturating_sub(1);
     while from > 0 && sequences[from - 1].checked_add(1) == Some(sequences[from]) {
         from -= 1;
     }
     let (leftover, in_use) = sequences.split_at(from);
-    let mut replay = Replay { dir: supply.disk().path(), ..Replay::default() };
+    let mut replay = Replay { dir: pool.disk().path(), ..Replay::default() };
     let mut end = None;
     for (position, &sequence) in in_use.iter().enumerate() {
         let is_last = position + 1 == in_use.len();
         let name = segment_name(sequence);
-        let io = |source| Error::Io { action: format!("read log segment {name}"), source };
-        let file = supply.disk().open(&name).map_err(io)?;
-        let tail = replay.segment(sequence, &file, position == 0, visitor)?;
-        let lost = noted.is_some_and(|noted| noted.sequence == sequence && noted.offset > tail.end);
+        let io_error = |source| Error::Io { action: format!("read log segment {name}"), source };
+        let file = pool.disk().open(&name).map_err(io_error)?;
+        let tail = replay.replay_segment(sequence, &file, position == 0, visitor)?;
+        let lost = watermark
+            .is_some_and(|watermark| watermark.sequence == sequence && watermark.offset > tail.end);
         if tail.corrupt || lost || !(tail.sealed || is_last) {
-            return Err(damaged(
+            return Err(corrupt_segment(
                 &replay.dir,
                 sequence,
                 tail.end,
@@ -98,7 +98,7 @@ pub(super) fn recover(
             ));
         }
         if is_last {
-            settle_tail(&*file, &tail, replay.synced).map_err(|source| Error::Io {
+            repair_tail(&*file, &tail, replay.synced).map_err(|source| Error::Io {
                 action: format!("settle log segment {name}"),
                 source,
             })?;
@@ -107,22 +107,22 @@ pub(super) fn recover(
     }
     // Without its first segment a log begins anew: its owner knows whether it can be filled again, and the lost file may
     // still take the new one's place. A later one would not fit behind it.
-    if let Some(noted) = noted
-        && noted.sequence > in_use.last().copied().unwrap_or(1)
+    if let Some(watermark) = watermark
+        && watermark.sequence > in_use.last().copied().unwrap_or(1)
     {
-        return Err(damaged(&replay.dir, noted.sequence, 0, "the file is missing"));
+        return Err(corrupt_segment(&replay.dir, watermark.sequence, 0, "the file is missing"));
     }
     if let Some((first, last)) = replay.missing {
         return Err(Error::Corrupt {
-            what: format!("the log in {}", supply.disk().path()),
+            subject: format!("the log in {}", pool.disk().path()),
             detail: format!("rows {first} to {last} are in no segment; a file is missing"),
         });
     }
-    supply.sync_names().map_err(|source| supply.error("sync", source))?;
+    pool.sync_dir().map_err(|source| pool.error("sync", source))?;
     let mut recycle = replay.released;
     for &sequence in leftover {
-        let bytes = supply.disk().open(&segment_name(sequence)).and_then(|file| file.len());
-        recycle.push((sequence, bytes.map_err(|source| supply.error("read", source))?));
+        let bytes = pool.disk().open(&segment_name(sequence)).and_then(|file| file.len());
+        recycle.push((sequence, bytes.map_err(|source| pool.error("read", source))?));
     }
     Ok(Recovered { contents: replay.contents, end, recycle })
 }
@@ -133,59 +133,59 @@ pub(super) fn recover(
 /// ones or they might follow a new end one day, torn ones or a later write of the same bytes
 /// might complete them. What no record calls durable is written again: a process that
 /// failed to sync may have left it in the page cache only, where a sync alone finds it clean.
-fn settle_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result<()> {
-    for &at in &tail.stale {
-        file.write_at(&[0; RECORD_HEADER_BYTES], at)?;
+fn repair_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result<()> {
+    for &offset in &tail.stale {
+        file.write_at(&[0; RECORD_HEADER_BYTES], offset)?;
     }
-    let mut at = u64::from(synced).max(SEGMENT_HEADER_BYTES);
+    let mut offset = u64::from(synced).max(SEGMENT_HEADER_BYTES);
     let mut bytes = Vec::new();
-    while at < tail.end {
-        let part = (tail.end - at).min(CHUNK_BYTES);
+    while offset < tail.end {
+        let len = (tail.end - offset).min(CHUNK_BYTES);
         // At most CHUNK_BYTES.
-        bytes.resize(usize::try_from(part).unwrap_or_default(), 0);
-        file.read_at(&mut bytes, at)?;
-        file.write_at(&bytes, at)?;
-        at += part;
+        bytes.resize(usize::try_from(len).unwrap_or_default(), 0);
+        file.read_at(&mut bytes, offset)?;
+        file.write_at(&bytes, offset)?;
+        offset += len;
     }
     file.sync()
 }
 
 impl Replay {
     /// Replays one segment; returns how it ends.
-    fn segment(
+    fn replay_segment(
         &mut self,
         sequence: u64,
         file: &Arc<dyn DiskFile>,
         is_first: bool,
-        visitor: RowVisitor<'_>,
+        visitor: EntryVisitor<'_>,
     ) -> Result<Tail, Error> {
         let dir = self.dir.clone();
-        let corrupt = |offset, detail: String| damaged(&dir, sequence, offset, detail);
-        let io = |source| Error::Io {
+        let corrupt = |offset, detail: String| corrupt_segment(&dir, sequence, offset, detail);
+        let io_error = |source| Error::Io {
             action: format!("read log segment {}", segment_name(sequence)),
             source,
         };
-        let opened = Scanner::open(&**file).map_err(io)?;
+        let opened = Scanner::open(&**file).map_err(io_error)?;
         let mut scanner = opened.map_err(|detail| corrupt(0, detail))?;
         if scanner.sequence() != sequence {
             let detail = format!("its header says it is segment {}", scanner.sequence());
             return Err(corrupt(0, detail));
         }
-        let (stamp, bytes) = (scanner.stamp(), scanner.file_bytes());
-        self.contents.segments.add(Segment::new(Arc::clone(file), sequence, stamp, bytes));
+        let (codec, bytes) = (scanner.codec(), scanner.file_bytes());
+        self.contents.segments.add(Segment::new(Arc::clone(file), sequence, codec, bytes));
         self.synced = 0;
         let mut records = 0_u64;
-        while let Some(record) = scanner.next().map_err(io)? {
-            let at = u64::from(record.offset);
+        while let Some(record) = scanner.next().map_err(io_error)? {
+            let offset = u64::from(record.offset);
             if (record.header.kind == Kind::Base) != (records == 0) {
-                return Err(corrupt(at, "a base record is first and only first".to_owned()));
+                return Err(corrupt(offset, "a base record is first and only first".to_owned()));
             }
-            self.record(&record, is_first).map_err(|detail| corrupt(at, detail))?;
-            if record.header.kind == Kind::Row {
+            self.replay_record(&record, is_first).map_err(|detail| corrupt(offset, detail))?;
+            if record.header.kind == Kind::Entry {
                 let position =
                     Position { segment: sequence, offset: payload_offset(record.offset) };
                 visitor(record.header.index, position, record.payload)
-                    .map_err(|detail| corrupt(at, detail))?;
+                    .map_err(|detail| corrupt(offset, detail))?;
             }
             self.synced = self.synced.max(record.header.synced);
             records += 1;
@@ -198,45 +198,45 @@ impl Replay {
             let detail = "it does not say what came before, and the segments before are missing";
             return Err(corrupt(SEGMENT_HEADER_BYTES, detail.to_owned()));
         }
-        scanner.tail().map_err(io)
+        scanner.tail().map_err(io_error)
     }
 
     /// Replays one record; the error says what does not fit.
-    fn record(&mut self, record: &Record<'_>, is_first: bool) -> Result<(), String> {
+    fn replay_record(&mut self, record: &Record<'_>, is_first: bool) -> Result<(), String> {
         let Header { kind, arg, index, .. } = record.header;
         match kind {
-            Kind::Row => self.row(index, record)?,
+            Kind::Entry => self.replay_entry(index, record)?,
             Kind::Meta => {
                 self.contents.meta.insert(arg, Bytes::copy_from_slice(record.payload));
             }
             Kind::Truncate => {
                 let keep = record.optional_index();
                 self.contents.segments.truncate_after(keep);
-                let kept = |(first, last): (u64, u64)| {
+                let truncate = |(first, last): (u64, u64)| {
                     keep.filter(|&keep| keep >= first).map(|keep| (first, last.min(keep)))
                 };
-                self.missing = self.missing.and_then(kept);
+                self.missing = self.missing.and_then(truncate);
             }
             Kind::Purge => {
                 // Their removal was cut short.
                 let payload = Bytes::copy_from_slice(record.payload);
                 let released = self.contents.purge_to(index, payload);
                 self.released.extend(released.iter().map(|s| (s.sequence, s.file_bytes)));
-                let left = |(first, last): (u64, u64)| {
+                let purge = |(first, last): (u64, u64)| {
                     (last > index).then(|| (first.max(index + 1), last))
                 };
-                self.missing = self.missing.and_then(left);
+                self.missing = self.missing.and_then(purge);
             }
             Kind::Base => {
-                let before = record.bounds().ok_or("a base record is no pair of indexes")?;
+                let claimed = record.bounds().ok_or("a base record is no pair of indexes")?;
                 let known = match (self.missing, self.contents.segments.bounds()) {
                     (Some((first, _)), Some((_, last))) => Some((first, last)),
-                    (missing, held) => held.or(missing),
+                    (missing, present) => present.or(missing),
                 };
                 if is_first {
-                    self.missing = before;
-                } else if known != before {
-                    return Err(format!("the rows before are {known:?}, it says {before:?}"));
+                    self.missing = claimed;
+                } else if known != claimed {
+                    return Err(format!("the rows before are {known:?}, it says {claimed:?}"));
                 }
             }
             Kind::Seal => {}
@@ -244,7 +244,7 @@ impl Replay {
         Ok(())
     }
 
-    fn row(&mut self, index: u64, record: &Record<'_>) -> Result<(), String> {
+    fn replay_entry(&mut self, index: u64, record: &Record<'_>) -> Result<(), String> {
         let next = match (self.contents.segments.bounds(), self.missing) {
             (None, Some((_, last))) => Some(last.saturating_add(1)),
             _ => self.contents.next_index(),
@@ -259,5 +259,5 @@ impl Replay {
 
 /// Reads one segment alone, as the first of a log, without changing anything.
 pub(super) fn check_segment(sequence: u64, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
-    Replay::default().segment(sequence, file, true, &mut |_, _, _| Ok(())).map(drop)
+    Replay::default().replay_segment(sequence, file, true, &mut |_, _, _| Ok(())).map(drop)
 }

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::record::{
-    ALIGN, HEADER_USED_BYTES, Header, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, Stamp,
+    ALIGN, HEADER_USED_BYTES, Header, RECORD_HEADER_BYTES, RecordCodec, SEGMENT_HEADER_BYTES,
     decode_segment_header, record_bytes,
 };
 use crate::disk::DiskFile;
@@ -31,10 +31,10 @@ impl Window<'_> {
             return Ok(None);
         }
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            let until = end.max(offset + CHUNK_BYTES).min(self.file_bytes);
-            let wanted = usize::try_from(until - offset)
+            let read_end = end.max(offset + CHUNK_BYTES).min(self.file_bytes);
+            let read_len = usize::try_from(read_end - offset)
                 .map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
-            self.bytes.resize(wanted, 0);
+            self.bytes.resize(read_len, 0);
             self.start = offset;
             self.file.read_at(&mut self.bytes, offset)?;
         }
@@ -71,7 +71,7 @@ pub(super) struct Tail {
 #[derive(Debug)]
 pub(super) struct Scanner<'a> {
     window: Window<'a>,
-    stamp: Stamp,
+    codec: RecordCodec,
     sequence: u64,
     offset: u64,
 }
@@ -89,9 +89,9 @@ impl<'a> Scanner<'a> {
             header.copy_from_slice(bytes);
         }
         let offset = SEGMENT_HEADER_BYTES;
-        Ok(decode_segment_header(&header, file_bytes).map(|(sequence, stamp)| Self {
+        Ok(decode_segment_header(&header, file_bytes).map(|(sequence, codec)| Self {
             window,
-            stamp,
+            codec,
             sequence,
             offset,
         }))
@@ -101,8 +101,8 @@ impl<'a> Scanner<'a> {
         self.sequence
     }
 
-    pub(super) fn stamp(&self) -> Stamp {
-        self.stamp
+    pub(super) fn codec(&self) -> RecordCodec {
+        self.codec
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -111,65 +111,69 @@ impl<'a> Scanner<'a> {
 
     /// The record at the present offset, if there is a good one; moves behind it.
     pub(super) fn next(&mut self) -> io::Result<Option<Record<'_>>> {
-        let at = self.offset;
-        let found = record_at(&mut self.window, self.stamp, at)?;
-        let Some(Found { header, is_good: true }) = found else { return Ok(None) };
+        let pos = self.offset;
+        let candidate = record_at(&mut self.window, self.codec, pos)?;
+        let Some(Candidate { header, is_valid: true }) = candidate else { return Ok(None) };
         let len = header.len as usize;
-        self.offset = at + record_bytes(len) as u64;
-        let payload = self.window.get(at + RECORD_HEADER_BYTES as u64, len)?.unwrap_or_default();
+        self.offset = pos + record_bytes(len) as u64;
+        let payload = self.window.get(pos + RECORD_HEADER_BYTES as u64, len)?.unwrap_or_default();
         // File lengths were checked to fit.
-        let narrow = |offset: u64| u32::try_from(offset).unwrap_or(u32::MAX);
-        Ok(Some(Record { offset: narrow(at), end: narrow(self.offset), header, payload }))
+        let to_u32 = |offset: u64| u32::try_from(offset).unwrap_or(u32::MAX);
+        Ok(Some(Record { offset: to_u32(pos), end: to_u32(self.offset), header, payload }))
     }
 
     /// Looks at everything behind the last good record. Cost: reads the rest of the file.
     pub(super) fn tail(&mut self) -> io::Result<Tail> {
         let end = self.offset;
         let mut tail = Tail { end, stale: Vec::new(), corrupt: false, sealed: false };
-        let mut at = end;
-        while at + RECORD_HEADER_BYTES as u64 <= self.window.file_bytes {
-            if self.window.get(at, ZEROS.len())?.is_some_and(|bytes| bytes == ZEROS) {
+        let mut pos = end;
+        while pos + RECORD_HEADER_BYTES as u64 <= self.window.file_bytes {
+            if self.window.get(pos, ZEROS.len())?.is_some_and(|bytes| bytes == ZEROS) {
                 // No tag is zero, and the last one that could begin here ends in the next.
-                at += (ZEROS.len() - RECORD_HEADER_BYTES) as u64;
+                pos += (ZEROS.len() - RECORD_HEADER_BYTES) as u64;
                 continue;
             }
-            let step = match record_at(&mut self.window, self.stamp, at)? {
-                Some(Found { header, is_good: true }) => {
+            let step = match record_at(&mut self.window, self.codec, pos)? {
+                Some(Candidate { header, is_valid: true }) => {
                     tail.corrupt |= u64::from(header.synced) > end;
                     record_bytes(header.len as usize)
                 }
-                Some(Found { is_good: false, .. }) => ALIGN,
+                Some(Candidate { is_valid: false, .. }) => ALIGN,
                 None => {
-                    at += ALIGN as u64;
+                    pos += ALIGN as u64;
                     continue;
                 }
             };
-            tail.stale.push(at);
-            at += step as u64;
+            tail.stale.push(pos);
+            pos += step as u64;
         }
         Ok(tail)
     }
 }
 
 /// What looks like a record.
-struct Found {
+struct Candidate {
     header: Header,
-    is_good: bool,
+    is_valid: bool,
 }
 
 /// The record that begins or seems to begin at `at`.
-fn record_at(window: &mut Window<'_>, stamp: Stamp, at: u64) -> io::Result<Option<Found>> {
-    let Some(bytes) = window.get(at, RECORD_HEADER_BYTES)? else { return Ok(None) };
+fn record_at(
+    window: &mut Window<'_>,
+    codec: RecordCodec,
+    pos: u64,
+) -> io::Result<Option<Candidate>> {
+    let Some(bytes) = window.get(pos, RECORD_HEADER_BYTES)? else { return Ok(None) };
     let mut raw = [0; RECORD_HEADER_BYTES];
     raw.copy_from_slice(bytes);
-    let Some(header) = stamp.parse(&raw) else { return Ok(None) };
+    let Some(header) = codec.parse(&raw) else { return Ok(None) };
     let len = header.len as usize;
-    let mut is_good = at + record_bytes(len) as u64 <= window.file_bytes;
-    if is_good {
-        let payload = window.get(at + RECORD_HEADER_BYTES as u64, len)?;
-        is_good = payload.is_some_and(|payload| stamp.verify(&raw, payload));
+    let mut is_valid = pos + record_bytes(len) as u64 <= window.file_bytes;
+    if is_valid {
+        let payload = window.get(pos + RECORD_HEADER_BYTES as u64, len)?;
+        is_valid = payload.is_some_and(|payload| codec.verify(&raw, payload));
     }
-    Ok(Some(Found { header, is_good }))
+    Ok(Some(Candidate { header, is_valid }))
 }
 
 impl Record<'_> {

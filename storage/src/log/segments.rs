@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::record::Stamp;
+use super::record::RecordCodec;
 use crate::disk::DiskFile;
 
 /// One segment file in use.
@@ -14,7 +14,7 @@ use crate::disk::DiskFile;
 pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) sequence: u64,
-    pub(super) stamp: Stamp,
+    pub(super) codec: RecordCodec,
     /// Length of the file.
     pub(super) file_bytes: u64,
     /// Index of the first live row; where there is none, of the next one.
@@ -22,7 +22,7 @@ pub(super) struct Segment {
     /// Offset of each live row.
     offsets: Vec<u32>,
     /// End of the last live row.
-    rows_end: u32,
+    entries_end: u32,
 }
 
 /// Live rows that lie one after the other in one segment.
@@ -39,14 +39,14 @@ impl Segment {
     pub(super) fn new(
         file: Arc<dyn DiskFile>,
         sequence: u64,
-        stamp: Stamp,
+        codec: RecordCodec,
         file_bytes: u64,
     ) -> Self {
-        Self { file, sequence, stamp, file_bytes, first: 0, offsets: Vec::new(), rows_end: 0 }
+        Self { file, sequence, codec, file_bytes, first: 0, offsets: Vec::new(), entries_end: 0 }
     }
 
     /// One past the last live row.
-    fn next(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.first + self.offsets.len() as u64
     }
 }
@@ -84,9 +84,9 @@ impl Segments {
         if segment.offsets.is_empty() {
             segment.first = index;
         }
-        debug_assert_eq!(segment.next(), index);
+        debug_assert_eq!(segment.next_index(), index);
         segment.offsets.push(offset);
-        segment.rows_end = end;
+        segment.entries_end = end;
         self.bounds = Some(self.bounds.map_or((index, index), |(first, _)| (first, index)));
     }
 
@@ -98,14 +98,14 @@ impl Segments {
             return;
         }
         for segment in self.list.iter_mut().rev() {
-            if segment.next() <= end && segment.first <= end {
+            if segment.next_index() <= end && segment.first <= end {
                 break;
             }
             // At most the number of offsets, which is a usize.
-            let kept = usize::try_from(end.saturating_sub(segment.first)).unwrap_or(usize::MAX);
-            if let Some(&cut) = segment.offsets.get(kept) {
-                segment.rows_end = cut;
-                segment.offsets.truncate(kept);
+            let keep_len = usize::try_from(end.saturating_sub(segment.first)).unwrap_or(usize::MAX);
+            if let Some(&offset) = segment.offsets.get(keep_len) {
+                segment.entries_end = offset;
+                segment.offsets.truncate(keep_len);
             }
             segment.first = segment.first.min(end);
         }
@@ -123,10 +123,10 @@ impl Segments {
             if segment.first > index {
                 break;
             }
-            let gone =
+            let purged =
                 usize::try_from((index - segment.first).saturating_add(1)).unwrap_or(usize::MAX);
-            let gone = gone.min(segment.offsets.len());
-            segment.offsets.drain(..gone);
+            let purged = purged.min(segment.offsets.len());
+            segment.offsets.drain(..purged);
             segment.first = index.saturating_add(1);
         }
         self.bounds = self.bounds.filter(|&(_, last)| last > index);
@@ -145,23 +145,25 @@ impl Segments {
         if index < first || index > last || to <= index {
             return None;
         }
-        let at = self.list.partition_point(|segment| segment.first <= index).checked_sub(1)?;
-        let segment = &self.list[at];
+        let position =
+            self.list.partition_point(|segment| segment.first <= index).checked_sub(1)?;
+        let segment = &self.list[position];
         let from = usize::try_from(index - segment.first).ok()?;
         let start = *segment.offsets.get(from)?;
-        let rows = usize::try_from(to.min(segment.next()) - index).ok()?;
+        let available = usize::try_from(to.min(segment.next_index()) - index).ok()?;
         let limit = u64::from(start).saturating_add(max_bytes as u64);
-        let end_of = |row: usize| segment.offsets.get(row + 1).map_or(segment.rows_end, |end| *end);
-        let candidates = &segment.offsets[from..from + rows];
+        let entry_end =
+            |i: usize| segment.offsets.get(i + 1).map_or(segment.entries_end, |end| *end);
+        let candidates = &segment.offsets[from..from + available];
         // How many rows end within the limit: their ends are the next rows' offsets.
         let fitting = candidates.partition_point(|&offset| u64::from(offset) < limit);
         let count = match fitting {
             0 | 1 => 1,
-            _ if u64::from(end_of(from + fitting - 1)) <= limit => fitting,
+            _ if u64::from(entry_end(from + fitting - 1)) <= limit => fitting,
             _ => fitting - 1,
         };
         let offsets = &candidates[..count];
-        Some(Run { segment, offsets, end: end_of(from + count - 1) })
+        Some(Run { segment, offsets, end: entry_end(from + count - 1) })
     }
 }
 
@@ -172,21 +174,21 @@ mod tests {
 
     fn segment(sequence: u64) -> Segment {
         let file = FaultDisk::new(1).create("x").unwrap();
-        Segment::new(file, sequence, Stamp::new(sequence, 7), 1 << 16)
+        Segment::new(file, sequence, RecordCodec::new(sequence, 7), 1 << 16)
     }
 
     /// Rows a..=b of each segment, as (sequence, offsets of live rows).
-    fn shape(segments: &Segments) -> Vec<(u64, usize)> {
+    fn entry_counts(segments: &Segments) -> Vec<(u64, usize)> {
         segments.iter().map(|s| (s.sequence, s.offsets.len())).collect()
     }
 
-    fn filled() -> Segments {
+    fn sample() -> Segments {
         let mut segments = Segments::default();
         let mut index = 5;
         for sequence in 1..=3 {
             segments.add(segment(sequence));
-            for row in 0..4_u32 {
-                segments.push(index, 4096 + row * 100, 4096 + row * 100 + 100);
+            for i in 0..4_u32 {
+                segments.push(index, 4096 + i * 100, 4096 + i * 100 + 100);
                 index += 1;
             }
         }
@@ -194,19 +196,22 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_may_empty_segments_and_rows_go_on_in_the_current_one() {
-        let mut segments = filled();
+    fn appends_to_current_segment_after_truncation() {
+        let mut segments = sample();
         assert_eq!(segments.bounds(), Some((5, 16)));
         segments.truncate_after(Some(6));
         assert_eq!(
-            (segments.bounds(), shape(&segments)),
+            (segments.bounds(), entry_counts(&segments)),
             (Some((5, 6)), vec![(1, 2), (2, 0), (3, 0)])
         );
         segments.push(7, 9000, 9100);
         assert_eq!(segments.run(7, 99, 1).unwrap().segment.sequence, 3);
         assert_eq!(segments.run(6, 99, 1).unwrap().segment.sequence, 1);
         segments.truncate_after(None);
-        assert_eq!((segments.bounds(), shape(&segments)), (None, vec![(1, 0), (2, 0), (3, 0)]));
+        assert_eq!(
+            (segments.bounds(), entry_counts(&segments)),
+            (None, vec![(1, 0), (2, 0), (3, 0)])
+        );
         segments.truncate_after(Some(3));
         segments.push(1, 9200, 9300);
         assert_eq!(segments.run(1, 2, 1).unwrap().offsets, [9200]);
@@ -214,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_purge_releases_old_segments_and_keeps_the_current_one() {
-        let mut segments = filled();
+        let mut segments = sample();
         let released: Vec<u64> = segments.purge_to(10).iter().map(|s| s.sequence).collect();
         assert_eq!((released, segments.bounds()), (vec![1], Some((11, 16))));
         assert_eq!(segments.run(11, 99, 1).unwrap().offsets, [4296]);
@@ -226,8 +231,8 @@ mod tests {
     }
 
     #[test]
-    fn a_run_stays_in_one_segment_and_near_the_byte_limit() {
-        let segments = filled();
+    fn run_respects_segment_and_byte_limit() {
+        let segments = sample();
         let cases = [
             ((5, 99, 1000), Some((4, 4496))),
             ((5, 7, 1000), Some((2, 4296))),

@@ -1,6 +1,6 @@
 //! The log against the real file system and against a disk that fails on demand.
 
-mod damage;
+mod corruption;
 mod model;
 
 use proptest::prelude::*;
@@ -8,7 +8,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::disk::{FaultDisk, Faults};
 
-const SMALL: WalOptions = WalOptions { segment_bytes: 16 << 10, space: Space::Zeroed };
+const SMALL: WalOptions =
+    WalOptions { segment_bytes: 16 << 10, preallocation: Preallocation::Zeroed };
 
 fn open(disk: &FaultDisk) -> Result<Wal, Error> {
     Wal::open_in(Arc::new(disk.clone()), SMALL)
@@ -28,17 +29,17 @@ fn payload(index: u64, bytes: usize) -> Vec<u8> {
 }
 
 fn indexes(wal: &Wal) -> Vec<u64> {
-    let rows = wal.read(0, u64::MAX, usize::MAX).unwrap();
-    rows.iter().map(|row| row.index).collect()
+    let entries = wal.read(0, u64::MAX, usize::MAX).unwrap();
+    entries.iter().map(|entry| entry.index).collect()
 }
 
-fn text(error: &Error) -> String {
+fn error_chain(error: &Error) -> String {
     let source = std::error::Error::source(error).map(ToString::to_string);
     format!("{error}: {}", source.unwrap_or_default())
 }
 
 #[test]
-fn rows_and_records_come_back_from_the_file_system() {
+fn entries_and_meta_survive_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("wal");
     let mut wal = Wal::open(&path, SMALL).unwrap();
@@ -67,7 +68,7 @@ fn rows_and_records_come_back_from_the_file_system() {
 }
 
 #[test]
-fn a_read_keeps_to_its_range_and_near_its_bytes() {
+fn read_respects_range_and_byte_limit() {
     let mut wal = open(&FaultDisk::new(1)).unwrap();
     fill(&mut wal, 10, 59, 1000); // about 4 segments of 11 rows
     wal.sync().unwrap();
@@ -87,30 +88,30 @@ fn a_read_keeps_to_its_range_and_near_its_bytes() {
         (20, 20, usize::MAX, &[]),
     ];
     for (from, to, max_bytes, want) in cases {
-        let rows = wal.read(from, to, max_bytes).unwrap();
-        let got: Vec<u64> = rows.iter().map(|row| row.index).collect();
+        let entries = wal.read(from, to, max_bytes).unwrap();
+        let got: Vec<u64> = entries.iter().map(|entry| entry.index).collect();
         assert_eq!(got, want, "{from}..{to} of {max_bytes}");
-        for row in rows {
-            assert_eq!(row.payload, payload(row.index, 1000));
+        for entry in entries {
+            assert_eq!(entry.payload, payload(entry.index, 1000));
         }
     }
 }
 
 #[test]
-fn a_small_read_does_not_load_what_was_truncated_in_between() {
+fn small_read_skips_truncated_records() {
     let mut wal = Wal::open_in(Arc::new(FaultDisk::new(1)), WalOptions::default()).unwrap();
     fill(&mut wal, 1, 1, 100);
     fill(&mut wal, 2, 2000, 1000);
     wal.truncate_after(Some(1)).unwrap();
     fill(&mut wal, 2, 2, 100);
     wal.sync().unwrap();
-    let rows = wal.read(1, 3, 300).unwrap();
-    assert_eq!(rows.iter().map(|row| row.index).collect::<Vec<_>>(), [1, 2]);
-    assert!(rows[0].payload.len() == 100 && rows[1].payload.len() == 100);
+    let entries = wal.read(1, 3, 300).unwrap();
+    assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [1, 2]);
+    assert!(entries[0].payload.len() == 100 && entries[1].payload.len() == 100);
 }
 
 #[test]
-fn an_index_that_does_not_follow_is_refused_and_harms_nothing() {
+fn rejects_noncontiguous_index_without_failing_log() {
     let mut wal = open(&FaultDisk::new(1)).unwrap();
     fill(&mut wal, 5, 7, 10);
     for index in [0, 4, 7, 9, u64::MAX] {
@@ -129,7 +130,7 @@ fn an_index_that_does_not_follow_is_refused_and_harms_nothing() {
 }
 
 #[test]
-fn a_row_larger_than_a_segment_gets_one_of_its_own() {
+fn oversized_entry_gets_own_segment() {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
     fill(&mut wal, 1, 2, 100);
@@ -149,7 +150,7 @@ fn a_row_larger_than_a_segment_gets_one_of_its_own() {
 }
 
 #[test]
-fn one_drain_is_one_sync() {
+fn syncs_once_per_batch() {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
     let (operations, syncs) = disk.counts();
@@ -168,7 +169,7 @@ fn one_drain_is_one_sync() {
 }
 
 #[test]
-fn purged_segments_are_recycled_and_their_number_is_bounded() {
+fn recycles_bounded_number_of_segments() {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
     wal.set_meta(7, b"survives").unwrap();
@@ -195,34 +196,34 @@ fn purged_segments_are_recycled_and_their_number_is_bounded() {
 }
 
 #[test]
-fn a_second_opener_is_refused_until_the_first_is_gone() {
+fn rejects_second_open_until_first_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let first = Wal::open(dir.path(), SMALL).unwrap();
-    let refused = text(&Wal::open(dir.path(), SMALL).unwrap_err());
-    assert!(refused.contains("another process uses it"), "{refused}");
+    let error = error_chain(&Wal::open(dir.path(), SMALL).unwrap_err());
+    assert!(error.contains("in use by another process"), "{error}");
     drop(first);
     Wal::open(dir.path(), SMALL).unwrap();
 }
 
 #[test]
-fn a_failed_sync_or_write_is_the_end_of_the_log() {
+fn failed_sync_or_write_is_permanent() {
     for fault in ["sync", "write"] {
         let disk = FaultDisk::new(1);
         let mut wal = open(&disk).unwrap();
         fill(&mut wal, 1, 3, 100);
         wal.sync().unwrap();
         fill(&mut wal, 4, 6, 100);
-        let (faults, failed) = if fault == "sync" {
-            (Faults { sync_fails_at: Some(1), ..Faults::default() }, "cannot sync log segment")
+        let (faults, expected) = if fault == "sync" {
+            (Faults { sync_fails_at: Some(1), ..Faults::default() }, "failed to sync log segment")
         } else {
             let faults = Faults { power_fails_at_operation: Some(1), ..Faults::default() };
-            (faults, "cannot write log segment")
+            (faults, "failed to write log segment")
         };
         disk.set_faults(faults);
-        let first = text(&wal.sync().unwrap_err());
-        assert!(first.contains(failed), "{first}");
+        let first = error_chain(&wal.sync().unwrap_err());
+        assert!(first.contains(expected), "{first}");
         let (_, syncs) = disk.counts();
-        let again = [
+        let results = [
             wal.sync(),
             wal.write(),
             wal.append(7, &[b"x"]).map(drop),
@@ -231,19 +232,19 @@ fn a_failed_sync_or_write_is_the_end_of_the_log() {
             wal.purge_to(2, b""),
             wal.read(1, 9, 9).map(drop),
         ];
-        for result in again {
-            let error = text(&result.unwrap_err());
-            assert!(error.contains("failed before") && error.contains(failed), "{error}");
+        for result in results {
+            let error = error_chain(&result.unwrap_err());
+            assert!(error.contains("earlier failure") && error.contains(expected), "{error}");
         }
         assert_eq!(disk.counts().1, syncs, "a sync was tried again after a failure");
-        disk.power_cut();
+        disk.power_cycle();
         assert!(indexes(&open(&disk).unwrap()).starts_with(&[1, 2, 3]));
     }
 }
 
 /// What was purged makes room at once, not only after a later sync.
 #[test]
-fn a_full_disk_has_the_room_that_was_given_back() {
+fn reuses_purged_segments_on_full_disk() {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
     fill(&mut wal, 1, 60, 1000);
@@ -253,12 +254,12 @@ fn a_full_disk_has_the_room_that_was_given_back() {
     fill(&mut wal, 61, 90, 1000);
     wal.sync().unwrap();
     drop(wal);
-    disk.power_cut();
+    disk.power_cycle();
     assert_eq!(indexes(&open(&disk).unwrap()), (51..=90).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_full_disk_says_what_to_do_and_loses_nothing() {
+fn full_disk_reports_remedy_and_loses_nothing() {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
     disk.set_faults(Faults { free_bytes: Some(20_000), ..Faults::default() });
@@ -267,11 +268,14 @@ fn a_full_disk_says_what_to_do_and_loses_nothing() {
         let next = synced + 1;
         match wal.append(next, &[&payload(next, 1000)]).and_then(|_| wal.sync()) {
             Ok(()) => synced = next,
-            Err(error) => break text(&error),
+            Err(error) => break error_chain(&error),
         }
     };
-    assert!(synced > 15, "only {synced} rows fitted into two segments");
-    assert!(error.contains("the disk of memory is full; free at least 16384 bytes"), "{error}");
+    assert!(synced > 15, "only {synced} entries fit into two segments");
+    assert!(
+        error.contains("the disk holding memory is full; free at least 16384 bytes"),
+        "{error}"
+    );
     assert!(wal.sync().is_err());
     drop(wal);
     assert!(open(&disk).is_err(), "still full");
@@ -283,7 +287,7 @@ fn a_full_disk_says_what_to_do_and_loses_nothing() {
 }
 
 #[test]
-fn a_new_log_takes_no_notice_of_the_remains_of_an_old_one() {
+fn new_log_ignores_leftover_files() {
     let disk = FaultDisk::new(1);
     for name in ["ahead.new", "0000000000000005.free", "lost+found", "readme"] {
         disk.create(name).unwrap().write_at(b"junk", 0).unwrap();
@@ -307,7 +311,7 @@ proptest! {
 
     /// CVE-2020-15112.
     #[test]
-    fn arbitrary_records_with_right_checksums_never_panic(
+    fn arbitrary_records_with_valid_checksums_never_panic(
         records in proptest::collection::vec((0..6_u8, 0..3_u8, 0..9_u8, any::<u8>()), 0..40),
     ) {
         let mut bytes = vec![1];

@@ -26,21 +26,21 @@ const PASS_CHANGES_MAX: usize = if cfg!(test) { 5_000 } else { 5_000_000 };
 
 /// How far the index has followed the compact revision.
 #[derive(Debug, Default)]
-pub(crate) struct Pruning {
+pub(crate) struct PruneState {
     /// The compaction being followed, and where in the index.
     pass: Option<(Revision, Box<[u8]>)>,
     /// Compact revision that the whole index has followed.
     done: Revision,
 }
 
-impl Pruning {
+impl PruneState {
     /// True where a pass is under way or due.
     pub(crate) fn is_behind(&self, compact_revision: Revision) -> bool {
         self.pass.is_some() || self.done < compact_revision
     }
 
     /// Begins one pass for everything, where nothing is written between passes.
-    pub(crate) fn begin_whole(&mut self, compact_revision: Revision) {
+    pub(crate) fn start_full_pass(&mut self, compact_revision: Revision) {
         if self.done < compact_revision {
             self.pass = Some((compact_revision, Box::default()));
         }
@@ -72,12 +72,12 @@ impl Store {
     }
 
     /// Drops compacted changes of up to `keys_max` keys from the index.
-    pub(crate) fn prune_step(&mut self, pruning: &mut Pruning, keys_max: usize) -> Step {
+    pub(crate) fn prune_step(&mut self, pruning: &mut PruneState, keys_max: usize) -> Step {
         if !pruning.is_behind(self.compact_revision) {
             return Step::Idle;
         }
-        let begin = || (self.next_pass(pruning.done), Box::default());
-        let (revision, from) = pruning.pass.take().unwrap_or_else(begin);
+        let new_pass = || (self.next_pass_revision(pruning.done), Box::default());
+        let (revision, from) = pruning.pass.take().unwrap_or_else(new_pass);
         let Self { index, history, .. } = self;
         let next = index.retain_step(Bound::Included(&from), keys_max.max(1), |_, entry| {
             entry.compact(revision, |rev| history.mark_dead(rev))
@@ -96,7 +96,7 @@ impl Store {
 
     /// How far the next pass follows the compact revision: what a pass drops is listed in one batch, so a long history takes
     /// several.
-    fn next_pass(&self, done: Revision) -> Revision {
+    fn next_pass_revision(&self, done: Revision) -> Revision {
         let mut changes = 0;
         let due =
             Rev { main: done, sub: u32::MAX }..Rev { main: self.compact_revision, sub: u32::MAX };
@@ -111,7 +111,7 @@ impl Store {
 
     /// True where a compaction at `compact_revision`, the present one or an earlier one that
     /// pruning has not gone beyond, keeps `change`.
-    pub(crate) fn is_kept(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
+    pub(crate) fn is_retained(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
         if change.rev.main > compact_revision {
             return true;
         }
@@ -120,12 +120,12 @@ impl Store {
         }
         // A key that is gone from the index had only dropped changes.
         let entry = self.index.get(change.key);
-        let kept = entry.and_then(|entry| entry.change_at(compact_revision));
-        kept.is_some_and(|(rev, _)| rev == change.rev)
+        let retained = entry.and_then(|entry| entry.change_at(compact_revision));
+        retained.is_some_and(|(rev, _)| rev == change.rev)
     }
 
     /// Begins a hash at `revision` (0: now).
-    pub(crate) fn begin_hash(&self, revision: Revision) -> Result<Hashing, Rejected> {
+    pub(crate) fn begin_hash(&self, revision: Revision) -> Result<HashState, Rejected> {
         let compact_revision = self.compact_revision;
         if revision > 0 && revision < compact_revision {
             return Err(Rejected::Compacted { compact_revision });
@@ -138,44 +138,44 @@ impl Store {
         let has_live = self.index.iter().any(|(_, entry)| is_live_at(entry, revision));
         let hash = crc32c::crc32c(bucket::KEY);
         let (from, scratch) = (Rev::default(), Vec::new());
-        Ok(Hashing { revision, compact_revision, has_live, from, hash, scratch })
+        Ok(HashState { revision, compact_revision, has_live, from, hash, scratch })
     }
 
     /// True where etcd's hash has `change`: from the compact revision down only what is visible
     /// at the revision hashed.
-    fn is_hashed(&self, change: &ChangeRef<'_>, hashing: &Hashing) -> bool {
-        if change.rev.main > hashing.compact_revision {
+    fn is_hashed(&self, change: &ChangeRef<'_>, state: &HashState) -> bool {
+        if change.rev.main > state.compact_revision {
             return true;
         }
-        if !hashing.has_live {
+        if !state.has_live {
             // A delete at the compact revision is kept for watchers alone.
-            return !change.tombstone && self.is_kept(change, hashing.compact_revision);
+            return !change.tombstone && self.is_retained(change, state.compact_revision);
         }
-        let newest = self.index.get(change.key).and_then(|entry| entry.change_at(hashing.revision));
+        let newest = self.index.get(change.key).and_then(|entry| entry.change_at(state.revision));
         newest.is_some_and(|(rev, tombstone)| rev == change.rev && !tombstone)
     }
 
     /// Hashes up to `changes_max` more changes; true at the end.
-    pub(crate) fn hash_step(&self, hashing: &mut Hashing, changes_max: u64) -> Result<bool, Error> {
-        let mut seen = 0;
+    pub(crate) fn hash_step(&self, state: &mut HashState, changes_max: u64) -> Result<bool, Error> {
+        let mut scanned = 0;
         let mut done = true;
-        let mut next = hashing.from;
-        self.history.scan(hashing.from, |change| {
-            if change.rev.main > hashing.revision {
+        let mut next = state.from;
+        self.history.scan(state.from, |change| {
+            if change.rev.main > state.revision {
                 return Ok(false);
             }
-            if seen >= changes_max.max(1) {
+            if scanned >= changes_max.max(1) {
                 done = false;
                 return Ok(false);
             }
-            seen += 1;
+            scanned += 1;
             next = next_rev(change.rev);
-            if self.is_hashed(&change, hashing) {
-                hashing.add(&change);
+            if self.is_hashed(&change, state) {
+                state.add(&change);
             }
             Ok(true)
         })?;
-        hashing.from = next;
+        state.from = next;
         Ok(done)
     }
 }
@@ -184,7 +184,7 @@ impl Store {
 /// stores there for the changes up to a revision, so equal to etcd's own for equal histories. The
 /// same on every member that has the same revision and compact revision.
 #[derive(Debug)]
-pub(crate) struct Hashing {
+pub(crate) struct HashState {
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
     /// Some key is live at `revision`.
@@ -195,7 +195,7 @@ pub(crate) struct Hashing {
     scratch: Vec<u8>,
 }
 
-impl Hashing {
+impl HashState {
     fn add(&mut self, change: &ChangeRef<'_>) {
         self.scratch.clear();
         put_rev_key(&mut self.scratch, change.rev, change.tombstone);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::older::Older;
+use super::older::OlderRevisions;
 use crate::{
     KeyValue, LeaseId, Revision,
     history::ChangeRef,
@@ -76,7 +76,7 @@ impl Version {
 
 /// What a read at some revision finds.
 #[derive(Debug)]
-pub(crate) enum Found<'a> {
+pub(crate) enum Lookup<'a> {
     /// Not yet there, deleted, or compacted.
     None,
     /// The newest version, a live one.
@@ -90,7 +90,7 @@ pub(crate) enum Found<'a> {
 pub(crate) struct KeyEntry {
     pub(crate) newest: Version,
     /// Changes before the newest.
-    older: Older,
+    older: OlderRevisions,
     /// Of the key, which `newest` has at the front of its data.
     key_len: u32,
     /// Read since the eviction hand last passed.
@@ -104,11 +104,16 @@ impl KeyEntry {
     /// The entry of `key`, whose only change is `newest`.
     pub(crate) fn new(key: &[u8], newest: Version) -> Self {
         let key_len = u32::try_from(key.len()).expect("requests are far smaller");
-        Self { newest, older: Older::default(), key_len, referenced: AtomicBool::new(false) }
+        Self {
+            newest,
+            older: OlderRevisions::default(),
+            key_len,
+            referenced: AtomicBool::new(false),
+        }
     }
 
     /// True where this is known to be the entry of `key`: the newest value has to be in memory.
-    pub(crate) fn is_of(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let data = self.newest.data.as_ref().and_then(|data| data.get(..self.key_len as usize));
         data == Some(key)
     }
@@ -130,13 +135,13 @@ impl KeyEntry {
     }
 
     /// What is visible at `revision`.
-    pub(crate) fn at(&self, revision: Revision) -> Found<'_> {
+    pub(crate) fn lookup(&self, revision: Revision) -> Lookup<'_> {
         if self.newest.change.main() <= revision {
-            return if self.is_live() { Found::Newest(&self.newest) } else { Found::None };
+            return if self.is_live() { Lookup::Newest(&self.newest) } else { Lookup::None };
         }
-        match self.older.at(revision, self.newest.rev()) {
-            Some((rev, false)) => Found::Older(rev),
-            _ => Found::None,
+        match self.older.lookup(revision, self.newest.rev()) {
+            Some((rev, false)) => Lookup::Older(rev),
+            _ => Lookup::None,
         }
     }
 
@@ -145,21 +150,21 @@ impl KeyEntry {
         if self.newest.change.main() <= revision {
             return Some((self.newest.rev(), self.newest.is_tombstone()));
         }
-        self.older.at(revision, self.newest.rev())
+        self.older.lookup(revision, self.newest.rev())
     }
 
     /// Drops what a compaction at `revision` drops, reporting each. True where nothing is left.
     ///
     /// Kept is every change above `revision`, and the newest at or below it unless that is a
     /// tombstone from before `revision`.
-    pub(crate) fn compact(&mut self, revision: Revision, mut dropped: impl FnMut(Rev)) -> bool {
-        let Some((kept, tombstone)) = self.change_at(revision) else { return false };
-        let drop_kept = tombstone && kept.main < revision;
-        let is_dropped = |rev: Rev| rev < kept || (drop_kept && rev == kept);
+    pub(crate) fn compact(&mut self, revision: Revision, mut on_drop: impl FnMut(Rev)) -> bool {
+        let Some((retained, tombstone)) = self.change_at(revision) else { return false };
+        let drop_tombstone = tombstone && retained.main < revision;
+        let is_dropped = |rev: Rev| rev < retained || (drop_tombstone && rev == retained);
         let newest = self.newest.rev();
-        self.older.drop_oldest(newest, is_dropped, &mut dropped);
+        self.older.drop_oldest(newest, is_dropped, &mut on_drop);
         if is_dropped(newest) {
-            dropped(newest);
+            on_drop(newest);
             return true;
         }
         false
@@ -172,7 +177,7 @@ impl KeyEntry {
     }
 
     /// Clears the mark of a read; true where there was one.
-    pub(crate) fn untouch(&mut self) -> bool {
+    pub(crate) fn take_referenced(&mut self) -> bool {
         std::mem::take(self.referenced.get_mut())
     }
 }

@@ -10,10 +10,10 @@ use foldhash::fast::FixedState;
 
 /// Places of the table for each key: with two, four of five keys that are written evenly keep
 /// theirs.
-const PLACES_PER_KEY: usize = 2;
+const SLOTS_PER_KEY: usize = 2;
 /// Places at first, and at most: 8 MB.
-const PLACES_MIN: usize = 1 << 6;
-const PLACES_MAX: usize = 1 << 20;
+const SLOTS_MIN: usize = 1 << 6;
+const SLOTS_MAX: usize = 1 << 20;
 
 /// See the module.
 #[derive(Debug)]
@@ -33,33 +33,33 @@ impl Hint {
 
 impl Default for Hints {
     fn default() -> Self {
-        Self(Box::from([Hint::NONE; PLACES_MIN]))
+        Self(Box::from([Hint::NONE; SLOTS_MIN]))
     }
 }
 
 impl Hints {
     /// The entry that had a key with this hash lately.
     pub(super) fn get(&self, hash: u32) -> Option<usize> {
-        let hint = self.0.get(self.place(hash))?;
+        let hint = self.0.get(self.slot(hash))?;
         (hint.hash == hash).then_some(hint.id as usize)
     }
 
     pub(super) fn set(&mut self, hash: u32, id: u32) {
-        let place = self.place(hash);
-        if let Some(hint) = self.0.get_mut(place) {
+        let slot = self.slot(hash);
+        if let Some(hint) = self.0.get_mut(slot) {
             *hint = Hint { hash, id };
         }
     }
 
     /// Makes room for `keys`; forgets everything where the table has to grow.
-    pub(super) fn fit(&mut self, keys: usize) {
-        if keys * PLACES_PER_KEY > self.0.len() && self.0.len() < PLACES_MAX {
+    pub(super) fn grow_for(&mut self, keys: usize) {
+        if keys * SLOTS_PER_KEY > self.0.len() && self.0.len() < SLOTS_MAX {
             self.0 = vec![Hint::NONE; self.0.len() * 2].into_boxed_slice();
         }
     }
 
     /// The table's length is a power of two.
-    fn place(&self, hash: u32) -> usize {
+    fn slot(&self, hash: u32) -> usize {
         hash as usize & (self.0.len() - 1)
     }
 }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, convert::Infallible, ops::Bound};
 use slab::Slab;
 
 use super::{
-    End,
+    RangeEnd,
     entry::{KeyEntry, Version},
     hints::{self, Hints},
     key::Key,
@@ -29,11 +29,11 @@ pub(crate) struct Index {
     pub(crate) cached_bytes: u64,
     live: usize,
     /// Where the eviction hand stands.
-    hand: Option<Box<[u8]>>,
+    clock_hand: Option<Box<[u8]>>,
 }
 
 /// Keys looked at ahead at a time.
-pub(crate) const WARM_KEYS_MAX: usize = 64;
+pub(crate) const PREFETCH_KEYS_MAX: usize = 64;
 /// Keys the eviction hand looks at in one go.
 const EVICT_STEP_KEYS: usize = 4096;
 /// Keys it looks at in one call at most: the caller holds the write lock.
@@ -42,7 +42,7 @@ const EVICT_KEYS_MAX: usize = 1 << 16;
 impl Index {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyEntry> {
         let hinted = self.hints.get(hints::hash(key)).and_then(|id| self.entries.get(id));
-        if let Some(entry) = hinted.filter(|entry| entry.is_of(key)) {
+        if let Some(entry) = hinted.filter(|entry| entry.has_key(key)) {
             return Some(entry);
         }
         self.ids.get(key).map(|&id| self.entry(id))
@@ -53,17 +53,17 @@ impl Index {
     ///
     /// Entries lie all over memory. Here the processor fetches those of several keys at a time;
     /// one write after the other, it would wait for each.
-    pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let mut ids = [None; WARM_KEYS_MAX];
+    pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let mut ids = [None; PREFETCH_KEYS_MAX];
         for (id, key) in ids.iter_mut().zip(keys) {
             *id = self.hints.get(hints::hash(key));
         }
-        let mut entries = [None; WARM_KEYS_MAX];
+        let mut entries = [None; PREFETCH_KEYS_MAX];
         for (entry, id) in entries.iter_mut().zip(ids) {
             *entry = id.and_then(|id| self.entries.get(id)).map(|entry| &**entry);
         }
-        let seen = entries.iter().flatten().fold(0, |seen, entry| seen ^ entry.peek());
-        std::hint::black_box(seen);
+        let sink = entries.iter().flatten().fold(0, |sink, entry| sink ^ entry.peek());
+        std::hint::black_box(sink);
     }
 
     fn entry(&self, id: u32) -> &KeyEntry {
@@ -73,8 +73,8 @@ impl Index {
     /// As [`Self::get`], and remembers where it is.
     fn get_mut(&mut self, key: &[u8]) -> Option<&mut KeyEntry> {
         let hash = hints::hash(key);
-        let is_it = |id: &usize| self.entries.get(*id).is_some_and(|entry| entry.is_of(key));
-        let id = match self.hints.get(hash).filter(is_it) {
+        let matches = |id: &usize| self.entries.get(*id).is_some_and(|entry| entry.has_key(key));
+        let id = match self.hints.get(hash).filter(matches) {
             Some(id) => id,
             None => {
                 let id = *self.ids.get(key)?;
@@ -90,7 +90,7 @@ impl Index {
         let id = self.entries.insert(Box::new(KeyEntry::new(key, version)));
         let id = u32::try_from(id).expect("memory holds fewer keys");
         self.ids.insert(Key::from(key), id);
-        self.hints.fit(self.ids.len());
+        self.hints.grow_for(self.ids.len());
         self.hints.set(hints::hash(key), id);
     }
 
@@ -110,8 +110,8 @@ impl Index {
 
     /// Makes `version` the newest of `key`; returns the one before.
     pub(crate) fn insert(&mut self, key: &[u8], version: Version) -> Option<Version> {
-        let Ok(before) = self.update(key, |_| Ok::<_, Infallible>(version));
-        before
+        let Ok(previous) = self.update(key, |_| Ok::<_, Infallible>(version));
+        previous
     }
 
     /// Makes what `make` returns the newest version of `key`, given the present one where the
@@ -120,41 +120,45 @@ impl Index {
     pub(crate) fn update<E>(
         &mut self,
         key: &[u8],
-        make: impl FnOnce(Option<&mut Version>) -> Result<Version, E>,
+        build: impl FnOnce(Option<&mut Version>) -> Result<Version, E>,
     ) -> Result<Option<Version>, E> {
         let Some(entry) = self.get_mut(key) else {
-            let version = make(None)?;
+            let version = build(None)?;
             self.cached_bytes += version.data_len();
             self.add(key, version);
             return Ok(None);
         };
-        let present = entry.newest.data_len();
-        let version = make(Some(&mut entry.newest).filter(|newest| !newest.is_tombstone()))?;
-        let (added, lives) = (version.data_len(), !version.is_tombstone());
-        let before = entry.replace(version);
-        self.live = self.live + usize::from(lives) - usize::from(!before.is_tombstone());
+        let freed = entry.newest.data_len();
+        let version = build(Some(&mut entry.newest).filter(|newest| !newest.is_tombstone()))?;
+        let (added, is_live) = (version.data_len(), !version.is_tombstone());
+        let previous = entry.replace(version);
+        self.live = self.live + usize::from(is_live) - usize::from(!previous.is_tombstone());
         self.cached_bytes += added;
-        self.cached_bytes -= present;
-        Ok(Some(before))
+        self.cached_bytes -= freed;
+        Ok(Some(previous))
     }
 
     /// Entries of a range in key order; `start` may be beyond the range's first key.
     pub(crate) fn range<'a>(
         &'a self,
         start: Bound<&'a [u8]>,
-        end: End<'a>,
+        end: RangeEnd<'a>,
     ) -> impl DoubleEndedIterator<Item = (&'a [u8], &'a KeyEntry)> + use<'a> {
         let mut single = None;
         let end = match (start, end) {
-            (Bound::Included(key), End::Single) => {
+            (Bound::Included(key), RangeEnd::Single) => {
                 single = self.get(key).map(|entry| (key, entry));
                 None
             }
-            (_, End::Single) => None,
-            (_, End::Open) => Some(Bound::Unbounded),
+            (_, RangeEnd::Single) => None,
+            (_, RangeEnd::Unbounded) => Some(Bound::Unbounded),
             // An empty range; the map does not take one.
-            (Bound::Included(key) | Bound::Excluded(key), End::At(end)) if end <= key => None,
-            (_, End::At(end)) => Some(Bound::Excluded(end)),
+            (Bound::Included(key) | Bound::Excluded(key), RangeEnd::Exclusive(end))
+                if end <= key =>
+            {
+                None
+            }
+            (_, RangeEnd::Exclusive(end)) => Some(Bound::Excluded(end)),
         };
         let range = end.map(|end| self.ids.range::<[u8], _>((start, end))).unwrap_or_default();
         single.into_iter().chain(range.map(|(key, &id)| (&**key, self.entry(id))))
@@ -171,22 +175,22 @@ impl Index {
         &mut self,
         from: Bound<&[u8]>,
         max: usize,
-        mut drop: impl FnMut(&[u8], &mut KeyEntry) -> bool,
+        mut should_remove: impl FnMut(&[u8], &mut KeyEntry) -> bool,
     ) -> Option<Box<[u8]>> {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         let mut next = None;
         let range = self.ids.range::<[u8], _>((from, Bound::Unbounded));
-        for (at, (key, &id)) in range.enumerate() {
-            if at == max {
+        for (i, (key, &id)) in range.enumerate() {
+            if i == max {
                 next = Some(Box::from(&**key));
                 break;
             }
             let entry = self.entries.get_mut(id as usize).expect("every id has an entry");
-            if drop(key, entry) {
-                gone.push(key.clone());
+            if should_remove(key, entry) {
+                removed.push(key.clone());
             }
         }
-        for key in gone {
+        for key in removed {
             if let Some(id) = self.ids.remove(&*key) {
                 let entry = self.entries.remove(id as usize);
                 self.cached_bytes -= entry.newest.data_len();
@@ -200,17 +204,17 @@ impl Index {
     /// since the hand last passed. Only versions below `unflushed` can go. Bounded work: what a
     /// call does not reach is left to the next one.
     pub(crate) fn evict(&mut self, budget: u64, unflushed: Rev) {
-        let mut seen = 0;
-        let seen_max = EVICT_KEYS_MAX.min(self.ids.len() * 2);
-        while self.cached_bytes > budget && seen < seen_max {
-            let hand = self.hand.take();
-            let from = hand.as_deref().map_or(Bound::Unbounded, Bound::Included);
+        let mut scanned = 0;
+        let scanned_max = EVICT_KEYS_MAX.min(self.ids.len() * 2);
+        while self.cached_bytes > budget && scanned < scanned_max {
+            let clock_hand = self.clock_hand.take();
+            let from = clock_hand.as_deref().map_or(Bound::Unbounded, Bound::Included);
             let mut freed = 0;
             let cached = self.cached_bytes;
-            self.hand = self.retain_step(from, EVICT_STEP_KEYS, |_, entry| {
-                seen += 1;
-                let over = cached - freed > budget;
-                if over && entry.newest.rev() < unflushed && !entry.untouch() {
+            self.clock_hand = self.retain_step(from, EVICT_STEP_KEYS, |_, entry| {
+                scanned += 1;
+                let over_budget = cached - freed > budget;
+                if over_budget && entry.newest.rev() < unflushed && !entry.take_referenced() {
                     freed += entry.newest.data_len();
                     entry.newest.data = None;
                 }
@@ -261,38 +265,38 @@ mod tests {
                     Step::Put(number) => {
                         let key = number.to_string().into_bytes();
                         let change = ChangeRef { rev, key: &key, ..ChangeRef::default() };
-                        index.warm([&key[..]].into_iter());
-                        let before = index.update(&key, |present| {
-                            let _ = present.and_then(|present| present.data.take());
+                        index.prefetch([&key[..]].into_iter());
+                        let previous = index.update(&key, |current| {
+                            let _ = current.and_then(|current| current.data.take());
                             Ok::<_, ()>(Version::new(&change, Some(Bytes::from(key.clone()))))
                         });
-                        let before = before.unwrap().map(|before| before.rev());
-                        prop_assert_eq!(before, model.insert(number, rev));
+                        let previous = previous.unwrap().map(|previous| previous.rev());
+                        prop_assert_eq!(previous, model.insert(number, rev));
                     }
                     Step::Delete(number) => {
                         let key = number.to_string().into_bytes();
                         let change = ChangeRef { rev, tombstone: true, ..ChangeRef::default() };
-                        let before = index.insert(&key, Version::new(&change, None));
-                        prop_assert_eq!(before.map(|it| it.rev()), model.insert(number, rev));
+                        let previous = index.insert(&key, Version::new(&change, None));
+                        prop_assert_eq!(previous.map(|version| version.rev()), model.insert(number, rev));
                     }
                     Step::Drop(factor) => {
-                        let is_gone = |key: &[u8]| {
+                        let is_removed = |key: &[u8]| {
                             let number: u16 = str::from_utf8(key).unwrap().parse().unwrap();
                             number.is_multiple_of(factor)
                         };
-                        index.retain_step(Bound::Unbounded, 1000, |key, _| is_gone(key));
+                        index.retain_step(Bound::Unbounded, 1000, |key, _| is_removed(key));
                         model.retain(|number, _| !number.is_multiple_of(factor));
                     }
                     Step::Evict => index.evict(0, rev),
                 }
             }
             for number in 0..400_u16 {
-                let found = index.get(number.to_string().as_bytes());
-                prop_assert_eq!(found.map(|it| it.newest.rev()), model.get(&number).copied());
+                let entry = index.get(number.to_string().as_bytes());
+                prop_assert_eq!(entry.map(|entry| entry.newest.rev()), model.get(&number).copied());
             }
             prop_assert_eq!(index.len(), model.len());
-            let held: u64 = index.iter().map(|(_, entry)| entry.newest.data_len()).sum();
-            prop_assert_eq!(index.cached_bytes, held);
+            let cached: u64 = index.iter().map(|(_, entry)| entry.newest.data_len()).sum();
+            prop_assert_eq!(index.cached_bytes, cached);
             let live = index.iter().filter(|(_, entry)| entry.is_live()).count();
             prop_assert_eq!(index.live_len(), live);
         }

@@ -19,8 +19,8 @@ impl From<&[u8]> for Key {
     fn from(key: &[u8]) -> Self {
         let mut bytes = [0; INLINE_BYTES_MAX];
         match (bytes.get_mut(..key.len()), u8::try_from(key.len())) {
-            (Some(place), Ok(len)) => {
-                place.copy_from_slice(key);
+            (Some(buffer), Ok(len)) => {
+                buffer.copy_from_slice(key);
                 Self::Inline { len, bytes }
             }
             _ => Self::Boxed(Box::from(key)),
@@ -70,14 +70,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_every_length_come_back_and_sort_by_their_bytes() {
-        let bytes: Vec<u8> = (0..60).map(|at| at % 3).collect();
-        let mut plain: Vec<&[u8]> = (0..30).flat_map(|at| [&bytes[..at], &bytes[at..]]).collect();
+    fn keys_round_trip_and_sort_bytewise() {
+        let bytes: Vec<u8> = (0..60).map(|i| i % 3).collect();
+        let mut plain: Vec<&[u8]> = (0..30).flat_map(|i| [&bytes[..i], &bytes[i..]]).collect();
         let mut keys: Vec<Key> = plain.iter().map(|&key| Key::from(key)).collect();
         keys.sort();
         plain.sort_unstable();
-        let back: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
-        assert_eq!(back, plain);
+        let sorted: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
+        assert_eq!(sorted, plain);
         assert_eq!(size_of::<Key>(), 24);
     }
 }

@@ -4,9 +4,9 @@
 //! end down, adding needs no look at what is there, and compaction cuts bytes off the front.
 //!
 //! ```text
-//! a change, last byte first: more u1 | tombstone u1 | sub u1 | low 5 bits of the distance
-//!                            varint of the rest of the distance, where there is more
-//!                            varint of the change's sub revision, where it is not 0
+//! a change, last byte first: more u1 | tombstone u1 | sub u1 | low 5 bits of the delta
+//!                            varint of the rest of the delta, if `more` is set
+//!                            varint of the change's sub revision, if it is not 0
 //! ```
 //! Changes are added to a tail. A full one becomes a run, with the revision that its distances
 //! count from, so a look-up is a binary search and a walk over one run: logarithmic however many
@@ -33,7 +33,7 @@ type Change = (Rev, bool);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Older {
+pub(super) struct OlderRevisions {
     tail: Vec<u8>,
     /// Most keys have none.
     runs: Option<Box<Runs>>,
@@ -51,12 +51,12 @@ struct Run {
 }
 
 impl Run {
-    fn walk(&self) -> Walk<'_> {
-        Walk { records: &self.records, next: self.next }
+    fn iter(&self) -> ChangeIter<'_> {
+        ChangeIter { records: &self.records, next: self.next }
     }
 }
 
-impl Older {
+impl OlderRevisions {
     /// Adds a change that `next` replaces.
     pub(super) fn push(&mut self, (rev, tombstone): Change, next: Rev) {
         assert!(rev < next, "revisions of a key only grow");
@@ -81,15 +81,15 @@ impl Older {
 
     /// The newest change at or below `revision`, which must be below that of `newest`, the change
     /// after all of these.
-    pub(super) fn at(&self, revision: Revision, newest: Rev) -> Option<Change> {
+    pub(super) fn lookup(&self, revision: Revision, newest: Rev) -> Option<Change> {
         let runs = self.runs();
-        let mut walk = Walk { records: &self.tail, next: newest };
+        let mut iter = ChangeIter { records: &self.tail, next: newest };
         if runs.last().is_some_and(|run| run.next.main > revision) {
             // The change after a run is the first of the one behind it, or of the tail.
             let run = runs.partition_point(|run| run.next.main <= revision);
-            walk = runs.get(run)?.walk();
+            iter = runs.get(run)?.iter();
         }
-        walk.find(|(rev, _)| rev.main <= revision)
+        iter.find(|(rev, _)| rev.main <= revision)
     }
 
     /// Drops the changes that `is_dropped`, which are the oldest ones, and reports them in
@@ -98,35 +98,35 @@ impl Older {
         &mut self,
         newest: Rev,
         is_dropped: impl Fn(Rev) -> bool,
-        mut dropped: impl FnMut(Rev),
+        mut on_drop: impl FnMut(Rev),
     ) {
-        let mut gone = Vec::new();
-        let mut whole = 0;
+        let mut removed = Vec::new();
+        let mut dropped_runs = 0;
         for run in self.runs.iter_mut().flat_map(|runs| &mut runs.0) {
-            let cut = cut(run.walk(), &is_dropped, &mut gone);
-            gone.drain(..).rev().for_each(&mut dropped);
-            if cut < run.records.len() {
-                run.records = Box::from(run.records.get(cut..).unwrap_or_default());
+            let split = collect_dropped(run.iter(), &is_dropped, &mut removed);
+            removed.drain(..).rev().for_each(&mut on_drop);
+            if split < run.records.len() {
+                run.records = Box::from(run.records.get(split..).unwrap_or_default());
                 break;
             }
-            whole += 1;
+            dropped_runs += 1;
         }
-        let kept = self.runs().len() - whole;
+        let remaining_runs = self.runs().len() - dropped_runs;
         if let Some(runs) = &mut self.runs {
-            runs.0.drain(..whole);
+            runs.0.drain(..dropped_runs);
             if runs.0.capacity() > runs.0.len() * 2 {
                 runs.0.shrink_to_fit();
             }
         }
-        if kept > 0 {
+        if remaining_runs > 0 {
             return;
         }
         self.runs = None;
-        let walk = Walk { records: &self.tail, next: newest };
-        let cut = cut(walk, &is_dropped, &mut gone);
-        gone.drain(..).rev().for_each(&mut dropped);
-        if cut > 0 {
-            self.tail = self.tail.get(cut..).map(Vec::from).unwrap_or_default();
+        let iter = ChangeIter { records: &self.tail, next: newest };
+        let split = collect_dropped(iter, &is_dropped, &mut removed);
+        removed.drain(..).rev().for_each(&mut on_drop);
+        if split > 0 {
+            self.tail = self.tail.get(split..).map(Vec::from).unwrap_or_default();
         }
     }
 
@@ -148,14 +148,18 @@ impl Older {
 
 /// Walks down to the first change that is dropped and collects it and those before it, in
 /// descending order; returns where the records of the others begin.
-fn cut(mut walk: Walk<'_>, is_dropped: impl Fn(Rev) -> bool, gone: &mut Vec<Rev>) -> usize {
+fn collect_dropped(
+    mut iter: ChangeIter<'_>,
+    is_dropped: impl Fn(Rev) -> bool,
+    removed: &mut Vec<Rev>,
+) -> usize {
     loop {
-        let end = walk.records.len();
-        match walk.next() {
+        let end = iter.records.len();
+        match iter.next() {
             None => return 0,
             Some((rev, _)) if is_dropped(rev) => {
-                gone.push(rev);
-                gone.extend(walk.map(|(rev, _)| rev));
+                removed.push(rev);
+                removed.extend(iter.map(|(rev, _)| rev));
                 return end;
             }
             Some(_) => {}
@@ -165,12 +169,12 @@ fn cut(mut walk: Walk<'_>, is_dropped: impl Fn(Rev) -> bool, gone: &mut Vec<Rev>
 
 /// Changes from the newest down.
 #[derive(Clone, Debug)]
-struct Walk<'a> {
+struct ChangeIter<'a> {
     records: &'a [u8],
     next: Rev,
 }
 
-impl Walk<'_> {
+impl ChangeIter<'_> {
     fn byte(&mut self) -> Option<u8> {
         let (&byte, rest) = self.records.split_last()?;
         self.records = rest;
@@ -191,31 +195,31 @@ impl Walk<'_> {
     }
 }
 
-impl Iterator for Walk<'_> {
+impl Iterator for ChangeIter<'_> {
     type Item = Change;
 
     fn next(&mut self) -> Option<Change> {
         let head = self.byte()?;
-        let mut distance = u64::from(head & ((1 << LOW_BITS) - 1));
+        let mut delta = u64::from(head & ((1 << LOW_BITS) - 1));
         if head & MORE != 0 {
-            distance |= self.varint(LOW_BITS)?;
+            delta |= self.varint(LOW_BITS)?;
         }
         let sub = if head & SUB == 0 { 0 } else { u32::try_from(self.varint(0)?).ok()? };
-        self.next = Rev { main: self.next.main.wrapping_sub_unsigned(distance), sub };
+        self.next = Rev { main: self.next.main.wrapping_sub_unsigned(delta), sub };
         Some((self.next, head & TOMBSTONE != 0))
     }
 }
 
 /// The record of a change, made at the end of `space`.
-fn encode(space: &mut [u8; RECORD_BYTES_MAX], rev: Rev, tombstone: bool, next: Rev) -> &[u8] {
-    let distance = next.main.wrapping_sub(rev.main).cast_unsigned();
+fn encode(buffer: &mut [u8; RECORD_BYTES_MAX], rev: Rev, tombstone: bool, next: Rev) -> &[u8] {
+    let delta = next.main.wrapping_sub(rev.main).cast_unsigned();
     let mut start = RECORD_BYTES_MAX;
     let mut put = |byte: u8| {
         start -= 1;
-        space[start] = byte;
+        buffer[start] = byte;
     };
-    let rest = distance >> LOW_BITS;
-    let head = u8::try_from(distance & ((1 << LOW_BITS) - 1)).unwrap_or_default()
+    let rest = delta >> LOW_BITS;
+    let head = u8::try_from(delta & ((1 << LOW_BITS) - 1)).unwrap_or_default()
         | if rest == 0 { 0 } else { MORE }
         | if tombstone { TOMBSTONE } else { 0 }
         | if rev.sub == 0 { 0 } else { SUB };
@@ -226,7 +230,7 @@ fn encode(space: &mut [u8; RECORD_BYTES_MAX], rev: Rev, tombstone: bool, next: R
     if rev.sub != 0 {
         put_varint(rev.sub.into(), &mut put);
     }
-    &space[start..]
+    &buffer[start..]
 }
 
 fn put_varint(mut value: u64, put: &mut impl FnMut(u8)) {
@@ -255,17 +259,17 @@ mod tests {
             self.0.split_last().map_or(&[], |(_, older)| older)
         }
 
-        fn at(&self, revision: Revision) -> Option<Change> {
+        fn lookup(&self, revision: Revision) -> Option<Change> {
             self.older().iter().rev().find(|(rev, _)| rev.main <= revision).copied()
         }
     }
 
-    fn build(steps: &[(u64, u32, bool)]) -> (Older, Model) {
-        let (mut older, mut model) = (Older::default(), Model::default());
+    fn build(steps: &[(u64, u32, bool)]) -> (OlderRevisions, Model) {
+        let (mut older, mut model) = (OlderRevisions::default(), Model::default());
         let mut last = Rev { main: 1, sub: 0 };
-        for &(distance, sub, tombstone) in steps {
-            let main = last.main + i64::try_from(distance).unwrap();
-            let sub = if distance == 0 { last.sub + 1 + sub % 9 } else { sub };
+        for &(delta, sub, tombstone) in steps {
+            let main = last.main + i64::try_from(delta).unwrap();
+            let sub = if delta == 0 { last.sub + 1 + sub % 9 } else { sub };
             let rev = Rev { main, sub };
             if let Some(&replaced) = model.0.last() {
                 older.push(replaced, rev);
@@ -277,42 +281,42 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<(u64, u32, bool)>> {
-        let distance = prop_oneof![0_u64..3, 1_u64..200, 1_u64..1 << 20, 1_u64..1 << 48];
+        let delta = prop_oneof![0_u64..3, 1_u64..200, 1_u64..1 << 20, 1_u64..1 << 48];
         let sub = prop_oneof![4 => Just(0_u32), 1 => 0_u32..200, 1 => 0..u32::MAX / 2];
-        prop::collection::vec((distance, sub, any::<bool>()), 1..400)
+        prop::collection::vec((delta, sub, any::<bool>()), 1..400)
     }
 
     proptest! {
         #[test]
-        fn every_revision_finds_what_a_plain_list_finds(steps in steps()) {
+        fn lookup_matches_model(steps in steps()) {
             let (older, model) = build(&steps);
             let newest = model.0.last().unwrap().0;
             for (rev, _) in &model.0 {
                 let near = [rev.main - 1, rev.main, rev.main + 1];
                 for revision in near.into_iter().filter(|&near| near < newest.main) {
-                    prop_assert_eq!(older.at(revision, newest), model.at(revision));
+                    prop_assert_eq!(older.lookup(revision, newest), model.lookup(revision));
                 }
             }
         }
 
         #[test]
-        fn the_oldest_leave_in_order_and_the_rest_stays(
+        fn drop_oldest_matches_model(
             steps in steps(),
-            cuts in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
+            splits in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
         ) {
             let (mut older, mut model) = build(&steps);
             let newest = model.0.last().unwrap().0;
-            for cut in cuts {
-                let count = cut.index(model.0.len());
-                let kept = model.0[count].0;
-                let mut gone = Vec::new();
-                older.drop_oldest(newest, |rev| rev < kept, |rev| gone.push(rev));
+            for split in splits {
+                let count = split.index(model.0.len());
+                let first_retained = model.0[count].0;
+                let mut removed = Vec::new();
+                older.drop_oldest(newest, |rev| rev < first_retained, |rev| removed.push(rev));
                 let want: Vec<Rev> = model.0.drain(..count).map(|(rev, _)| rev).collect();
-                prop_assert_eq!(gone, want);
+                prop_assert_eq!(removed, want);
                 for (rev, _) in &model.0 {
                     let near = [rev.main - 1, rev.main];
                     for revision in near.into_iter().filter(|&near| near < newest.main) {
-                        prop_assert_eq!(older.at(revision, newest), model.at(revision));
+                        prop_assert_eq!(older.lookup(revision, newest), model.lookup(revision));
                     }
                 }
             }
@@ -320,23 +324,23 @@ mod tests {
     }
 
     #[test]
-    fn extreme_revisions_come_back() {
+    fn extreme_revisions_round_trip() {
         let first = (Rev { main: 0, sub: u32::MAX }, true);
         let newest = Rev { main: i64::MAX, sub: u32::MAX };
-        let mut older = Older::default();
+        let mut older = OlderRevisions::default();
         older.push(first, newest);
-        assert_eq!(older.at(i64::MAX - 1, newest), Some(first));
-        assert_eq!(older.at(-1, newest), None);
+        assert_eq!(older.lookup(i64::MAX - 1, newest), Some(first));
+        assert_eq!(older.lookup(-1, newest), None);
     }
 
     #[test]
-    fn a_revision_takes_few_bytes() {
-        for (changes, distance, bytes_max) in
+    fn encoding_is_compact() {
+        for (changes, delta, bytes_max) in
             [(10, 100_000, 32), (1_000, 100_000, 4_200), (1_000_000, 1, 1_700_000)]
         {
-            let (older, _) = build(&vec![(distance, 0, false); changes]);
+            let (older, _) = build(&vec![(delta, 0, false); changes]);
             let bytes = older.heap_bytes();
-            assert!(bytes <= bytes_max, "{changes} revisions, {distance} apart: {bytes} bytes");
+            assert!(bytes <= bytes_max, "{changes} revisions, {delta} apart: {bytes} bytes");
         }
     }
 }

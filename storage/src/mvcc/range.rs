@@ -5,8 +5,8 @@ use std::{cmp::Ordering, ops::Bound};
 use bytes::Bytes;
 
 use super::{
-    Answer, End, Store,
-    entry::{Found, KeyEntry, Version},
+    Outcome, RangeEnd, Store,
+    entry::{KeyEntry, Lookup, Version},
 };
 use crate::{
     Error, KeyValue, Rejected, Revision,
@@ -50,24 +50,24 @@ pub(super) enum Hit<'a> {
 impl Store {
     /// Answers `range`. `current` is the revision that headers show; the newest versions in the
     /// index are those visible at it.
-    pub(crate) fn range(&self, range: &Range, current: Revision) -> Answer<RangeResponse> {
+    pub(crate) fn range(&self, range: &Range, current: Revision) -> Outcome<RangeResponse> {
         if !is_known_sort(range.sort_order, range.sort_target) {
             return Ok(Err(Rejected::InvalidSortOption));
         }
-        let at = match self.check_revision(range.revision, current) {
-            Ok(at) => at,
+        let read_revision = match self.check_revision(range.revision, current) {
+            Ok(read_revision) => read_revision,
             Err(rejected) => return Ok(Err(rejected)),
         };
-        let (start, end) = (Bound::Included(&range.key[..]), End::new(&range.range_end));
+        let (start, end) = (Bound::Included(&range.key[..]), RangeEnd::new(&range.range_end));
         let mut response = RangeResponse { revision: current, ..RangeResponse::default() };
-        let fetched_max = fetched_max(range);
+        let fetch_limit = fetch_limit(range);
 
         let mut hits = Vec::new();
         let mut count = 0_usize;
         for (key, entry) in self.index.range(start, end) {
-            let Some(hit) = hit(key, entry, at) else { continue };
+            let Some(hit) = hit(key, entry, read_revision) else { continue };
             count += 1;
-            if !range.count_only && hits.len() < fetched_max {
+            if !range.count_only && hits.len() < fetch_limit {
                 hits.push(hit);
                 entry.touch();
             }
@@ -94,7 +94,7 @@ impl Store {
             self.resolve_keys(&hits)?
         };
         if is_filtered(range) {
-            kvs.retain(|kv| passes(range, kv));
+            kvs.retain(|kv| matches_filters(range, kv));
         }
         if let Some((target, descend)) = sort_key(range) {
             let compare = |a: &KeyValue, b: &KeyValue| compare(target, a, b);
@@ -117,17 +117,17 @@ impl Store {
     /// The revision to read at.
     pub(crate) fn check_revision(
         &self,
-        asked: Revision,
+        requested: Revision,
         current: Revision,
     ) -> Result<Revision, Rejected> {
-        if asked > current {
+        if requested > current {
             return Err(Rejected::FutureRevision);
         }
-        let at = if asked <= 0 { current } else { asked };
-        if at < self.compact_revision {
+        let read_revision = if requested <= 0 { current } else { requested };
+        if read_revision < self.compact_revision {
             return Err(Rejected::Compacted { compact_revision: self.compact_revision });
         }
-        Ok(at)
+        Ok(read_revision)
     }
 
     /// Up to `keys_max` pairs of `range` at `revision` (0 and below: now), from `from_key` on
@@ -138,20 +138,20 @@ impl Store {
         revision: Revision,
         from_key: &[u8],
         keys_max: usize,
-    ) -> Answer<RangePage> {
-        let at = match self.check_revision(revision, self.revision) {
-            Ok(at) => at,
+    ) -> Outcome<RangePage> {
+        let read_revision = match self.check_revision(revision, self.revision) {
+            Ok(read_revision) => read_revision,
             Err(rejected) => return Ok(Err(rejected)),
         };
-        let end = End::new(&range.end);
+        let end = RangeEnd::new(&range.end);
         let start = if from_key <= &range.key[..] { &range.key[..] } else { from_key };
-        if end == End::Single && start != &range.key[..] {
+        if end == RangeEnd::Single && start != &range.key[..] {
             return Ok(Ok(RangePage::default()));
         }
         let mut hits = Vec::new();
         let mut next = None;
         for (key, entry) in self.index.range(Bound::Included(start), end) {
-            let Some(hit) = hit(key, entry, at) else { continue };
+            let Some(hit) = hit(key, entry, read_revision) else { continue };
             if hits.len() >= keys_max.max(1) {
                 next = Some(Bytes::copy_from_slice(key));
                 break;
@@ -172,23 +172,23 @@ impl Store {
 
     fn resolve_hits(&self, hits: &[Hit<'_>]) -> Result<Vec<KeyValue>, Error> {
         let mut kvs = Vec::with_capacity(hits.len());
-        let mut wanted = Vec::new();
-        for (at, hit) in hits.iter().enumerate() {
-            let (held, rev) = match *hit {
+        let mut misses = Vec::new();
+        for (i, hit) in hits.iter().enumerate() {
+            let (cached, rev) = match *hit {
                 Hit::Newest(key, version) => (version.key_value(key.len()), version.rev()),
                 Hit::Older(rev) => (None, rev),
             };
-            if held.is_none() {
-                wanted.push((rev, at));
+            if cached.is_none() {
+                misses.push((rev, i));
             }
-            kvs.push(held.unwrap_or_default());
+            kvs.push(cached.unwrap_or_default());
         }
         // In order of revision, so that a block of history is read once.
-        wanted.sort_unstable();
-        let mut places = wanted.iter().map(|&(_, at)| at);
-        self.history.get_many(wanted.iter().map(|&(rev, _)| rev), |_, kv| {
-            if let Some(place) = places.next().and_then(|at| kvs.get_mut(at)) {
-                *place = kv;
+        misses.sort_unstable();
+        let mut positions = misses.iter().map(|&(_, i)| i);
+        self.history.get_many(misses.iter().map(|&(rev, _)| rev), |_, kv| {
+            if let Some(slot) = positions.next().and_then(|i| kvs.get_mut(i)) {
+                *slot = kv;
             }
         })?;
         Ok(kvs)
@@ -198,7 +198,7 @@ impl Store {
     fn resolve_keys(&self, hits: &[Hit<'_>]) -> Result<Vec<KeyValue>, Error> {
         let mut kvs = Vec::with_capacity(hits.len());
         let mut older = Vec::new();
-        for (at, hit) in hits.iter().enumerate() {
+        for (i, hit) in hits.iter().enumerate() {
             match *hit {
                 Hit::Newest(key, version) => kvs.push(match version.key_value(key.len()) {
                     Some(kv) => kv,
@@ -206,31 +206,31 @@ impl Store {
                 }),
                 Hit::Older(_) => {
                     kvs.push(KeyValue::default());
-                    older.push((at, *hit));
+                    older.push((i, *hit));
                 }
             }
         }
         let hits: Vec<_> = older.iter().map(|&(_, hit)| hit).collect();
-        for ((at, _), kv) in older.iter().zip(self.resolve_hits(&hits)?) {
-            if let Some(place) = kvs.get_mut(*at) {
-                *place = kv;
+        for ((i, _), kv) in older.iter().zip(self.resolve_hits(&hits)?) {
+            if let Some(slot) = kvs.get_mut(*i) {
+                *slot = kv;
             }
         }
         Ok(kvs)
     }
 }
 
-pub(super) fn hit<'a>(key: &'a [u8], entry: &'a KeyEntry, at: Revision) -> Option<Hit<'a>> {
-    match entry.at(at) {
-        Found::None => None,
-        Found::Newest(version) => Some(Hit::Newest(key, version)),
-        Found::Older(rev) => Some(Hit::Older(rev)),
+pub(super) fn hit<'a>(key: &'a [u8], entry: &'a KeyEntry, revision: Revision) -> Option<Hit<'a>> {
+    match entry.lookup(revision) {
+        Lookup::None => None,
+        Lookup::Newest(version) => Some(Hit::Newest(key, version)),
+        Lookup::Older(rev) => Some(Hit::Older(rev)),
     }
 }
 
 /// How many pairs in key order the answer is made from. Without order and filters that is one
 /// more than the limit, also where a sort target is named: etcd then sorts just these.
-fn fetched_max(range: &Range) -> usize {
+fn fetch_limit(range: &Range) -> usize {
     if range.limit <= 0 || range.sort_order != ORDER_NONE || is_filtered(range) {
         return usize::MAX;
     }
@@ -244,9 +244,9 @@ pub(super) fn is_filtered(range: &Range) -> bool {
         || range.max_create_revision != 0
 }
 
-fn passes(range: &Range, kv: &KeyValue) -> bool {
-    let within = |at: Revision, min: Revision, max: Revision| {
-        (min == 0 || at >= min) && (max == 0 || at <= max)
+fn matches_filters(range: &Range, kv: &KeyValue) -> bool {
+    let within = |revision: Revision, min: Revision, max: Revision| {
+        (min == 0 || revision >= min) && (max == 0 || revision <= max)
     };
     within(kv.mod_revision, range.min_mod_revision, range.max_mod_revision)
         && within(kv.create_revision, range.min_create_revision, range.max_create_revision)

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeSet, ops::Bound};
 
-use super::{Answer, End, Store, entry::Version, write::Writer};
+use super::{Outcome, RangeEnd, Store, entry::Version, write::Writer};
 use crate::{
     Error, Rejected, Revision,
     command::{Compare, CompareTarget, Put, Txn, TxnOp, TxnOpResponse, TxnResponse},
@@ -29,17 +29,17 @@ const NOT_EQUAL: i32 = 3;
 /// The branches taken, of a transaction and those nested in it in order of visit.
 #[derive(Debug, Default)]
 struct Path {
-    taken: Vec<bool>,
+    branches: Vec<bool>,
 }
 
 impl Store {
     /// Runs a transaction that changes nothing; it may hold ranges only.
-    pub(crate) fn read_txn(&self, txn: &Txn) -> Answer<TxnResponse> {
-        let path = self.choose(txn)?;
+    pub(crate) fn read_txn(&self, txn: &Txn) -> Outcome<TxnResponse> {
+        let path = self.choose_path(txn)?;
         if let Err(rejected) = self.check(txn, &path)? {
             return Ok(Err(rejected));
         }
-        let succeeded = path.taken.first().copied().unwrap_or_default();
+        let succeeded = path.branches.first().copied().unwrap_or_default();
         let mut responses = Vec::new();
         for op in branch(txn, succeeded) {
             // Anything else is answered as a key not found: it does not belong here.
@@ -52,13 +52,13 @@ impl Store {
         Ok(Ok(TxnResponse { succeeded, responses }))
     }
 
-    fn choose(&self, txn: &Txn) -> Result<Path, Error> {
+    fn choose_path(&self, txn: &Txn) -> Result<Path, Error> {
         let mut path = Path::default();
-        self.choose_into(txn, &mut path)?;
+        self.extend_path(txn, &mut path)?;
         Ok(path)
     }
 
-    fn choose_into(&self, txn: &Txn, path: &mut Path) -> Result<(), Error> {
+    fn extend_path(&self, txn: &Txn, path: &mut Path) -> Result<(), Error> {
         let mut succeeded = true;
         for compare in &txn.compare {
             if !self.compare(compare)? {
@@ -66,10 +66,10 @@ impl Store {
                 break;
             }
         }
-        path.taken.push(succeeded);
+        path.branches.push(succeeded);
         for op in branch(txn, succeeded) {
             if let TxnOp::Txn(child) = op {
-                self.choose_into(child, path)?;
+                self.extend_path(child, path)?;
             }
         }
         Ok(())
@@ -78,16 +78,16 @@ impl Store {
     /// True where all keys of the range satisfy the compare; no key counts as one that is
     /// missing.
     fn compare(&self, compare: &Compare) -> Result<bool, Error> {
-        let mut some = false;
+        let mut has_keys = false;
         let range =
-            self.index.range(Bound::Included(&compare.key[..]), End::new(&compare.range_end));
+            self.index.range(Bound::Included(&compare.key[..]), RangeEnd::new(&compare.range_end));
         for (key, entry) in range.filter(|(_, entry)| entry.is_live()) {
-            some = true;
+            has_keys = true;
             if !self.compare_version(compare, key.len(), &entry.newest)? {
                 return Ok(false);
             }
         }
-        if some {
+        if has_keys {
             return Ok(true);
         }
         // A missing key has no value to compare, not even with "!=".
@@ -101,17 +101,17 @@ impl Store {
         &self,
         compare: &Compare,
         key_len: usize,
-        found: &Version,
+        current: &Version,
     ) -> Result<bool, Error> {
         let ordering = match &compare.target {
-            CompareTarget::Version(operand) => found.version.cmp(operand),
-            CompareTarget::Create(operand) => found.create.cmp(operand),
-            CompareTarget::Mod(operand) => found.rev().main.cmp(operand),
-            CompareTarget::Lease(operand) => found.lease.cmp(operand),
+            CompareTarget::Version(operand) => current.version.cmp(operand),
+            CompareTarget::Create(operand) => current.create.cmp(operand),
+            CompareTarget::Mod(operand) => current.rev().main.cmp(operand),
+            CompareTarget::Lease(operand) => current.lease.cmp(operand),
             CompareTarget::Unknown => std::cmp::Ordering::Equal,
-            CompareTarget::Value(operand) => match &found.data {
+            CompareTarget::Value(operand) => match &current.data {
                 Some(data) => data[key_len..].cmp(operand),
-                None => self.history.get(found.rev())?.value.cmp(operand),
+                None => self.history.get(current.rev())?.value.cmp(operand),
             },
         };
         Ok(match compare.result {
@@ -124,21 +124,21 @@ impl Store {
     }
 
     /// Everything that can be wrong with the operations on the path, on the state before.
-    fn check(&self, txn: &Txn, path: &Path) -> Answer<()> {
+    fn check(&self, txn: &Txn, path: &Path) -> Outcome<()> {
         let mut ops = Vec::new();
-        flatten(txn, &mut path.taken.iter().copied(), &mut ops);
+        flatten(txn, &mut path.branches.iter().copied(), &mut ops);
         match self.check_ops(&ops) {
-            Ok(()) => self.check_answer(&ops),
+            Ok(()) => self.check_response_size(&ops),
             Err(rejected) => Ok(Err(rejected)),
         }
     }
 
     /// Bytes that the reads of a transaction answer in the present state.
-    pub(crate) fn txn_answer_bytes(&self, txn: &Txn) -> Answer<u64> {
-        let path = self.choose(txn)?;
+    pub(crate) fn txn_response_bytes(&self, txn: &Txn) -> Outcome<u64> {
+        let path = self.choose_path(txn)?;
         let mut ops = Vec::new();
-        flatten(txn, &mut path.taken.iter().copied(), &mut ops);
-        self.answer_bytes(&ops)
+        flatten(txn, &mut path.branches.iter().copied(), &mut ops);
+        self.response_bytes(&ops)
     }
 
     fn check_ops(&self, ops: &[&TxnOp]) -> Result<(), Rejected> {
@@ -149,7 +149,7 @@ impl Store {
                 _ => {}
             }
         }
-        self.check_kept_parts(ops)?;
+        self.check_keys_not_deleted(ops)?;
         for op in ops {
             if let TxnOp::Range(range) = op {
                 self.check_txn_range(range.revision)?;
@@ -163,14 +163,14 @@ impl Store {
 
     /// The check of a put inside a transaction: key before lease.
     fn check_txn_put(&self, put: &Put) -> Result<(), Rejected> {
-        self.check_kept(put)?;
+        self.check_key_exists(put)?;
         self.check_lease(put)
     }
 
     /// The check of a put on its own: lease before key.
     pub(crate) fn check_put(&self, put: &Put) -> Result<(), Rejected> {
         self.check_lease(put)?;
-        self.check_kept(put)
+        self.check_key_exists(put)
     }
 
     fn check_lease(&self, put: &Put) -> Result<(), Rejected> {
@@ -180,7 +180,7 @@ impl Store {
         Ok(())
     }
 
-    fn check_kept(&self, put: &Put) -> Result<(), Rejected> {
+    fn check_key_exists(&self, put: &Put) -> Result<(), Rejected> {
         if (put.ignore_value || put.ignore_lease) && self.index.live(&put.key).is_none() {
             return Err(Rejected::KeyNotFound);
         }
@@ -203,13 +203,13 @@ impl Store {
     /// A put that keeps a part of its key needs the key when its turn comes, and an earlier
     /// delete of the same path may take it (validation lets a delete up to the end of the key
     /// space pass). etcd stops working on that; here it is refused like any missing key.
-    fn check_kept_parts(&self, ops: &[&TxnOp]) -> Result<(), Rejected> {
+    fn check_keys_not_deleted(&self, ops: &[&TxnOp]) -> Result<(), Rejected> {
         let mut deletes = Vec::new();
         let mut written: BTreeSet<&[u8]> = BTreeSet::new();
         for op in ops {
             match op {
                 TxnOp::DeleteRange(delete) => {
-                    deletes.push((&delete.key[..], End::new(&delete.range_end)));
+                    deletes.push((&delete.key[..], RangeEnd::new(&delete.range_end)));
                     written.retain(|key| !deletes.last().is_some_and(|d| d.1.contains(d.0, key)));
                 }
                 TxnOp::Put(put) if deletes.is_empty() => {
@@ -217,9 +217,9 @@ impl Store {
                 }
                 TxnOp::Put(put) => {
                     let key = &put.key[..];
-                    let keeps = put.ignore_value || put.ignore_lease;
+                    let needs_key = put.ignore_value || put.ignore_lease;
                     let is_deleted = || deletes.iter().any(|d| d.1.contains(d.0, key));
-                    if keeps && !written.contains(key) && is_deleted() {
+                    if needs_key && !written.contains(key) && is_deleted() {
                         return Err(Rejected::KeyNotFound);
                     }
                     written.insert(key);
@@ -232,18 +232,18 @@ impl Store {
 }
 
 /// Runs a transaction. An `Err` inside has changed nothing.
-pub(crate) fn apply(store: &mut Store, txn: &Txn) -> Answer<TxnResponse> {
+pub(crate) fn apply(store: &mut Store, txn: &Txn) -> Outcome<TxnResponse> {
     if depth(txn) > TXN_DEPTH_MAX {
         return Ok(Err(Rejected::TooManyOps));
     }
-    let path = store.choose(txn)?;
+    let path = store.choose_path(txn)?;
     if let Err(rejected) = store.check(txn, &path)? {
         return Ok(Err(rejected));
     }
     let mut writer = Writer::new(store);
-    let answer = run(&mut writer, txn, &mut path.taken.iter().copied())?;
+    let response = run(&mut writer, txn, &mut path.branches.iter().copied())?;
     writer.finish();
-    Ok(Ok(answer))
+    Ok(Ok(response))
 }
 
 fn run(
@@ -260,9 +260,9 @@ fn run(
             TxnOp::Txn(child) => TxnOpResponse::Txn(run(writer, child, path)?),
             TxnOp::Range(range) => {
                 // Checked before: what remains cannot be refused.
-                writer.counts.ranges += 1;
-                let answer = writer.store.range(range, writer.revision())?;
-                TxnOpResponse::Range(answer.unwrap_or_default())
+                writer.counters.ranges += 1;
+                let response = writer.store.range(range, writer.revision())?;
+                TxnOpResponse::Range(response.unwrap_or_default())
             }
             TxnOp::Empty => continue,
         });

@@ -27,7 +27,7 @@ const LEASE_GRANT_BYTES: u64 = 64;
 /// Why a request is refused before it is proposed. The texts are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Invalid {
+pub enum ValidationError {
     /// No key.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
@@ -54,13 +54,13 @@ pub enum Invalid {
 /// Checks a range request.
 ///
 /// # Errors
-/// [`Invalid::EmptyKey`], [`Invalid::InvalidSortOption`].
-pub fn range(range: &Range) -> Result<(), Invalid> {
+/// [`ValidationError::EmptyKey`], [`ValidationError::InvalidSortOption`].
+pub fn range(range: &Range) -> Result<(), ValidationError> {
     if range.key.is_empty() {
-        return Err(Invalid::EmptyKey);
+        return Err(ValidationError::EmptyKey);
     }
     if !is_known_sort(range.sort_order, range.sort_target) {
-        return Err(Invalid::InvalidSortOption);
+        return Err(ValidationError::InvalidSortOption);
     }
     Ok(())
 }
@@ -68,16 +68,16 @@ pub fn range(range: &Range) -> Result<(), Invalid> {
 /// Checks a put request.
 ///
 /// # Errors
-/// [`Invalid::EmptyKey`], [`Invalid::ValueProvided`], [`Invalid::LeaseProvided`].
-pub fn put(put: &Put) -> Result<(), Invalid> {
+/// [`ValidationError::EmptyKey`], [`ValidationError::ValueProvided`], [`ValidationError::LeaseProvided`].
+pub fn put(put: &Put) -> Result<(), ValidationError> {
     if put.key.is_empty() {
-        return Err(Invalid::EmptyKey);
+        return Err(ValidationError::EmptyKey);
     }
     if put.ignore_value && !put.value.is_empty() {
-        return Err(Invalid::ValueProvided);
+        return Err(ValidationError::ValueProvided);
     }
     if put.ignore_lease && put.lease != 0 {
-        return Err(Invalid::LeaseProvided);
+        return Err(ValidationError::LeaseProvided);
     }
     Ok(())
 }
@@ -85,9 +85,9 @@ pub fn put(put: &Put) -> Result<(), Invalid> {
 /// Checks a delete request.
 ///
 /// # Errors
-/// [`Invalid::EmptyKey`].
-pub fn delete_range(delete: &DeleteRange) -> Result<(), Invalid> {
-    if delete.key.is_empty() { Err(Invalid::EmptyKey) } else { Ok(()) }
+/// [`ValidationError::EmptyKey`].
+pub fn delete_range(delete: &DeleteRange) -> Result<(), ValidationError> {
+    if delete.key.is_empty() { Err(ValidationError::EmptyKey) } else { Ok(()) }
 }
 
 /// Checks a whole transaction; `ops_max` is usually [`TXN_OPS_MAX`].
@@ -95,32 +95,32 @@ pub fn delete_range(delete: &DeleteRange) -> Result<(), Invalid> {
 /// Cost: O(n log n) in its operations.
 ///
 /// # Errors
-/// Any [`Invalid`].
-pub fn txn(txn: &Txn, ops_max: usize) -> Result<(), Invalid> {
+/// Any [`ValidationError`].
+pub fn txn(txn: &Txn, ops_max: usize) -> Result<(), ValidationError> {
     if txn::depth(txn) > TXN_DEPTH_MAX {
-        return Err(Invalid::TooManyOps);
+        return Err(ValidationError::TooManyOps);
     }
-    shape(txn, ops_max)?;
-    writes(&txn.success)?;
-    writes(&txn.failure)?;
+    check_ops(txn, ops_max)?;
+    collect_writes(&txn.success)?;
+    collect_writes(&txn.failure)?;
     Ok(())
 }
 
 /// Counts and single operations.
-fn shape(txn: &Txn, ops_max: usize) -> Result<(), Invalid> {
+fn check_ops(txn: &Txn, ops_max: usize) -> Result<(), ValidationError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     // What a nested transaction may use is what this one leaves.
-    let left = ops_max.checked_sub(ops).ok_or(Invalid::TooManyOps)?;
+    let remaining = ops_max.checked_sub(ops).ok_or(ValidationError::TooManyOps)?;
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(Invalid::EmptyKey);
+        return Err(ValidationError::EmptyKey);
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             TxnOp::Range(op) => range(op)?,
             TxnOp::Put(op) => put(op)?,
             TxnOp::DeleteRange(op) => delete_range(op)?,
-            TxnOp::Txn(child) => shape(child, left)?,
-            TxnOp::Empty => return Err(Invalid::KeyNotFound),
+            TxnOp::Txn(child) => check_ops(child, remaining)?,
+            TxnOp::Empty => return Err(ValidationError::KeyNotFound),
         }
     }
     Ok(())
@@ -139,7 +139,7 @@ struct Writes<'a> {
 /// - the two branches of one nested transaction exclude each other, so that they may put the
 ///   same key;
 /// - a nested delete does not see earlier puts.
-fn writes(ops: &[TxnOp]) -> Result<Writes<'_>, Invalid> {
+fn collect_writes(ops: &[TxnOp]) -> Result<Writes<'_>, ValidationError> {
     let mut all = Writes::default();
     for op in ops {
         if let TxnOp::DeleteRange(delete) = op {
@@ -148,13 +148,13 @@ fn writes(ops: &[TxnOp]) -> Result<Writes<'_>, Invalid> {
     }
     for op in ops {
         let TxnOp::Txn(child) = op else { continue };
-        let then = writes(&child.success)?;
-        let or_else = writes(&child.failure)?;
+        let success = collect_writes(&child.success)?;
+        let failure = collect_writes(&child.failure)?;
         let duplicate = |key: &&[u8]| all.puts.contains(key) || all.deletes.contains(key);
-        if then.puts.iter().any(duplicate) || or_else.puts.iter().any(duplicate) {
-            return Err(Invalid::DuplicateKey);
+        if success.puts.iter().any(duplicate) || failure.puts.iter().any(duplicate) {
+            return Err(ValidationError::DuplicateKey);
         }
-        for mut writes in [then, or_else] {
+        for mut writes in [success, failure] {
             if writes.puts.len() > all.puts.len() {
                 std::mem::swap(&mut writes.puts, &mut all.puts);
             }
@@ -165,7 +165,7 @@ fn writes(ops: &[TxnOp]) -> Result<Writes<'_>, Invalid> {
     for op in ops {
         let TxnOp::Put(put) = op else { continue };
         if all.deletes.contains(&put.key) || !all.puts.insert(&put.key) {
-            return Err(Invalid::DuplicateKey);
+            return Err(ValidationError::DuplicateKey);
         }
     }
     Ok(all)
@@ -208,22 +208,22 @@ impl<'a> Spans<'a> {
 
     fn add(&mut self, mut start: &'a [u8], mut end: SpanEnd<'a>) {
         let below = (Bound::Unbounded, Bound::Included(start));
-        if let Some((&before, &before_end)) = self.spans.range::<[u8], _>(below).next_back()
-            && before_end.is_above(start)
+        if let Some((&prev_start, &prev_end)) = self.spans.range::<[u8], _>(below).next_back()
+            && prev_end.is_above(start)
         {
-            start = before;
-            end = std::cmp::max_by(end, before_end, |a, b| a.order().cmp(&b.order()));
+            start = prev_start;
+            end = std::cmp::max_by(end, prev_end, |a, b| a.order().cmp(&b.order()));
         }
         let from = (Bound::Included(start), Bound::Unbounded);
-        let mut swallowed = Vec::new();
+        let mut overlapping = Vec::new();
         for (&other, &other_end) in self.spans.range::<[u8], _>(from) {
             if !end.is_above(other) {
                 break;
             }
-            swallowed.push(other);
+            overlapping.push(other);
             end = std::cmp::max_by(end, other_end, |a, b| a.order().cmp(&b.order()));
         }
-        for other in swallowed {
+        for other in overlapping {
             self.spans.remove(other);
         }
         self.spans.insert(start, end);
@@ -240,8 +240,8 @@ impl<'a> Spans<'a> {
 
     fn contains(&self, key: &[u8]) -> bool {
         let below = (Bound::Unbounded, Bound::Included(key));
-        let found = self.spans.range::<[u8], _>(below).next_back();
-        found.is_some_and(|(_, end)| end.is_above(key))
+        let span = self.spans.range::<[u8], _>(below).next_back();
+        span.is_some_and(|(_, end)| end.is_above(key))
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Counts, End, Store, entry::Version};
+use super::{OpCounters, RangeEnd, Store, entry::Version};
 use crate::{
     Error, KeyValue, Revision,
     command::{DeleteRange, DeleteRangeResponse, Event, EventKind, Put, PutResponse},
@@ -19,13 +19,13 @@ pub(crate) struct Writer<'a> {
     pub(crate) store: &'a mut Store,
     main: Revision,
     changes: u32,
-    pub(crate) counts: Counts,
+    pub(crate) counters: OpCounters,
 }
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(store: &'a mut Store) -> Self {
         let main = store.revision + 1;
-        Self { store, main, changes: 0, counts: Counts::default() }
+        Self { store, main, changes: 0, counters: OpCounters::default() }
     }
 
     /// What a header shows at this point: the new revision once something has changed.
@@ -35,7 +35,7 @@ impl<'a> Writer<'a> {
 
     /// Makes the changes visible; returns the store's revision.
     pub(crate) fn finish(self) -> Revision {
-        self.store.counts.add_command(self.counts);
+        self.store.counters.add_command(self.counters);
         if self.changes > 0 {
             self.store.revision = self.main;
             self.store.ring.trim();
@@ -46,71 +46,79 @@ impl<'a> Writer<'a> {
     /// Writes one key. The checks are done: the lease exists, and the key where a part of it
     /// is to be kept (a missing one counts as empty: apply is total).
     pub(crate) fn put(&mut self, put: &Put) -> Result<PutResponse, Error> {
-        self.counts.puts += 1;
-        self.counts.put_bytes += (put.key.len() + put.value.len()) as u64;
+        self.counters.puts += 1;
+        self.counters.put_bytes += (put.key.len() + put.value.len()) as u64;
         let rev = self.next_rev();
         let key = &put.key[..];
         let Store { index, history, ring, .. } = &mut *self.store;
-        let is_heard = ring.is_heard();
-        let mut kept = None;
+        let has_listeners = ring.has_listeners();
+        let mut old_kv = None;
         let mut event = None;
         let mut lease = 0;
         // One look-up in the index for all of it: that is most of what a put costs.
-        let before = index.update(key, |mut present| {
-            if let Some(present) = present.as_deref().filter(|_| put.ignore_value || put.prev_kv) {
-                kept = match present.key_value(key.len()) {
+        let previous = index.update(key, |mut current| {
+            if let Some(current) = current.as_deref().filter(|_| put.ignore_value || put.prev_kv) {
+                old_kv = match current.key_value(key.len()) {
                     Some(kv) => Some(kv),
-                    None => Some(history.get(present.rev())?),
+                    None => Some(history.get(current.rev())?),
                 };
             }
             // A listener gets the version before, whole.
-            let unneeded = present.as_mut().filter(|_| !is_heard).and_then(|it| it.data.take());
-            let present = present.as_deref();
-            let value = match &kept {
-                Some(kept) if put.ignore_value => &kept.value,
+            let reusable =
+                current.as_mut().filter(|_| !has_listeners).and_then(|version| version.data.take());
+            let current = current.as_deref();
+            let value = match &old_kv {
+                Some(old_kv) if put.ignore_value => &old_kv.value,
                 _ => &put.value,
             };
-            let data = join(key, value, unneeded);
+            let data = concat_key_value(key, value, reusable);
             let change = ChangeRef {
                 rev,
                 tombstone: false,
                 key,
                 value,
-                create: present.map_or(rev.main, |present| present.create),
-                version: present.map_or(0, |present| present.version).saturating_add(1),
-                lease: present.filter(|_| put.ignore_lease).map_or(put.lease, |kept| kept.lease),
+                create: current.map_or(rev.main, |current| current.create),
+                version: current.map_or(0, |current| current.version).saturating_add(1),
+                lease: current
+                    .filter(|_| put.ignore_lease)
+                    .map_or(put.lease, |current| current.lease),
             };
             history.push(change);
             let newest = Version::new(&change, Some(data));
             lease = change.lease;
-            event = if is_heard { newest.key_value(key.len()) } else { None };
+            event = if has_listeners { newest.key_value(key.len()) } else { None };
             Ok(newest)
         })?;
-        let detached = before.as_ref().map_or(0, |before| before.lease);
-        if detached != lease {
-            self.store.leases.detach(detached, key);
+        let old_lease = previous.as_ref().map_or(0, |previous| previous.lease);
+        if old_lease != lease {
+            self.store.leases.detach(old_lease, key);
             self.store.leases.attach(lease, key);
         }
         match event {
             Some(kv) => {
-                let prev_kv = if kv.version == 1 { None } else { self.prev(key, before)? };
+                let prev_kv =
+                    if kv.version == 1 { None } else { self.event_prev_kv(key, previous)? };
                 self.store.ring.push(Arc::new(Event { kind: EventKind::Put, kv, prev_kv }));
             }
             None => self.store.ring.set_floor(self.main + 1),
         }
-        Ok(PutResponse { revision: self.main, prev_kv: kept.filter(|_| put.prev_kv) })
+        Ok(PutResponse { revision: self.main, prev_kv: old_kv.filter(|_| put.prev_kv) })
     }
 
     /// What watchers get as the version before: that at the revision before this command.
-    fn prev(&self, key: &[u8], before: Option<Version>) -> Result<Option<KeyValue>, Error> {
-        match before {
+    fn event_prev_kv(
+        &self,
+        key: &[u8],
+        previous: Option<Version>,
+    ) -> Result<Option<KeyValue>, Error> {
+        match previous {
             None => Ok(None),
             // Changed twice in one command: the version in between was never visible.
-            Some(before) if before.rev().main == self.main => {
+            Some(previous) if previous.rev().main == self.main => {
                 self.store.version_at(key, self.main - 1)
             }
-            Some(before) if before.is_tombstone() => Ok(None),
-            Some(before) => Ok(before.into_key_value(key.len())),
+            Some(previous) if previous.is_tombstone() => Ok(None),
+            Some(previous) => Ok(previous.into_key_value(key.len())),
         }
     }
 
@@ -125,8 +133,8 @@ impl<'a> Writer<'a> {
         &mut self,
         delete: &DeleteRange,
     ) -> Result<DeleteRangeResponse, Error> {
-        self.counts.deletes += 1;
-        let end = End::new(&delete.range_end);
+        self.counters.deletes += 1;
+        let end = RangeEnd::new(&delete.range_end);
         let start = std::ops::Bound::Included(&delete.key[..]);
         let keys: Vec<Box<[u8]>> = (self.store.index.range(start, end))
             .filter(|(_, entry)| entry.is_live())
@@ -152,15 +160,15 @@ impl<'a> Writer<'a> {
         let store = &mut *self.store;
         let tombstone = ChangeRef { rev, tombstone: true, key, ..ChangeRef::default() };
         store.history.push(tombstone);
-        let before = store.index.insert(key, Version::new(&tombstone, None));
-        if let Some(before) = &before {
-            store.leases.detach(before.lease, key);
+        let previous = store.index.insert(key, Version::new(&tombstone, None));
+        if let Some(previous) = &previous {
+            store.leases.detach(previous.lease, key);
         }
-        if !self.store.ring.is_heard() {
+        if !self.store.ring.has_listeners() {
             self.store.ring.set_floor(self.main + 1);
             return Ok(());
         }
-        let prev_kv = self.prev(key, before)?;
+        let prev_kv = self.event_prev_kv(key, previous)?;
         let shared = prev_kv.as_ref().map(|kv| kv.key.clone());
         let key = shared.unwrap_or_else(|| Bytes::copy_from_slice(key));
         let kv = KeyValue { key, mod_revision: rev.main, ..KeyValue::default() };
@@ -171,9 +179,9 @@ impl<'a> Writer<'a> {
 
 /// Key and value in one allocation: that of the version `before`, another of the same key, where
 /// it fits and nobody reads it. It is at hand in the processor's caches, new memory is not.
-fn join(key: &[u8], value: &[u8], before: Option<Bytes>) -> Bytes {
-    let fitting = before.filter(|before| before.len() == key.len() + value.len());
-    if let Some(Ok(mut data)) = fitting.map(Bytes::try_into_mut) {
+fn concat_key_value(key: &[u8], value: &[u8], previous: Option<Bytes>) -> Bytes {
+    let same_size = previous.filter(|previous| previous.len() == key.len() + value.len());
+    if let Some(Ok(mut data)) = same_size.map(Bytes::try_into_mut) {
         data[key.len()..].copy_from_slice(value);
         return data.freeze();
     }
@@ -196,19 +204,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_takes_the_memory_of_the_one_before_unless_somebody_reads_it() {
-        let first = join(b"key", b"one", None);
-        let place = first.as_ptr();
-        let second = join(b"key", b"two", Some(first));
-        assert_eq!((&second[..], second.as_ptr()), (&b"keytwo"[..], place));
+    fn reuses_previous_buffer_unless_shared() {
+        let first = concat_key_value(b"key", b"one", None);
+        let address = first.as_ptr();
+        let second = concat_key_value(b"key", b"two", Some(first));
+        assert_eq!((&second[..], second.as_ptr()), (&b"keytwo"[..], address));
 
-        let read = second.slice(3..);
-        let third = join(b"key", b"six", Some(second));
-        assert_eq!((&third[..], &read[..]), (&b"keysix"[..], &b"two"[..]));
-        drop(read);
+        let shared = second.slice(3..);
+        let third = concat_key_value(b"key", b"six", Some(second));
+        assert_eq!((&third[..], &shared[..]), (&b"keysix"[..], &b"two"[..]));
+        drop(shared);
 
-        let longer = join(b"key", b"seven", Some(third));
+        let longer = concat_key_value(b"key", b"seven", Some(third));
         assert_eq!(&longer[..], b"keyseven");
-        assert_eq!(join(b"key", b"", Some(longer)), "key");
+        assert_eq!(concat_key_value(b"key", b"", Some(longer)), "key");
     }
 }

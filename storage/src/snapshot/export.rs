@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::{CHUNK_BYTES_FULL, HEADER, Header, ROWS, TRAILER, seal_chunk};
+use super::{CHUNK_BYTES_TARGET, HEADER, Header, ROWS, TRAILER, encode_chunk};
 use crate::{
     Error,
     apply::StateMachine,
@@ -51,11 +51,11 @@ impl Export {
 
     /// `machine` still has the state that this began with: another one, from a snapshot, may have taken its place.
     #[must_use]
-    pub fn is_of(&self, machine: &StateMachine) -> bool {
+    pub fn belongs_to(&self, machine: &StateMachine) -> bool {
         machine.is_pinned_by(&self.pin)
     }
 
-    /// The next chunk, about [`CHUNK_BYTES_FULL`] bytes; `None` after the last. `machine` is
+    /// The next chunk, about [`CHUNK_BYTES_TARGET`] bytes; `None` after the last. `machine` is
     /// the one the export is from; it may change between calls.
     ///
     /// # Errors
@@ -65,11 +65,11 @@ impl Export {
             return Ok(None);
         }
         if self.sequence == 0 {
-            return Ok(Some(self.seal(HEADER, &self.header.encode())));
+            return Ok(Some(self.finish_chunk(HEADER, &self.header.encode())));
         }
         let mut payload = vec![0; 4];
         let mut count = 0_u32;
-        while payload.len() < CHUNK_BYTES_FULL {
+        while payload.len() < CHUNK_BYTES_TARGET {
             let Some((key, value)) = self.next_row(machine)? else { break };
             for part in [&key, &value] {
                 let len = u32::try_from(part.len()).unwrap_or(u32::MAX);
@@ -84,15 +84,15 @@ impl Export {
             self.done = true;
             let totals =
                 [self.rows_written.to_le_bytes(), self.bytes_written.to_le_bytes()].concat();
-            return Ok(Some(self.seal(TRAILER, &totals)));
+            return Ok(Some(self.finish_chunk(TRAILER, &totals)));
         }
         self.rows_written += u64::from(count);
         payload[..4].copy_from_slice(&count.to_le_bytes());
-        Ok(Some(self.seal(ROWS, &payload)))
+        Ok(Some(self.finish_chunk(ROWS, &payload)))
     }
 
-    fn seal(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
-        let chunk = seal_chunk(kind, self.sequence, payload);
+    fn finish_chunk(&mut self, kind: u8, payload: &[u8]) -> Vec<u8> {
+        let chunk = encode_chunk(kind, self.sequence, payload);
         self.sequence += 1;
         chunk
     }
@@ -107,7 +107,7 @@ impl Export {
                 return Ok(None);
             }
             let from = std::mem::replace(&mut self.from, next_rev(block.last()));
-            if let Some(block) = self.trimmed(machine, &block, from)? {
+            if let Some(block) = self.trim_block(machine, &block, from)? {
                 return Ok(Some((rev_key(HISTORY, block.first()), block.bytes().to_vec())));
             }
         }
@@ -115,16 +115,16 @@ impl Export {
 
     /// The block without what was written before, what is newer than this view, and what
     /// compaction dropped.
-    fn trimmed(
+    fn trim_block(
         &self,
         machine: &StateMachine,
         block: &Block,
         from: Rev,
     ) -> Result<Option<Block>, Error> {
         let mut builder = BlockBuilder::default();
-        for at in block.position(from)..block.len() {
-            let change = block.at(at)?;
-            if change.rev.main <= self.header.revision && !machine.is_dropped(change.rev) {
+        for i in block.position(from)..block.len() {
+            let change = block.change_at(i)?;
+            if change.rev.main <= self.header.revision && !machine.is_dead(change.rev) {
                 builder.push(change);
             }
         }

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::{HEADER, Header, ROWS, TRAILER, broken, open_chunk};
+use super::{HEADER, Header, ROWS, TRAILER, corrupt_snapshot, decode_chunk};
 use crate::{
     Error,
-    apply::{FORMAT, Mark, encode_mark},
+    apply::{FORMAT, LastApplied, encode_last_applied},
     engine::{Engine, WriteBatch},
     history::Block,
     keys,
 };
 
 /// Fills an engine from a snapshot. Until [`Importer::finish`] the engine is marked as
-/// incomplete and [`StateMachine::open`](crate::apply::StateMachine::open) refuses it.
+/// incomplete and [`StateMachine::open`](crate::apply::StateMachine::open) rejects it.
 #[derive(Debug)]
 pub struct Importer {
     engine: Arc<dyn Engine>,
@@ -40,22 +40,27 @@ impl Importer {
     /// # Errors
     /// [`Error::Corrupt`] for a chunk that is damaged, missing or out of order; the engine's
     /// own. After an error the import cannot go on: begin anew.
-    pub fn chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
+    pub fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
         if self.complete {
-            return Err(broken("it goes on after its end"));
+            return Err(corrupt_snapshot("it goes on after its end"));
         }
-        let (kind, payload) = open_chunk(chunk, self.sequence)?;
+        let (kind, payload) = decode_chunk(chunk, self.sequence)?;
         match (kind, self.header.is_some()) {
             (HEADER, false) => self.header = Some(Header::decode(payload)?),
             (ROWS, true) => self.write_rows(payload)?,
             (TRAILER, true) => {
                 let totals = [self.rows.to_le_bytes(), self.bytes.to_le_bytes()].concat();
                 if payload != totals {
-                    return Err(broken("its totals do not match"));
+                    return Err(corrupt_snapshot("its totals do not match"));
                 }
                 self.complete = true;
             }
-            _ => return Err(broken(&format!("chunk {} is of no known kind", self.sequence))),
+            _ => {
+                return Err(corrupt_snapshot(&format!(
+                    "chunk {} is of no known kind",
+                    self.sequence
+                )));
+            }
         }
         self.sequence += 1;
         Ok(())
@@ -63,11 +68,11 @@ impl Importer {
 
     fn write_rows(&mut self, payload: &[u8]) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
-        let rows = rows(payload).ok_or_else(|| broken("a row is malformed"))?;
+        let rows = decode_rows(payload).ok_or_else(|| corrupt_snapshot("a row is malformed"))?;
         for (key, value) in rows {
             match key.first() {
                 Some(&keys::HISTORY) => {
-                    let first = keys::rev_of_key(key)?;
+                    let first = keys::decode_rev_key(key)?;
                     Block::decode(first, bytes::Bytes::copy_from_slice(value))?;
                 }
                 Some(
@@ -81,7 +86,7 @@ impl Importer {
                 ) => {}
                 _ if [keys::COMPACT_ROW, keys::AUTH_ROW, keys::V2_ROW, keys::REMOTE_ROW]
                     .contains(&key) => {}
-                _ => return Err(broken("a row belongs to no known table")),
+                _ => return Err(corrupt_snapshot("a row belongs to no known table")),
             }
             self.rows += 1;
             self.bytes += (key.len() + value.len()) as u64;
@@ -96,20 +101,23 @@ impl Importer {
     /// [`Error::Corrupt`] where the snapshot's end is missing; the engine's own.
     pub fn finish(self) -> Result<Header, Error> {
         let header = self.header.filter(|_| self.complete);
-        let header = header.ok_or_else(|| broken("its end is missing"))?;
-        complete(&*self.engine, header.mark.as_ref())?;
+        let header = header.ok_or_else(|| corrupt_snapshot("its end is missing"))?;
+        mark_complete(&*self.engine, header.last_applied.as_ref())?;
         Ok(header)
     }
 }
 
 /// Declares what was written into an engine whole; it is durable then.
-pub(crate) fn complete(engine: &dyn Engine, mark: Option<&Mark>) -> Result<(), Error> {
+pub(crate) fn mark_complete(
+    engine: &dyn Engine,
+    last_applied: Option<&LastApplied>,
+) -> Result<(), Error> {
     engine.sync()?;
     let mut batch = WriteBatch::default();
     batch.delete(keys::IMPORTING_ROW);
     batch.put(keys::FORMAT_ROW, vec![FORMAT]);
-    if let Some(mark) = mark {
-        batch.put(keys::MARK_ROW, encode_mark(mark));
+    if let Some(last_applied) = last_applied {
+        batch.put(keys::LAST_APPLIED_ROW, encode_last_applied(last_applied));
     }
     engine.write(batch)?;
     engine.sync()
@@ -124,19 +132,19 @@ pub(crate) fn mark_incomplete(engine: &dyn Engine) -> Result<(), Error> {
 }
 
 /// The rows of a payload; `None` where it is malformed.
-fn rows(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+fn decode_rows(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (count, mut rest) = payload.split_first_chunk::<4>()?;
     let mut rows = Vec::new();
     for _ in 0..u32::from_le_bytes(*count) {
         let mut len = || {
-            let (len, after) = rest.split_first_chunk::<4>()?;
-            rest = after;
+            let (len, tail) = rest.split_first_chunk::<4>()?;
+            rest = tail;
             Some(u32::from_le_bytes(*len) as usize)
         };
         let (key_len, value_len) = (len()?, len()?);
-        let (key, after) = rest.split_at_checked(key_len)?;
-        let (value, after) = after.split_at_checked(value_len)?;
-        rest = after;
+        let (key, tail) = rest.split_at_checked(key_len)?;
+        let (value, tail) = tail.split_at_checked(value_len)?;
+        rest = tail;
         rows.push((key, value));
     }
     rest.is_empty().then_some(rows)

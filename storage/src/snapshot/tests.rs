@@ -12,9 +12,9 @@ use crate::{
 
 fn chunks() -> Vec<Vec<u8>> {
     let mut machine = machine();
-    machine.one(Command::LeaseGrant { id: -3, ttl_s: 60 });
-    for at in 0..3000 {
-        machine.one(Command::Put(put(&format!("key{}", at % 1000), &"v".repeat(1000))));
+    machine.apply_one(Command::LeaseGrant { id: -3, ttl_s: 60 });
+    for i in 0..3000 {
+        machine.apply_one(Command::Put(put(&format!("key{}", i % 1000), &"v".repeat(1000))));
     }
     let mut export = machine.export();
     let mut chunks = Vec::new();
@@ -27,34 +27,34 @@ fn chunks() -> Vec<Vec<u8>> {
 fn import(chunks: &[Vec<u8>]) -> Result<Header, Error> {
     let mut importer = Importer::new(Arc::new(MemoryEngine::default()))?;
     for chunk in chunks {
-        importer.chunk(chunk)?;
+        importer.add_chunk(chunk)?;
     }
     importer.finish()
 }
 
 /// etcd 3.6.14: a snapshot's limit was so high that it was none.
 #[test]
-fn chunks_are_bounded_and_the_first_tells_what_it_is() {
+fn chunks_are_bounded_and_start_with_header() {
     let chunks = chunks();
     assert!(chunks.len() > 4);
-    assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES_FULL));
-    let header = Header::of_chunk(&chunks[0]).unwrap();
+    assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES_TARGET));
+    let header = Header::from_chunk(&chunks[0]).unwrap();
     assert_eq!((header.revision, header.compact_revision), (3001, -1));
     assert_eq!(import(&chunks).unwrap(), header);
-    assert!(Header::of_chunk(&chunks[1]).is_err());
+    assert!(Header::from_chunk(&chunks[1]).is_err());
 }
 
 #[test]
-fn a_snapshot_that_is_damaged_cut_or_shuffled_is_refused() {
+fn rejects_corrupt_truncated_or_reordered_snapshot() {
     let good = chunks();
-    let flip = |chunk: usize, at: usize| {
+    let flip = |chunk: usize, offset: usize| {
         let mut bad = good.clone();
-        let at = at % bad[chunk].len();
-        bad[chunk][at] ^= 0x10;
+        let offset = offset % bad[chunk].len();
+        bad[chunk][offset] ^= 0x10;
         bad
     };
     let mut cases = vec![("cut at a chunk", good[..good.len() - 1].to_vec())];
-    for (name, chunk, at) in [
+    for (name, chunk, offset) in [
         ("kind", 1, 0),
         ("sequence", 1, 2),
         ("checksum", 1, 6),
@@ -62,20 +62,20 @@ fn a_snapshot_that_is_damaged_cut_or_shuffled_is_refused() {
         ("header", 0, 12),
         ("trailer", good.len() - 1, 10),
     ] {
-        cases.push((name, flip(chunk, at)));
+        cases.push((name, flip(chunk, offset)));
     }
-    let mut cut = good.clone();
-    cut[1].truncate(900);
-    cases.push(("cut inside a chunk", cut));
+    let mut truncated = good.clone();
+    truncated[1].truncate(900);
+    cases.push(("cut inside a chunk", truncated));
     let mut shuffled = good.clone();
     shuffled.swap(1, 2);
     cases.push(("shuffled", shuffled));
     let mut missing = good.clone();
     missing.remove(2);
     cases.push(("missing", missing));
-    let mut twice = good.clone();
-    twice.push(good[good.len() - 1].clone());
-    cases.push(("goes on", twice));
+    let mut extra = good.clone();
+    extra.push(good[good.len() - 1].clone());
+    cases.push(("goes on", extra));
     cases.push(("nothing", vec![]));
     for (name, chunks) in cases {
         assert!(matches!(import(&chunks), Err(Error::Corrupt { .. })), "{name}");
@@ -83,13 +83,13 @@ fn a_snapshot_that_is_damaged_cut_or_shuffled_is_refused() {
 }
 
 #[test]
-fn an_interrupted_import_is_noticed_at_open() {
+fn open_detects_interrupted_import() {
     let chunks = chunks();
     for count in 0..chunks.len() {
         let engine = Arc::new(MemoryEngine::default());
         let mut importer = Importer::new(engine.clone()).unwrap();
         for chunk in &chunks[..count] {
-            importer.chunk(chunk).unwrap();
+            importer.add_chunk(chunk).unwrap();
         }
         drop(importer);
         engine.crash();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Action, EXPIRES_NS_MIN, Error, ErrorCode, Event, NodeView, path,
-    tree::{Data, Node, Tree, shown},
+    tree::{Data, Node, Tree, display_key},
 };
 
 /// Nodes that one [`Change::Expire`] ends at most, directories with all that is in them counted
@@ -99,14 +99,14 @@ pub struct Condition {
 impl Condition {
     /// What does not match, in etcd's notation; `None` where all does.
     fn mismatch(&self, node: &Node) -> Option<Bytes> {
-        let have = node.value();
-        let value = !self.value.is_empty() && self.value != have;
-        let index = self.index != 0 && self.index != node.modified;
+        let actual = node.value();
+        let value_differs = !self.value.is_empty() && self.value != actual;
+        let index_differs = self.index != 0 && self.index != node.modified;
         let mut parts: Vec<Vec<u8>> = Vec::new();
-        if value {
-            parts.push([b"[", &self.value[..], b" != ", &have, b"]"].concat());
+        if value_differs {
+            parts.push([b"[", &self.value[..], b" != ", &actual, b"]"].concat());
         }
-        if index {
+        if index_differs {
             parts.push(format!("[{} != {}]", self.index, node.modified).into_bytes());
         }
         (!parts.is_empty()).then(|| parts.join(&b' ').into())
@@ -159,14 +159,14 @@ impl Tree {
         for _ in 0..EXPIRED_MAX {
             let Some(path) = self.next_due(cutoff_ns) else { return };
             let Some(node) = self.nodes.get(&path) else { return };
-            let event = self.end_of(Action::Expire, &path, node, cutoff_ns);
-            self.end_tree(&path, &event);
+            let event = self.removal_event(Action::Expire, &path, node, cutoff_ns);
+            self.remove_subtree(&path, &event);
             self.commit(event);
             self.stats.expired += 1;
         }
     }
 
-    fn refuse_root(&self, path: &[u8]) -> Result<(), Error> {
+    fn reject_root(&self, path: &[u8]) -> Result<(), Error> {
         if path == b"/" { Err(self.error(ErrorCode::RootReadOnly, "/")) } else { Ok(()) }
     }
 
@@ -190,13 +190,13 @@ impl Tree {
             }
             Err(_) => None,
         };
-        self.refuse_root(path)?;
+        self.reject_root(path)?;
         if prev.as_ref().is_some_and(|prev| prev.dir) {
             return Err(self.error(ErrorCode::NotFile, path.clone()));
         }
-        self.make_folders(path)?;
+        self.create_parents(path)?;
         self.remove(path);
-        let node = self.make(path, write, dir, value);
+        let node = self.insert_node(path, write, dir, value);
         let event = Event { action: Action::Set, node, prev, refresh: write.refresh };
         Ok(self.commit(Arc::new(event)))
     }
@@ -214,18 +214,18 @@ impl Tree {
         } else {
             path.clone()
         };
-        self.refuse_root(&path)?;
-        self.make_folders(&path)?;
+        self.reject_root(&path)?;
+        self.create_parents(&path)?;
         if self.nodes.contains_key(&path) {
             return Err(self.error(ErrorCode::NodeExists, path));
         }
-        let node = self.make(&path, write, dir, value.clone());
+        let node = self.insert_node(&path, write, dir, value.clone());
         let event = Event { action: Action::Create, node, prev: None, refresh: false };
         Ok(self.commit(Arc::new(event)))
     }
 
     /// Adds a node where none is, and shows it.
-    fn make(&mut self, path: &Bytes, write: &Write, dir: bool, value: Bytes) -> NodeView {
+    fn insert_node(&mut self, path: &Bytes, write: &Write, dir: bool, value: Bytes) -> NodeView {
         let index = self.index + 1;
         let expires_ns = write.expires_ns.filter(|&expires_ns| expires_ns >= EXPIRES_NS_MIN);
         let data = if dir { Data::empty_dir() } else { Data::File(value) };
@@ -236,7 +236,7 @@ impl Tree {
     }
 
     fn update(&mut self, path: &Bytes, write: &Write, value: &Bytes) -> Result<Event, Error> {
-        self.refuse_root(path)?;
+        self.reject_root(path)?;
         let node = self.find(path)?;
         let is_dir = node.is_dir();
         if is_dir && !value.is_empty() {
@@ -245,7 +245,7 @@ impl Tree {
         let value = if write.refresh { node.value() } else { value.clone() };
         // A directory keeps its index, as in etcd 3.4 (3.5.1 refuses by mistake).
         let value = (!is_dir).then_some(value);
-        Ok(self.rewritten(Action::Update, path, write, value))
+        Ok(self.update_node(Action::Update, path, write, value))
     }
 
     fn compare_and_swap(
@@ -255,18 +255,18 @@ impl Tree {
         value: &Bytes,
         condition: &Condition,
     ) -> Result<Event, Error> {
-        self.refuse_root(path)?;
+        self.reject_root(path)?;
         self.check(path, condition)?;
         let node = self.find(path)?;
         let value = if write.refresh { node.value() } else { value.clone() };
-        Ok(self.rewritten(Action::CompareAndSwap, path, write, Some(value)))
+        Ok(self.update_node(Action::CompareAndSwap, path, write, Some(value)))
     }
 
     /// The file is there and the condition holds.
     fn check(&self, path: &Bytes, condition: &Condition) -> Result<(), Error> {
         let node = self.find(path)?;
         if node.is_dir() {
-            return Err(self.error(ErrorCode::NotFile, shown(path)));
+            return Err(self.error(ErrorCode::NotFile, display_key(path)));
         }
         match condition.mismatch(node) {
             Some(cause) => Err(self.error(ErrorCode::CompareFailed, cause)),
@@ -275,7 +275,7 @@ impl Tree {
     }
 
     /// Writes into a node that is there.
-    fn rewritten(
+    fn update_node(
         &mut self,
         action: Action,
         path: &Bytes,
@@ -296,7 +296,7 @@ impl Tree {
         dir: bool,
         recursive: bool,
     ) -> Result<Event, Error> {
-        self.refuse_root(path)?;
+        self.reject_root(path)?;
         let node = self.find(path)?;
         if node.is_dir() && !dir && !recursive {
             return Err(self.error(ErrorCode::NotFile, path.clone()));
@@ -304,8 +304,8 @@ impl Tree {
         if node.has_children() && !recursive {
             return Err(self.error(ErrorCode::DirNotEmpty, path.clone()));
         }
-        let event = self.end_of(Action::Delete, path, node, write.now_ns);
-        self.end_tree(path, &event);
+        let event = self.removal_event(Action::Delete, path, node, write.now_ns);
+        self.remove_subtree(path, &event);
         Ok(self.commit(event))
     }
 
@@ -317,15 +317,15 @@ impl Tree {
     ) -> Result<Event, Error> {
         self.check(path, condition)?;
         let node = self.find(path)?;
-        let event = self.end_of(Action::CompareAndDelete, path, node, write.now_ns);
-        self.end_tree(path, &event);
+        let event = self.removal_event(Action::CompareAndDelete, path, node, write.now_ns);
+        self.remove_subtree(path, &event);
         Ok(self.commit(event))
     }
 
     /// The event of a node's end.
-    fn end_of(&self, action: Action, path: &Bytes, node: &Node, now_ns: i64) -> Arc<Event> {
+    fn removal_event(&self, action: Action, path: &Bytes, node: &Node, now_ns: i64) -> Arc<Event> {
         let view = NodeView {
-            key: shown(path),
+            key: display_key(path),
             dir: node.is_dir(),
             modified: self.index + 1,
             created: node.created,
@@ -336,12 +336,12 @@ impl Tree {
     }
 
     /// Removes a node with everything below it; watchers of each removed path are told.
-    fn end_tree(&mut self, top: &Bytes, event: &Arc<Event>) {
+    fn remove_subtree(&mut self, root: &Bytes, event: &Arc<Event>) {
         let is_watched = self.watchers.has_watchers();
-        for path in self.below(top) {
+        for path in self.subtree(root) {
             self.remove(&path);
             if is_watched {
-                self.watchers.tell_removed(event, &path);
+                self.watchers.notify_removed(event, &path);
             }
         }
     }
@@ -353,7 +353,7 @@ impl Tree {
         self.dirty.events.insert(self.index);
         self.dirty.events.extend(self.history.push(Arc::clone(&event)));
         if !event.refresh {
-            self.watchers.tell(&event);
+            self.watchers.notify(&event);
         }
         Event::clone(&event)
     }

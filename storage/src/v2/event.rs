@@ -141,7 +141,7 @@ pub struct Error {
 
 impl Error {
     /// An error of a request that the tree never saw.
-    pub fn of_request(code: ErrorCode, cause: impl Into<Bytes>) -> Self {
+    pub fn new(code: ErrorCode, cause: impl Into<Bytes>) -> Self {
         Self { code, cause: cause.into(), index: 0 }
     }
 }

@@ -35,18 +35,18 @@ impl History {
         self.events.insert(self.last, event);
         let first = (self.last + 1).saturating_sub(HISTORY_EVENTS_MAX as u64);
         self.start = self.start.max(first);
-        let mut dropped = Vec::new();
+        let mut evicted = Vec::new();
         while let Some(entry) = self.events.first_entry() {
-            let is_over = self.bytes > HISTORY_BYTES_MAX && *entry.key() < self.last;
-            if *entry.key() >= self.start && !is_over {
+            let is_over_limit = self.bytes > HISTORY_BYTES_MAX && *entry.key() < self.last;
+            if *entry.key() >= self.start && !is_over_limit {
                 break;
             }
             let (index, event) = entry.remove_entry();
             self.bytes -= event_bytes(&event);
             self.start = self.start.max(index + 1);
-            dropped.push(index);
+            evicted.push(index);
         }
-        dropped
+        evicted
     }
 
     /// Takes a stored event in.
@@ -65,23 +65,23 @@ impl History {
     ) -> Result<Option<Arc<Event>>, Error> {
         if index < self.start {
             let cause = format!("the requested history has been cleared [{}/{index}]", self.start);
-            return Err(Error::of_request(ErrorCode::EventIndexCleared, cause));
+            return Err(Error::new(ErrorCode::EventIndexCleared, cause));
         }
-        let concerns = |event: &&Arc<Event>| !event.refresh && concerns(event, key, recursive);
-        Ok(self.events.range(index..).map(|(_, event)| event).find(concerns).cloned())
+        let is_match = |event: &&Arc<Event>| !event.refresh && matches_watch(event, key, recursive);
+        Ok(self.events.range(index..).map(|(_, event)| event).find(is_match).cloned())
     }
 }
 
 /// A past event concerns a watcher of `key`: it is of that key, or below it and the watcher is
 /// recursive, or it ended a directory whose path `key` begins with (etcd compares the bytes
 /// alone: the end of `/a` concerns `/ab` too).
-fn concerns(event: &Event, key: &[u8], recursive: bool) -> bool {
-    let of = &event.node.key[..];
-    let ended = matches!(event.action, Action::Delete | Action::Expire);
-    let ended_dir = event.prev.as_ref().filter(|prev| ended && prev.dir);
-    of == key
-        || recursive && path::is_within(of, key)
-        || ended_dir.is_some_and(|prev| key.starts_with(&prev.key))
+fn matches_watch(event: &Event, key: &[u8], recursive: bool) -> bool {
+    let event_key = &event.node.key[..];
+    let is_removal = matches!(event.action, Action::Delete | Action::Expire);
+    let removed_dir = event.prev.as_ref().filter(|prev| is_removal && prev.dir);
+    event_key == key
+        || recursive && path::is_within(event_key, key)
+        || removed_dir.is_some_and(|prev| key.starts_with(&prev.key))
 }
 
 fn event_bytes(event: &Event) -> usize {

@@ -31,28 +31,28 @@ pub(super) fn depth(path: &[u8]) -> usize {
 
 /// Folder and name of a tidy path that is not the root.
 pub(super) fn split(path: &[u8]) -> (&[u8], &[u8]) {
-    let at = path.iter().rposition(|&byte| byte == b'/').unwrap_or(0);
-    let (folder, name) = path.split_at(at);
-    (if folder.is_empty() { b"/" } else { folder }, name.get(1..).unwrap_or_default())
+    let slash = path.iter().rposition(|&byte| byte == b'/').unwrap_or(0);
+    let (dir, name) = path.split_at(slash);
+    (if dir.is_empty() { b"/" } else { dir }, name.get(1..).unwrap_or_default())
 }
 
 /// The path of `name` in `folder`.
-pub(super) fn join(folder: &[u8], name: &[u8]) -> Bytes {
-    let folder = if folder == b"/" { b"" } else { folder };
-    [folder, b"/", name].concat().into()
+pub(super) fn join(dir: &[u8], name: &[u8]) -> Bytes {
+    let dir = if dir == b"/" { b"" } else { dir };
+    [dir, b"/", name].concat().into()
 }
 
 /// `/`, `/a`, `/a/b` for `/a/b`: a path and everything it lies in, from the root on.
 pub(super) fn prefixes(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     let inner = path.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
-    let whole = (path.len() > 1).then_some(path);
-    std::iter::once(&path[..1]).chain(inner.map(|(at, _)| &path[..at])).chain(whole)
+    let full = (path.len() > 1).then_some(path);
+    std::iter::once(&path[..1]).chain(inner.map(|(slash, _)| &path[..slash])).chain(full)
 }
 
 /// `path` is `folder` or lies in it.
-pub(super) fn is_within(path: &[u8], folder: &[u8]) -> bool {
-    match path.strip_prefix(folder) {
-        Some(rest) => folder == b"/" || rest.is_empty() || rest.first() == Some(&b'/'),
+pub(super) fn is_within(path: &[u8], dir: &[u8]) -> bool {
+    match path.strip_prefix(dir) {
+        Some(rest) => dir == b"/" || rest.is_empty() || rest.first() == Some(&b'/'),
         None => false,
     }
 }

@@ -75,8 +75,8 @@ impl Tree {
         let path = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
         let bad = |detail: String| corrupt("a node of the v2 tree", detail);
         let row: NodeRow = codec::decode(row).map_err(|error| bad(error.to_string()))?;
-        let has_folder = self.nodes.get(path::split(&path).0).is_some_and(Node::is_dir);
-        if path.len() < 2 || path::clean(&path) != path || !has_folder {
+        let has_parent = self.nodes.get(path::split(&path).0).is_some_and(Node::is_dir);
+        if path.len() < 2 || path::clean(&path) != path || !has_parent {
             return Err(bad("it lies in no directory".to_owned()));
         }
         let NodeRow { value, modified, created, expires_ns } = row;
@@ -94,7 +94,7 @@ impl Tree {
     }
 
     /// Everything was taken in: nothing of it is new to the engine.
-    pub(crate) fn loaded(&mut self) {
+    pub(crate) fn finish_load(&mut self) {
         let _ = std::mem::take(&mut self.dirty);
     }
 }

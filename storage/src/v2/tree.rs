@@ -14,11 +14,11 @@ use super::{
     Action, Error, ErrorCode, Event, FIRST_INDEX, NodeView, PATH_DEPTH_MAX, Watch,
     history::History,
     path,
-    watchers::{Interest, Watchers},
+    watchers::{WatchSpec, Watchers},
 };
 
 const ROOT: Bytes = Bytes::from_static(b"/");
-const NS_OF_S: i64 = 1_000_000_000;
+const NANOS_PER_SEC: i64 = 1_000_000_000;
 /// What a node costs beyond its path and value, in bytes.
 const NODE_OVERHEAD_BYTES: u64 = 128;
 
@@ -71,7 +71,7 @@ impl Node {
     /// The node without its children.
     pub(super) fn view(&self, path: &Bytes, now_ns: i64) -> NodeView {
         NodeView {
-            key: shown(path),
+            key: display_key(path),
             value: if self.is_dir() { None } else { Some(self.value()) },
             dir: self.is_dir(),
             expires_ns: self.expires_ns,
@@ -84,15 +84,15 @@ impl Node {
 }
 
 /// The root has no name towards clients.
-pub(super) fn shown(path: &Bytes) -> Bytes {
+pub(super) fn display_key(path: &Bytes) -> Bytes {
     if path.len() > 1 { path.clone() } else { Bytes::new() }
 }
 
 /// Seconds left, rounded up; 0 without a deadline.
 pub(super) fn ttl_s(expires_ns: Option<i64>, now_ns: i64) -> i64 {
     let Some(expires_ns) = expires_ns else { return 0 };
-    let left = expires_ns.saturating_sub(now_ns);
-    left / NS_OF_S + i64::from(left % NS_OF_S > 0)
+    let remaining = expires_ns.saturating_sub(now_ns);
+    remaining / NANOS_PER_SEC + i64::from(remaining % NANOS_PER_SEC > 0)
 }
 
 /// What the engine does not have yet.
@@ -129,7 +129,7 @@ pub struct Stats {
 pub struct Tree {
     pub(super) nodes: BTreeMap<Bytes, Node>,
     /// Nodes by deadline.
-    due: BTreeSet<(i64, Bytes)>,
+    deadlines: BTreeSet<(i64, Bytes)>,
     pub(super) index: u64,
     pub(super) history: History,
     pub(super) watchers: Arc<Watchers>,
@@ -145,7 +145,7 @@ impl Default for Tree {
         let root = Node { data: Data::empty_dir(), modified: 0, created: 0, expires_ns: None };
         Self {
             nodes: BTreeMap::from([(ROOT, root)]),
-            due: BTreeSet::new(),
+            deadlines: BTreeSet::new(),
             index: FIRST_INDEX,
             history: History::default(),
             watchers: Arc::default(),
@@ -179,14 +179,14 @@ impl Tree {
     /// The nearest deadline, in nanoseconds since 1970.
     #[must_use]
     pub fn next_deadline_ns(&self) -> Option<i64> {
-        self.due.first().map(|(expires_ns, _)| *expires_ns)
+        self.deadlines.first().map(|(expires_ns, _)| *expires_ns)
     }
 
     /// How often what was asked.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let gets = [0, 1].map(|at: usize| self.gets[at].load(Ordering::Relaxed));
-        Stats { gets, watchers: self.watchers.watchers(), ..self.stats }
+        let gets = [0, 1].map(|i: usize| self.gets[i].load(Ordering::Relaxed));
+        Stats { gets, watchers: self.watchers.count(), ..self.stats }
     }
 
     /// The node at `key`; of a directory the children that are not hidden too, and with
@@ -204,12 +204,12 @@ impl Tree {
     }
 
     /// The children of `folder`. Depth is bounded by [`PATH_DEPTH_MAX`].
-    fn children(&self, folder: &Bytes, recursive: bool, now_ns: i64) -> Vec<NodeView> {
-        let Some(Data::Dir(names)) = self.nodes.get(folder).map(|node| &node.data) else {
+    fn children(&self, dir: &Bytes, recursive: bool, now_ns: i64) -> Vec<NodeView> {
+        let Some(Data::Dir(names)) = self.nodes.get(dir).map(|node| &node.data) else {
             return Vec::new();
         };
         let child = |name: &Bytes| {
-            let path = path::join(folder, name);
+            let path = path::join(dir, name);
             let mut view = self.nodes.get(&path)?.view(&path, now_ns);
             if recursive && view.dir {
                 view.nodes = self.children(&path, true, now_ns);
@@ -237,8 +237,8 @@ impl Tree {
         let since = if wait_index == 0 { self.index + 1 } else { wait_index };
         let past = self.history.find(&path, recursive, since);
         let past = past.map_err(|error| Error { index: self.index, ..error })?;
-        let interest = Interest { path, recursive, stream, since };
-        self.watchers.add(interest, past, self.index).ok_or_else(|| {
+        let spec = WatchSpec { path, recursive, stream, since };
+        self.watchers.add(spec, past, self.index).ok_or_else(|| {
             self.error(ErrorCode::RaftInternal, "too many clients wait already: try again later")
         })
     }
@@ -264,7 +264,7 @@ impl Tree {
     }
 
     /// Makes the folders of a tidy path that are missing.
-    pub(super) fn make_folders(&mut self, path: &[u8]) -> Result<(), Error> {
+    pub(super) fn create_parents(&mut self, path: &[u8]) -> Result<(), Error> {
         if path::depth(path) > PATH_DEPTH_MAX {
             let cause = format!("a key has at most {PATH_DEPTH_MAX} parts");
             return Err(self.error(ErrorCode::InvalidField, cause));
@@ -285,21 +285,21 @@ impl Tree {
         Ok(())
     }
 
-    fn touch(&mut self, path: &Bytes, value_len: u64) {
+    fn mark_dirty(&mut self, path: &Bytes, value_len: u64) {
         self.dirty.bytes += path.len() as u64 + value_len;
         self.dirty.nodes.insert(path.clone());
     }
 
     /// Adds a node to its folder, which is there, where no such node is.
     pub(super) fn insert(&mut self, path: Bytes, node: Node) {
-        let (folder, name) = path::split(&path);
-        if let Some(Data::Dir(names)) = self.nodes.get_mut(folder).map(|node| &mut node.data) {
+        let (dir, name) = path::split(&path);
+        if let Some(Data::Dir(names)) = self.nodes.get_mut(dir).map(|node| &mut node.data) {
             names.insert(Bytes::copy_from_slice(name));
         }
         if let Some(expires_ns) = node.expires_ns {
-            self.due.insert((expires_ns, path.clone()));
+            self.deadlines.insert((expires_ns, path.clone()));
         }
-        self.touch(&path, node.value_len());
+        self.mark_dirty(&path, node.value_len());
         self.bytes += cost(&path, &node);
         let replaced = self.nodes.insert(path, node);
         assert!(replaced.is_none(), "a node is removed before it is replaced");
@@ -309,29 +309,29 @@ impl Tree {
     pub(super) fn remove(&mut self, path: &Bytes) {
         let Some(node) = self.nodes.remove(path) else { return };
         debug_assert!(!node.has_children());
-        let (folder, name) = path::split(path);
-        if let Some(Data::Dir(names)) = self.nodes.get_mut(folder).map(|node| &mut node.data) {
+        let (dir, name) = path::split(path);
+        if let Some(Data::Dir(names)) = self.nodes.get_mut(dir).map(|node| &mut node.data) {
             names.remove(name);
         }
         if let Some(expires_ns) = node.expires_ns {
-            self.due.remove(&(expires_ns, path.clone()));
+            self.deadlines.remove(&(expires_ns, path.clone()));
         }
-        self.touch(path, 0);
+        self.mark_dirty(path, 0);
         self.bytes -= cost(path, &node);
     }
 
     /// A node and everything below it, children before their folder.
-    pub(super) fn below(&self, top: &Bytes) -> Vec<Bytes> {
-        let mut found = vec![top.clone()];
-        let mut at = 0;
-        while let Some(path) = found.get(at).cloned() {
+    pub(super) fn subtree(&self, root: &Bytes) -> Vec<Bytes> {
+        let mut paths = vec![root.clone()];
+        let mut i = 0;
+        while let Some(path) = paths.get(i).cloned() {
             if let Some(Data::Dir(names)) = self.nodes.get(&path).map(|node| &node.data) {
-                found.extend(names.iter().map(|name| path::join(&path, name)));
+                paths.extend(names.iter().map(|name| path::join(&path, name)));
             }
-            at += 1;
+            i += 1;
         }
-        found.reverse();
-        found
+        paths.reverse();
+        paths
     }
 
     /// Writes a value (of a file) and a deadline into a node that is there.
@@ -347,17 +347,17 @@ impl Tree {
         let (after, len) = (cost(path, node), node.value_len());
         self.bytes = self.bytes + after - before;
         if let Some(old) = old {
-            self.due.remove(&(old, path.clone()));
+            self.deadlines.remove(&(old, path.clone()));
         }
         if let Some(expires_ns) = expires_ns {
-            self.due.insert((expires_ns, path.clone()));
+            self.deadlines.insert((expires_ns, path.clone()));
         }
-        self.touch(path, len);
+        self.mark_dirty(path, len);
     }
 
     /// The path of a node whose deadline is not after `cutoff_ns`, the earliest first.
     pub(super) fn next_due(&self, cutoff_ns: i64) -> Option<Bytes> {
-        let (expires_ns, path) = self.due.first()?;
+        let (expires_ns, path) = self.deadlines.first()?;
         (*expires_ns <= cutoff_ns).then(|| path.clone())
     }
 }

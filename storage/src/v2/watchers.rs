@@ -35,16 +35,16 @@ struct Inner {
 
 #[derive(Debug)]
 struct Watcher {
-    interest: Interest,
+    spec: WatchSpec,
     queue: VecDeque<Arc<Event>>,
     waker: Option<Waker>,
     /// It gets no more events than those in its queue.
-    ended: bool,
+    closed: bool,
 }
 
 /// What a watcher wants.
 #[derive(Clone, Debug)]
-pub(super) struct Interest {
+pub(super) struct WatchSpec {
     pub(super) path: Bytes,
     pub(super) recursive: bool,
     /// All events, not only the next one.
@@ -53,20 +53,20 @@ pub(super) struct Interest {
     pub(super) since: u64,
 }
 
-impl Interest {
+impl WatchSpec {
     /// An event that is told at `node_path`, where this watcher waits, concerns it. `removed`:
     /// the event removed the node there together with what lies above or below.
-    fn wants(&self, event: &Event, node_path: &[u8], removed: bool) -> bool {
-        let here = event.node.key == node_path;
-        let hidden = !here && is_hidden_below(node_path, &event.node.key);
-        !hidden && (self.recursive || here || removed) && event.node.modified >= self.since
+    fn matches(&self, event: &Event, node_path: &[u8], removed: bool) -> bool {
+        let is_exact = event.node.key == node_path;
+        let hidden = !is_exact && is_hidden_below(node_path, &event.node.key);
+        !hidden && (self.recursive || is_exact || removed) && event.node.modified >= self.since
     }
 }
 
 /// A part of `key` below `watched` is hidden.
 fn is_hidden_below(watched: &[u8], key: &[u8]) -> bool {
-    let below = key.get(watched.len()..).unwrap_or_default();
-    let mut parts = below.split(|&byte| byte == b'/');
+    let suffix = key.get(watched.len()..).unwrap_or_default();
+    let mut parts = suffix.split(|&byte| byte == b'/');
     parts.any(path::is_hidden)
 }
 
@@ -76,26 +76,26 @@ impl Watchers {
     }
 
     /// Tells everyone on the way from the root to the node of `event`.
-    pub(super) fn tell(&self, event: &Arc<Event>) {
+    pub(super) fn notify(&self, event: &Arc<Event>) {
         let mut inner = self.lock();
         if inner.by_path.is_empty() {
             return;
         }
         for prefix in path::prefixes(&event.node.key) {
-            inner.tell_at(event, prefix, false);
+            inner.notify_at(event, prefix, false);
         }
     }
 
     /// Tells the watchers of `node_path`, which `event` removed.
-    pub(super) fn tell_removed(&self, event: &Arc<Event>, node_path: &[u8]) {
-        self.lock().tell_at(event, node_path, true);
+    pub(super) fn notify_removed(&self, event: &Arc<Event>, node_path: &[u8]) {
+        self.lock().notify_at(event, node_path, true);
     }
 
     pub(super) fn has_watchers(&self) -> bool {
         !self.lock().by_path.is_empty()
     }
 
-    pub(super) fn watchers(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.lock().watchers.len()
     }
 
@@ -103,7 +103,7 @@ impl Watchers {
     /// there are too many.
     pub(super) fn add(
         self: &Arc<Self>,
-        interest: Interest,
+        spec: WatchSpec,
         past: Option<Arc<Event>>,
         start_index: u64,
     ) -> Option<Watch> {
@@ -114,12 +114,12 @@ impl Watchers {
         let id = inner.next_id;
         inner.next_id += 1;
         if past.is_none() {
-            inner.by_path.entry(interest.path.clone()).or_default().push(id);
+            inner.by_path.entry(spec.path.clone()).or_default().push(id);
         }
         // etcd's streams that begin in the past get one event and then wait for ever.
-        let ended = past.is_some() && !interest.stream;
+        let closed = past.is_some() && !spec.stream;
         let queue = past.into_iter().collect();
-        inner.watchers.insert(id, Watcher { interest, queue, waker: None, ended });
+        inner.watchers.insert(id, Watcher { spec, queue, waker: None, closed });
         Some(Watch { watchers: Arc::clone(self), id, start_index })
     }
 
@@ -128,18 +128,18 @@ impl Watchers {
         let mut inner = self.lock();
         inner.by_path.clear();
         for watcher in inner.watchers.values_mut() {
-            watcher.end();
+            watcher.close();
         }
     }
 }
 
 impl Inner {
-    fn tell_at(&mut self, event: &Arc<Event>, node_path: &[u8], removed: bool) {
+    fn notify_at(&mut self, event: &Arc<Event>, node_path: &[u8], removed: bool) {
         let Self { watchers, by_path, .. } = self;
         let Some(ids) = by_path.get_mut(node_path) else { return };
         ids.retain(|id| {
             let Some(watcher) = watchers.get_mut(id) else { return false };
-            if !watcher.interest.wants(event, node_path, removed) {
+            if !watcher.spec.matches(event, node_path, removed) {
                 return true;
             }
             watcher.push(event)
@@ -151,10 +151,10 @@ impl Inner {
 
     fn remove(&mut self, id: u64) {
         let Some(watcher) = self.watchers.remove(&id) else { return };
-        if let Some(ids) = self.by_path.get_mut(&watcher.interest.path) {
+        if let Some(ids) = self.by_path.get_mut(&watcher.spec.path) {
             ids.retain(|other| *other != id);
             if ids.is_empty() {
-                self.by_path.remove(&watcher.interest.path);
+                self.by_path.remove(&watcher.spec.path);
             }
         }
     }
@@ -164,19 +164,19 @@ impl Watcher {
     /// Queues an event; whether the watcher waits for more.
     fn push(&mut self, event: &Arc<Event>) -> bool {
         if self.queue.len() >= QUEUE_EVENTS_MAX {
-            self.end();
+            self.close();
             return false;
         }
         self.queue.push_back(Arc::clone(event));
-        if !self.interest.stream {
-            self.ended = true;
+        if !self.spec.stream {
+            self.closed = true;
         }
         self.wake();
-        self.interest.stream
+        self.spec.stream
     }
 
-    fn end(&mut self) {
-        self.ended = true;
+    fn close(&mut self) {
+        self.closed = true;
         self.wake();
     }
 
@@ -208,7 +208,7 @@ impl Watch {
         let Some(watcher) = inner.watchers.get_mut(&self.id) else { return Poll::Ready(None) };
         match watcher.queue.pop_front() {
             Some(event) => Poll::Ready(Some(event)),
-            None if watcher.ended => Poll::Ready(None),
+            None if watcher.closed => Poll::Ready(None),
             None => {
                 watcher.waker = Some(context.waker().clone());
                 Poll::Pending

@@ -15,7 +15,7 @@ struct Node<V> {
     /// Exclusive; `None` is above everything.
     end: Option<Box<[u8]>>,
     /// The node of this subtree with the greatest end.
-    furthest: usize,
+    max_end_node: usize,
     priority: u64,
     left: Link,
     right: Link,
@@ -28,53 +28,53 @@ pub(crate) struct IntervalMap<V> {
     nodes: Vec<Node<V>>,
     free: Vec<usize>,
     root: Link,
-    made: u64,
+    inserted: u64,
 }
 
 impl<V> Default for IntervalMap<V> {
     fn default() -> Self {
-        Self { nodes: Vec::new(), free: Vec::new(), root: None, made: 0 }
+        Self { nodes: Vec::new(), free: Vec::new(), root: None, inserted: 0 }
     }
 }
 
 impl<V: Default> IntervalMap<V> {
     /// The value of an interval, made where there is none.
     pub(crate) fn get_or_default(&mut self, start: &[u8], end: Option<&[u8]>) -> &mut V {
-        let at = match self.find(start, end) {
-            Some(at) => at,
+        let id = match self.find(start, end) {
+            Some(id) => id,
             None => self.add(start, end),
         };
-        &mut self.nodes[at].value
+        &mut self.nodes[id].value
     }
 
     fn find(&self, start: &[u8], end: Option<&[u8]>) -> Link {
         let mut link = self.root;
-        while let Some(at) = link {
-            let node = &self.nodes[at];
+        while let Some(id) = link {
+            let node = &self.nodes[id];
             link = match compare((start, end), (&node.start, node.end.as_deref())) {
                 Ordering::Less => node.left,
                 Ordering::Greater => node.right,
-                Ordering::Equal => return Some(at),
+                Ordering::Equal => return Some(id),
             };
         }
         None
     }
 
     fn add(&mut self, start: &[u8], end: Option<&[u8]>) -> usize {
-        self.made += 1;
-        let node = |furthest| Node {
+        self.inserted += 1;
+        let node = |max_end_node| Node {
             start: Box::from(start),
             end: end.map(Box::from),
-            furthest,
-            priority: mix(self.made),
+            max_end_node,
+            priority: mix(self.inserted),
             left: None,
             right: None,
             value: V::default(),
         };
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.nodes[at] = node(at);
-                at
+        let id = match self.free.pop() {
+            Some(id) => {
+                self.nodes[id] = node(id);
+                id
             }
             None => {
                 self.nodes.push(node(self.nodes.len()));
@@ -82,55 +82,57 @@ impl<V: Default> IntervalMap<V> {
             }
         };
         let (left, right) = self.split(self.root, start, end);
-        let left = self.merge(left, Some(at));
+        let left = self.merge(left, Some(id));
         self.root = self.merge(left, right);
-        at
+        id
     }
 
     /// Removes an interval.
     pub(crate) fn remove(&mut self, start: &[u8], end: Option<&[u8]>) {
-        let Some(at) = self.find(start, end) else { return };
-        self.root = self.without(self.root, at);
-        let node = &mut self.nodes[at];
+        let Some(id) = self.find(start, end) else { return };
+        self.root = self.unlink(self.root, id);
+        let node = &mut self.nodes[id];
         node.value = V::default();
         (node.start, node.end) = (Box::default(), None);
-        self.free.push(at);
+        self.free.push(id);
     }
 
-    fn without(&mut self, link: Link, target: usize) -> Link {
-        let at = link?;
-        if at == target {
-            return self.merge(self.nodes[at].left, self.nodes[at].right);
+    fn unlink(&mut self, link: Link, target: usize) -> Link {
+        let id = link?;
+        if id == target {
+            return self.merge(self.nodes[id].left, self.nodes[id].right);
         }
-        let (node, wanted) = (&self.nodes[at], &self.nodes[target]);
-        let order =
-            compare((&wanted.start, wanted.end.as_deref()), (&node.start, node.end.as_deref()));
+        let (node, target_node) = (&self.nodes[id], &self.nodes[target]);
+        let order = compare(
+            (&target_node.start, target_node.end.as_deref()),
+            (&node.start, node.end.as_deref()),
+        );
         if order == Ordering::Less {
-            self.nodes[at].left = self.without(self.nodes[at].left, target);
+            self.nodes[id].left = self.unlink(self.nodes[id].left, target);
         } else {
-            self.nodes[at].right = self.without(self.nodes[at].right, target);
+            self.nodes[id].right = self.unlink(self.nodes[id].right, target);
         }
-        self.update(at);
-        Some(at)
+        self.update(id);
+        Some(id)
     }
 
     /// Calls `each` for every interval around `point`.
-    pub(crate) fn stab(&self, point: &[u8], each: &mut impl FnMut(&V)) {
-        self.stab_from(self.root, point, each);
+    pub(crate) fn stab(&self, point: &[u8], visit: &mut impl FnMut(&V)) {
+        self.stab_from(self.root, point, visit);
     }
 
-    fn stab_from(&self, mut link: Link, point: &[u8], each: &mut impl FnMut(&V)) {
-        while let Some(at) = link {
-            let node = &self.nodes[at];
-            if !is_above(self.nodes[node.furthest].end.as_deref(), point) {
+    fn stab_from(&self, mut link: Link, point: &[u8], visit: &mut impl FnMut(&V)) {
+        while let Some(id) = link {
+            let node = &self.nodes[id];
+            if !is_above(self.nodes[node.max_end_node].end.as_deref(), point) {
                 return;
             }
-            self.stab_from(node.left, point, each);
+            self.stab_from(node.left, point, visit);
             if &node.start[..] > point {
                 return;
             }
             if is_above(node.end.as_deref(), point) {
-                each(&node.value);
+                visit(&node.value);
             }
             link = node.right;
         }
@@ -138,18 +140,18 @@ impl<V: Default> IntervalMap<V> {
 
     /// Nodes below (start, end), and the others.
     fn split(&mut self, link: Link, start: &[u8], end: Option<&[u8]>) -> (Link, Link) {
-        let Some(at) = link else { return (None, None) };
-        let node = &self.nodes[at];
+        let Some(id) = link else { return (None, None) };
+        let node = &self.nodes[id];
         if compare((&node.start, node.end.as_deref()), (start, end)) == Ordering::Less {
             let (left, right) = self.split(node.right, start, end);
-            self.nodes[at].right = left;
-            self.update(at);
-            (Some(at), right)
+            self.nodes[id].right = left;
+            self.update(id);
+            (Some(id), right)
         } else {
             let (left, right) = self.split(node.left, start, end);
-            self.nodes[at].left = right;
-            self.update(at);
-            (left, Some(at))
+            self.nodes[id].left = right;
+            self.update(id);
+            (left, Some(id))
         }
     }
 
@@ -167,16 +169,16 @@ impl<V: Default> IntervalMap<V> {
         }
     }
 
-    fn update(&mut self, at: usize) {
-        let end_of = |at: usize| self.nodes[at].end.as_deref();
-        let mut furthest = at;
-        for child in [self.nodes[at].left, self.nodes[at].right].into_iter().flatten() {
-            let candidate = self.nodes[child].furthest;
-            if compare_ends(end_of(candidate), end_of(furthest)) == Ordering::Greater {
-                furthest = candidate;
+    fn update(&mut self, id: usize) {
+        let end_of = |id: usize| self.nodes[id].end.as_deref();
+        let mut max_end_node = id;
+        for child in [self.nodes[id].left, self.nodes[id].right].into_iter().flatten() {
+            let candidate = self.nodes[child].max_end_node;
+            if compare_ends(end_of(candidate), end_of(max_end_node)) == Ordering::Greater {
+                max_end_node = candidate;
             }
         }
-        self.nodes[at].furthest = furthest;
+        self.nodes[id].max_end_node = max_end_node;
     }
 }
 

@@ -19,7 +19,7 @@ pub struct Filters {
 impl Filters {
     /// True where the watcher wants events of this kind.
     #[must_use]
-    pub fn passes(self, kind: EventKind) -> bool {
+    pub fn allows(self, kind: EventKind) -> bool {
         match kind {
             EventKind::Put => !self.no_put,
             EventKind::Delete => !self.no_delete,
@@ -37,10 +37,10 @@ impl Filters {
 pub fn fragments(sizes: &[usize], overhead: usize, bytes_max: usize) -> Vec<Range<usize>> {
     let mut runs = Vec::new();
     let (mut start, mut bytes) = (0, overhead);
-    for (at, &size) in sizes.iter().enumerate() {
-        if at > start && bytes + size >= bytes_max {
-            runs.push(start..at);
-            (start, bytes) = (at, overhead);
+    for (i, &size) in sizes.iter().enumerate() {
+        if i > start && bytes + size >= bytes_max {
+            runs.push(start..i);
+            (start, bytes) = (i, overhead);
         }
         bytes += size;
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn encoded_sizes_are_those_of_protobuf() {
+    fn encoded_sizes_match_protobuf() {
         let kv = KeyValue {
             key: Bytes::from_static(b"k"),
             value: Bytes::from(vec![0; 200]),

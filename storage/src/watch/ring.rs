@@ -51,12 +51,12 @@ impl EventRing {
     }
 
     /// Whether events are to be made and pushed; else revisions are [skipped](Self::set_floor).
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn has_listeners(&self) -> bool {
         self.listeners.load(Ordering::Acquire) > 0
     }
 
     /// Takes over those who listen to `other`.
-    pub(crate) fn succeed(&mut self, other: &Self) {
+    pub(crate) fn inherit_listeners(&mut self, other: &Self) {
         self.listeners = Arc::clone(&other.listeners);
     }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_revisions_leave_and_whole_revisions_are_read() {
+    fn evicts_and_reads_whole_revisions() {
         let mut ring = EventRing::new(2, 4, usize::MAX);
         for revision in [2, 2, 3, 3, 3] {
             ring.push(event(revision));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_bounded_too() {
+    fn enforces_byte_limit() {
         let mut ring = EventRing::new(2, usize::MAX, 3 * EVENT_OVERHEAD_BYTES);
         for revision in 2..10 {
             ring.push(event(revision));

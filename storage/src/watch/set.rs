@@ -11,16 +11,16 @@ use crate::types::KeyRange;
 /// expected.
 #[derive(Debug)]
 pub struct WatcherSet<Id> {
-    ranges_of: BTreeMap<Id, KeyRange>,
-    singles: BTreeMap<Box<[u8]>, BTreeSet<Id>>,
+    range_by_id: BTreeMap<Id, KeyRange>,
+    single_keys: BTreeMap<Box<[u8]>, BTreeSet<Id>>,
     ranges: IntervalMap<BTreeSet<Id>>,
 }
 
 impl<Id> Default for WatcherSet<Id> {
     fn default() -> Self {
         Self {
-            ranges_of: BTreeMap::new(),
-            singles: BTreeMap::new(),
+            range_by_id: BTreeMap::new(),
+            single_keys: BTreeMap::new(),
             ranges: IntervalMap::default(),
         }
     }
@@ -31,28 +31,28 @@ impl<Id: Ord + Clone> WatcherSet<Id> {
     pub fn insert(&mut self, id: Id, range: KeyRange) {
         self.remove(&id);
         if range.end.is_empty() {
-            self.singles.entry(Box::from(&range.key[..])).or_default().insert(id.clone());
+            self.single_keys.entry(Box::from(&range.key[..])).or_default().insert(id.clone());
         } else if !range.is_empty() {
-            self.ranges.get_or_default(&range.key, open_end(&range)).insert(id.clone());
+            self.ranges.get_or_default(&range.key, exclusive_end(&range)).insert(id.clone());
         }
-        self.ranges_of.insert(id, range);
+        self.range_by_id.insert(id, range);
     }
 
     /// Removes a watcher; false where there was none.
     pub fn remove(&mut self, id: &Id) -> bool {
-        let Some(range) = self.ranges_of.remove(id) else { return false };
+        let Some(range) = self.range_by_id.remove(id) else { return false };
         if range.end.is_empty() {
-            if let Some(ids) = self.singles.get_mut(&range.key[..]) {
+            if let Some(ids) = self.single_keys.get_mut(&range.key[..]) {
                 ids.remove(id);
                 if ids.is_empty() {
-                    self.singles.remove(&range.key[..]);
+                    self.single_keys.remove(&range.key[..]);
                 }
             }
         } else if !range.is_empty() {
-            let ids = self.ranges.get_or_default(&range.key, open_end(&range));
+            let ids = self.ranges.get_or_default(&range.key, exclusive_end(&range));
             ids.remove(id);
             if ids.is_empty() {
-                self.ranges.remove(&range.key, open_end(&range));
+                self.ranges.remove(&range.key, exclusive_end(&range));
             }
         }
         true
@@ -61,32 +61,32 @@ impl<Id: Ord + Clone> WatcherSet<Id> {
     /// What a watcher watches.
     #[must_use]
     pub fn range(&self, id: &Id) -> Option<&KeyRange> {
-        self.ranges_of.get(id)
+        self.range_by_id.get(id)
     }
 
     /// Calls `each` for every watcher of `key`, each once, in no particular order.
-    pub fn matches(&self, key: &[u8], mut each: impl FnMut(&Id)) {
-        if let Some(ids) = self.singles.get(key) {
-            ids.iter().for_each(&mut each);
+    pub fn matches(&self, key: &[u8], mut visit: impl FnMut(&Id)) {
+        if let Some(ids) = self.single_keys.get(key) {
+            ids.iter().for_each(&mut visit);
         }
-        self.ranges.stab(key, &mut |ids: &BTreeSet<Id>| ids.iter().for_each(&mut each));
+        self.ranges.stab(key, &mut |ids: &BTreeSet<Id>| ids.iter().for_each(&mut visit));
     }
 
     /// Number of watchers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.ranges_of.len()
+        self.range_by_id.len()
     }
 
     /// True without watchers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ranges_of.is_empty()
+        self.range_by_id.is_empty()
     }
 }
 
 /// The exclusive end; `None` for no end.
-fn open_end(range: &KeyRange) -> Option<&[u8]> {
+fn exclusive_end(range: &KeyRange) -> Option<&[u8]> {
     Some(&range.end[..]).filter(|end| *end != b"\0")
 }
 
@@ -102,14 +102,14 @@ mod tests {
     }
 
     fn matches(set: &WatcherSet<u32>, key: &[u8]) -> Vec<u32> {
-        let mut found = Vec::new();
-        set.matches(key, |id| found.push(*id));
-        found.sort_unstable();
-        found
+        let mut ids = Vec::new();
+        set.matches(key, |id| ids.push(*id));
+        ids.sort_unstable();
+        ids
     }
 
     #[test]
-    fn keys_ranges_and_open_ranges_match_as_etcd_reads_them() {
+    fn matches_keys_ranges_and_open_ranges() {
         let mut set = WatcherSet::default();
         set.insert(1, range(b"a", b""));
         set.insert(2, range(b"a", b"c"));
@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_set_agrees_with_asking_every_watcher(
+        fn matches_agree_with_linear_scan(
             steps in prop::collection::vec(
                 (0_u32..24, prop::collection::vec(0_u8..4, 1..4),
                  prop::collection::vec(0_u8..4, 0..4), any::<bool>()),
@@ -136,16 +136,16 @@ mod tests {
             probes in prop::collection::vec(prop::collection::vec(0_u8..4, 1..4), 1..20),
         ) {
             let mut set = WatcherSet::default();
-            let mut all: BTreeMap<u32, KeyRange> = BTreeMap::new();
+            let mut model: BTreeMap<u32, KeyRange> = BTreeMap::new();
             for (id, key, end, insert) in steps {
                 if insert {
                     set.insert(id, range(&key, &end));
-                    all.insert(id, range(&key, &end));
+                    model.insert(id, range(&key, &end));
                 } else {
-                    prop_assert_eq!(set.remove(&id), all.remove(&id).is_some());
+                    prop_assert_eq!(set.remove(&id), model.remove(&id).is_some());
                 }
                 for probe in &probes {
-                    let want: Vec<u32> = (all.iter())
+                    let want: Vec<u32> = (model.iter())
                         .filter(|(_, range)| range.contains(probe))
                         .map(|(id, _)| *id)
                         .collect();

@@ -70,7 +70,7 @@ pub(crate) fn message(compressed: u8, claimed_length: u32, payload: &[u8]) -> Ve
 }
 
 /// A whole call: headers and one message.
-fn whole_call(path: &str, compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
+fn complete_call(path: &str, compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
     connection(&[
         frame(HEADERS, END_HEADERS, 1, &call(path)),
         frame(DATA, END_STREAM, 1, &message(compressed, claimed_length, payload)),
@@ -114,7 +114,7 @@ fn http1_garbage() -> Vec<(&'static str, Vec<u8>)> {
             "a chunk size that wraps",
             request("Transfer-Encoding: chunked", "10000000000000001\r\n{"),
         ),
-        ("an early end", request("Content-Length: 100", "{")),
+        ("a truncated body", request("Content-Length: 100", "{")),
         ("a bad version", b"POST /v3/kv/put HTTP/9.9\r\n\r\n".to_vec()),
         ("a zero in the path", b"POST /v3/kv/\0put HTTP/1.1\r\nHost: x\r\n\r\n".to_vec()),
         ("an absolute path", b"POST http://other/v3/kv/put HTTP/1.1\r\nHost: x\r\n\r\n".to_vec()),
@@ -128,7 +128,7 @@ fn request(headers: &str, body: &str) -> Vec<u8> {
 
 fn http2_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let open = |stream| frame(HEADERS, END_HEADERS, stream, &call(WATCH));
-    let endless = |stream| frame(CONTINUATION, 0, stream, &header("x", "y"));
+    let continuation = |stream| frame(CONTINUATION, 0, stream, &header("x", "y"));
     let mut half = PREFACE.to_vec();
     half.truncate(PREFACE.len() - 3);
     let mut huge_frame = connection(&[]);
@@ -158,7 +158,7 @@ fn http2_garbage() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("no path", connection(&[frame(HEADERS, END_HEADERS, 1, &header(":method", "POST"))])),
         ("capital letters", connection(&[frame(HEADERS, END_HEADERS, 1, &header("Te", "x"))])),
-        ("a continuation of nothing", connection(&[endless(1)])),
+        ("a continuation of nothing", connection(&[continuation(1)])),
         ("a broken continuation", connection(&[frame(HEADERS, 0, 1, &call(PUT)), window(0, 1)])),
         ("an unknown frame", connection(&[frame(200, 0xFF, 1, b"whatever")])),
         ("a stream that depends on itself", connection(&[frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 0])])),
@@ -177,7 +177,7 @@ fn http2_garbage() -> Vec<(&'static str, Vec<u8>)> {
             })
         }),
         ("an endless header block", {
-            let block = on_streams(100_000, |_| endless(1));
+            let block = on_streams(100_000, |_| continuation(1));
             [frame(HEADERS, 0, 1, &call(PUT)), block].concat()
         }),
     ];
@@ -200,19 +200,19 @@ fn grpc_garbage() -> Vec<(&'static str, Vec<u8>)> {
             .concat()
     });
     vec![
-        ("a message of 4 GiB", whole_call(PUT, 0, u32::MAX, b"x")),
-        ("a compressed message", whole_call(PUT, 1, 1, b"x")),
-        ("a bad flag", whole_call(PUT, 77, 1, b"x")),
-        ("a cut message", whole_call(PUT, 0, 10, b"x")),
-        ("two messages in a unary call", whole_call(PUT, 0, 0, &message(0, 0, b""))),
-        ("no protobuf", whole_call(PUT, 0, 4, b"\xff\xff\xff\xff")),
-        ("a field of 2^63 bytes", whole_call(PUT, 0, 10, &long_field)),
-        ("a wrong wire type", whole_call(PUT, 0, 2, b"\x08\x01")),
-        ("no such method", whole_call("/etcdserverpb.KV/Explode", 0, 0, b"")),
-        ("no such service", whole_call("/nobody.Here/Put", 0, 0, b"")),
-        ("an empty watch request", whole_call(WATCH, 0, 0, b"")),
-        ("a watch that is no protobuf", whole_call(WATCH, 0, 3, b"\x0a\xff\xff")),
-        ("a deep transaction", whole_call("/etcdserverpb.KV/Txn", 0, deep_length, &deep)),
+        ("a message of 4 GiB", complete_call(PUT, 0, u32::MAX, b"x")),
+        ("a compressed message", complete_call(PUT, 1, 1, b"x")),
+        ("a bad flag", complete_call(PUT, 77, 1, b"x")),
+        ("a cut message", complete_call(PUT, 0, 10, b"x")),
+        ("two messages in a unary call", complete_call(PUT, 0, 0, &message(0, 0, b""))),
+        ("invalid protobuf", complete_call(PUT, 0, 4, b"\xff\xff\xff\xff")),
+        ("a field of 2^63 bytes", complete_call(PUT, 0, 10, &long_field)),
+        ("a wrong wire type", complete_call(PUT, 0, 2, b"\x08\x01")),
+        ("no such method", complete_call("/etcdserverpb.KV/Explode", 0, 0, b"")),
+        ("no such service", complete_call("/nobody.Here/Put", 0, 0, b"")),
+        ("an empty watch request", complete_call(WATCH, 0, 0, b"")),
+        ("a watch that is no protobuf", complete_call(WATCH, 0, 3, b"\x0a\xff\xff")),
+        ("a deep transaction", complete_call("/etcdserverpb.KV/Txn", 0, deep_length, &deep)),
         ("calls without reading answers", connection(&[many])),
     ]
 }
@@ -272,10 +272,10 @@ pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
         json("/v3/watch", r#"{"create_request":{"key":"c3BvaWw=","start_revision":"2"}}"#),
         json("/v3/lease/keepalive", r#"{"ID":7}"#),
         b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
-        whole_call(PUT, 0, 10, b"\x0a\x05spoil\x12\x01v"),
-        whole_call("/etcdserverpb.KV/Range", 0, 7, b"\x0a\x05spoil"),
-        whole_call(WATCH, 0, 9, b"\x0a\x07\x0a\x05spoil"),
-        whole_call("/etcdserverpb.Lease/LeaseKeepAlive", 0, 2, b"\x08\x07"),
+        complete_call(PUT, 0, 10, b"\x0a\x05spoil\x12\x01v"),
+        complete_call("/etcdserverpb.KV/Range", 0, 7, b"\x0a\x05spoil"),
+        complete_call(WATCH, 0, 9, b"\x0a\x07\x0a\x05spoil"),
+        complete_call("/etcdserverpb.Lease/LeaseKeepAlive", 0, 2, b"\x08\x07"),
     ]
 }
 
@@ -283,16 +283,16 @@ pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
 /// since no valid request names them.
 pub(crate) fn mutate(mut bytes: Vec<u8>, random: &mut Random) -> Vec<u8> {
     for _ in 0..=random.below(4) {
-        let at = random.below(bytes.len().max(1));
+        let offset = random.below(bytes.len().max(1));
         match random.below(6) {
             _ if bytes.is_empty() => bytes.push(b'x'),
-            0 => bytes[at] ^= 1 << random.below(8),
-            1 => bytes[at] = random.bits().to_le_bytes()[0],
-            2 => bytes.truncate(at),
-            3 => drop(bytes.remove(at)),
-            4 => bytes.insert(at, random.bits().to_le_bytes()[0]),
+            0 => bytes[offset] ^= 1 << random.below(8),
+            1 => bytes[offset] = random.bits().to_le_bytes()[0],
+            2 => bytes.truncate(offset),
+            3 => drop(bytes.remove(offset)),
+            4 => bytes.insert(offset, random.bits().to_le_bytes()[0]),
             _ => {
-                let copy = bytes[at..].to_vec();
+                let copy = bytes[offset..].to_vec();
                 bytes.extend(copy);
             }
         }

@@ -22,13 +22,13 @@ use crate::support::{
 };
 
 /// Keys written before the bad input; all must be there after it.
-const KEPT: usize = 100;
+const SEEDED_KEYS: usize = 100;
 /// Memory a member may hold after everything here, in bytes.
 const RSS_MAX: u64 = 1 << 30;
 /// Time an innocent client may have to wait for its answer.
-const INNOCENT_LIMIT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for what the server does with bad bytes: it may also do nothing.
-const REACTION: Duration = Duration::from_millis(150);
+const READ_TIMEOUT: Duration = Duration::from_millis(150);
 /// Request size limit of etcd, in bytes.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
 /// Above this gRPC itself refuses a message, in bytes.
@@ -47,10 +47,10 @@ impl Target {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let cluster = runtime.block_on(Cluster::start(Options::candidate(1)?))?;
         let mut http = cluster.members[0].http();
-        for number in 0..KEPT {
+        for number in 0..SEEDED_KEYS {
             let key = STANDARD.encode(format!("kept/{number:03}"));
-            let answer = http.post("/v3/kv/put", &json!({ "key": key, "value": "MQ==" }))?;
-            ensure!(answer.status == 200, "{}", answer.text());
+            let response = http.post("/v3/kv/put", &json!({ "key": key, "value": "MQ==" }))?;
+            ensure!(response.status == 200, "{}", response.text());
         }
         Ok(Self { runtime, cluster, probes: 0 })
     }
@@ -60,26 +60,26 @@ impl Target {
     }
 
     /// A new client writes and reads, over both transports, in time.
-    fn still_serves(&mut self, after: &str) -> Result<()> {
+    fn check_serving(&mut self, after: &str) -> Result<()> {
         self.cluster.members[0].check_running().with_context(|| format!("after {after}"))?;
         self.probes += 1;
         let value = STANDARD.encode(self.probes.to_string());
         let start = Instant::now();
         let probe = || -> Result<()> {
-            let mut http = Http::new(self.client_port()).timeout(INNOCENT_LIMIT);
+            let mut http = Http::new(self.client_port()).timeout(PROBE_TIMEOUT);
             http.post("/v3/kv/put", &json!({ "key": "cHJvYmU=", "value": value }))?;
-            let answer = http.post("/v3/kv/range", &json!({ "key": "cHJvYmU=" }))?.json()?;
-            let read = answer.pointer("/kvs/0/value").and_then(Value::as_str);
-            ensure!(read == Some(&value), "{answer}");
+            let response = http.post("/v3/kv/range", &json!({ "key": "cHJvYmU=" }))?.json()?;
+            let read = response.pointer("/kvs/0/value").and_then(Value::as_str);
+            ensure!(read == Some(&value), "{response}");
             let url = self.cluster.members[0].client_url();
             self.runtime.block_on(async {
-                let answer = Client::with_limit(&url, INNOCENT_LIMIT).get("probe").await?;
-                ensure!(answer.kvs.len() == 1, "gRPC: {answer:?}");
+                let response = Client::with_timeout(&url, PROBE_TIMEOUT).get("probe").await?;
+                ensure!(response.kvs.len() == 1, "gRPC: {response:?}");
                 Ok(())
             })
         };
         probe().with_context(|| format!("after {after}"))?;
-        ensure!(start.elapsed() < INNOCENT_LIMIT, "after {after}: {:?}", start.elapsed());
+        ensure!(start.elapsed() < PROBE_TIMEOUT, "after {after}: {:?}", start.elapsed());
         Ok(())
     }
 
@@ -88,18 +88,18 @@ impl Target {
         let rss = resident_bytes(self.cluster.members[0].pid()?)?;
         ensure!(rss < RSS_MAX, "the server holds {} MiB", rss >> 20);
         eprintln!("bad input: {} probes, {} MiB resident", self.probes, rss >> 20);
-        self.kept()?;
+        self.check_seeded_keys()?;
         self.cluster.members[0].kill()?;
-        self.runtime.block_on(self.cluster.restart_missing())?;
-        self.kept()?;
+        self.runtime.block_on(self.cluster.start_stopped())?;
+        self.check_seeded_keys()?;
         self.cluster.close()
     }
 
-    fn kept(&self) -> Result<()> {
+    fn check_seeded_keys(&self) -> Result<()> {
         let mut http = self.cluster.members[0].http();
         let prefix = json!({ "key": "a2VwdC8=", "range_end": "a2VwdDA=", "count_only": true });
-        let answer = http.post("/v3/kv/range", &prefix)?.json()?;
-        ensure!(answer.get("count") == Some(&json!(KEPT.to_string())), "{answer}");
+        let response = http.post("/v3/kv/range", &prefix)?.json()?;
+        ensure!(response.get("count") == Some(&json!(SEEDED_KEYS.to_string())), "{response}");
         Ok(())
     }
 }
@@ -111,7 +111,7 @@ fn resident_bytes(pid: u32) -> Result<u64> {
 }
 
 #[test]
-fn bad_json_is_answered_with_an_error() -> Result<()> {
+fn rejects_malformed_json() -> Result<()> {
     let mut target = Target::start()?;
     let deep_list = "[".repeat(200_000);
     let deep_txn = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(5_000), "1");
@@ -146,24 +146,24 @@ fn bad_json_is_answered_with_an_error() -> Result<()> {
     for (path, body, want) in cases {
         let name = format!("{path} {}", body.chars().take(60).collect::<String>());
         let mut http = target.cluster.members[0].http();
-        let answer = http.call("POST", path, body.as_bytes()).with_context(|| name.clone())?;
-        ensure!(want.contains(&answer.status), "{name}: {} {}", answer.status, answer.text());
+        let response = http.call("POST", path, body.as_bytes()).with_context(|| name.clone())?;
+        ensure!(want.contains(&response.status), "{name}: {} {}", response.status, response.text());
         if path.starts_with("/v3/kv") {
-            let body = answer.json().with_context(|| name.clone())?;
+            let body = response.json().with_context(|| name.clone())?;
             ensure!(body.get("code").is_some_and(Value::is_number), "{name}: {body}");
         }
-        target.still_serves(&name)?;
+        target.check_serving(&name)?;
     }
     for method in ["GET", "PUT", "DELETE", "BREW"] {
-        let answer = target.cluster.members[0].http().call(method, "/v3/kv/put", b"{}")?;
-        ensure!(matches!(answer.status, 400..=405 | 501), "{method}: {}", answer.status);
-        target.still_serves(method)?;
+        let response = target.cluster.members[0].http().call(method, "/v3/kv/put", b"{}")?;
+        ensure!(matches!(response.status, 400..=405 | 501), "{method}: {}", response.status);
+        target.check_serving(method)?;
     }
     target.finish()
 }
 
 #[test]
-fn requests_are_taken_up_to_the_size_limit_and_refused_above_it() -> Result<()> {
+fn enforces_request_size_limit() -> Result<()> {
     let mut target = Target::start()?;
     // Bytes of the value; HTTP status, gRPC code and text of the answer.
     let cases = [
@@ -175,17 +175,17 @@ fn requests_are_taken_up_to_the_size_limit_and_refused_above_it() -> Result<()> 
     for (name, bytes, status, code, text) in cases {
         let value = STANDARD.encode(vec![b'x'; bytes]);
         let body = json!({ "key": STANDARD.encode("big"), "value": value });
-        let answer = target.cluster.members[0].http().post("/v3/kv/put", &body)?;
-        ensure!(answer.status == status, "{name}: JSON {} {}", answer.status, answer.text());
+        let response = target.cluster.members[0].http().post("/v3/kv/put", &body)?;
+        ensure!(response.status == status, "{name}: JSON {} {}", response.status, response.text());
         if status != 200 {
-            let body = answer.json()?;
+            let body = response.json()?;
             ensure!(body.get("code") == Some(&json!(code)), "{name}: {body}");
             let message = body.get("message").and_then(Value::as_str).unwrap_or("");
             ensure!(message.contains(text), "{name}: {body}");
         }
         let url = target.cluster.members[0].client_url();
         let put = target.runtime.block_on(async {
-            Client::with_limit(&url, INNOCENT_LIMIT).put("big", vec![b'y'; bytes]).await
+            Client::with_timeout(&url, PROBE_TIMEOUT).put("big", vec![b'y'; bytes]).await
         });
         match put {
             Ok(_) => ensure!(code == 0, "{name}: gRPC took it"),
@@ -194,7 +194,7 @@ fn requests_are_taken_up_to_the_size_limit_and_refused_above_it() -> Result<()> 
                 ensure!(status.message().contains(text), "{name}: gRPC {status}");
             }
         }
-        target.still_serves(name)?;
+        target.check_serving(name)?;
     }
     let big = target.cluster.members[0].http().post("/v3/kv/range", &json!({ "key": "Ymln" }))?;
     let value = big.json()?.pointer("/kvs/0/value").and_then(Value::as_str).map(str::len);
@@ -203,29 +203,29 @@ fn requests_are_taken_up_to_the_size_limit_and_refused_above_it() -> Result<()> 
 }
 
 #[test]
-fn garbage_on_the_client_port_is_refused() -> Result<()> {
+fn rejects_garbage_on_client_port() -> Result<()> {
     let mut target = Target::start()?;
     for (name, bytes) in frames::client_garbage() {
         send(target.client_port(), &bytes);
-        target.still_serves(name)?;
+        target.check_serving(name)?;
     }
     target.finish()
 }
 
 #[test]
-fn garbage_on_the_peer_port_is_refused() -> Result<()> {
+fn rejects_garbage_on_peer_port() -> Result<()> {
     let mut target = Target::start()?;
     let port = target.cluster.members[0].peer_port();
     let garbage = frames::peer_garbage().into_iter().chain(frames::client_garbage());
     for (name, bytes) in garbage {
         send(port, &bytes);
-        target.still_serves(name)?;
+        target.check_serving(name)?;
     }
     target.finish()
 }
 
 #[test]
-fn mutated_requests_never_hurt() -> Result<()> {
+fn survives_mutated_requests() -> Result<()> {
     let seed = seed();
     eprintln!("mutated requests: TRIPOD_TEST_SEED={seed}");
     let mut random = Random::new(seed);
@@ -241,17 +241,17 @@ fn mutated_requests_never_hurt() -> Result<()> {
                 scope.spawn(move || send(port, &bytes));
             }
         });
-        target.still_serves(&format!("seed {seed}, round {round}"))?;
+        target.check_serving(&format!("seed {seed}, round {round}"))?;
     }
     target.finish()
 }
 
 #[test]
-fn many_half_open_connections_do_not_keep_others_out() -> Result<()> {
+fn half_open_connections_do_not_block_clients() -> Result<()> {
     let mut target = Target::start()?;
     let preface = frames::PREFACE;
     // What each says before it falls silent.
-    let openings: [(&str, &[u8]); 5] = [
+    let prefixes: [(&str, &[u8]); 5] = [
         ("nothing", b""),
         ("half a preface", &preface[..10]),
         ("a preface", preface),
@@ -262,7 +262,7 @@ fn many_half_open_connections_do_not_keep_others_out() -> Result<()> {
         ),
     ];
     let mut open = Vec::new();
-    for (name, bytes) in openings {
+    for (name, bytes) in prefixes {
         for _ in 0..60 {
             let mut stream = connect(target.client_port())?;
             // The server may close at once; the point is that we do not.
@@ -272,10 +272,10 @@ fn many_half_open_connections_do_not_keep_others_out() -> Result<()> {
         for _ in 0..20 {
             open.push(connect(target.cluster.members[0].peer_port())?);
         }
-        target.still_serves(&format!("60 connections that send {name}"))?;
+        target.check_serving(&format!("60 connections that send {name}"))?;
     }
     drop(open);
-    target.still_serves("all of them gone")?;
+    target.check_serving("all of them gone")?;
     target.finish()
 }
 
@@ -292,11 +292,11 @@ fn send(port: u16, bytes: &[u8]) {
     let exchange = || -> Result<()> {
         let mut stream = connect(port)?;
         stream.set_write_timeout(Some(Duration::from_secs(2)))?;
-        stream.set_read_timeout(Some(REACTION))?;
+        stream.set_read_timeout(Some(READ_TIMEOUT))?;
         stream.write_all(bytes)?;
         let mut sink = [0; 4096];
         let start = Instant::now();
-        while start.elapsed() < REACTION && stream.read(&mut sink)? > 0 {}
+        while start.elapsed() < READ_TIMEOUT && stream.read(&mut sink)? > 0 {}
         Ok(())
     };
     drop(exchange());

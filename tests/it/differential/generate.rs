@@ -217,14 +217,14 @@ impl Generator {
 
     fn txn(&mut self) -> Value {
         let mut txn = self.branches(0);
-        defuse(&mut txn);
+        sanitize(&mut txn);
         txn
     }
 
     fn branches(&mut self, depth: usize) -> Value {
         let mut fields = Map::new();
-        for (name, most) in [("compare", 2), ("success", 4), ("failure", 3)] {
-            let items: Vec<Value> = (0..self.random.below(most + 1))
+        for (name, max) in [("compare", 2), ("success", 4), ("failure", 3)] {
+            let items: Vec<Value> = (0..self.random.below(max + 1))
                 .map(|_| if name == "compare" { self.compare() } else { self.operation(depth) })
                 .collect();
             if !items.is_empty() {
@@ -348,7 +348,7 @@ fn prefix_end(key: &[u8]) -> Vec<u8> {
 }
 
 /// Takes `ignore_*` out of the puts of a transaction that deletes from a key on.
-fn defuse(txn: &mut Value) {
+fn sanitize(txn: &mut Value) {
     let from_key = Value::String(STANDARD.encode(FROM_KEY));
     if has_delete_to(txn, &from_key) {
         strip_ignores(txn);

@@ -5,8 +5,8 @@
 //! shortened by leaving out steps and printed as requests that can be sent by hand.
 
 mod generate;
-mod normal;
-mod play;
+mod normalize;
+mod runner;
 mod shrink;
 mod step;
 
@@ -17,13 +17,13 @@ use serde_json::Value;
 
 use self::{
     generate::Generator,
-    normal::{difference, normalise},
-    play::{Marks, Player},
+    normalize::{difference, normalize_response},
+    runner::{Revisions, Runner},
     step::Step,
 };
 use crate::support::{
     cluster::Options,
-    random::{Random, number, seed},
+    random::{Random, env_number, seed},
 };
 
 /// Seeds played when `TRIPOD_DIFFERENTIAL_SEEDS` does not say otherwise.
@@ -34,25 +34,25 @@ const STEPS: u64 = 1500;
 const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
-fn random_requests_are_answered_as_etcd_answers_them() -> Result<()> {
-    let seeds = number("TRIPOD_DIFFERENTIAL_SEEDS").unwrap_or(SEEDS);
-    let steps = number("TRIPOD_DIFFERENTIAL_STEPS").unwrap_or(STEPS);
+fn random_requests_match_etcd() -> Result<()> {
+    let seeds = env_number("TRIPOD_DIFFERENTIAL_SEEDS").unwrap_or(SEEDS);
+    let steps = env_number("TRIPOD_DIFFERENTIAL_STEPS").unwrap_or(STEPS);
     let base = seed();
     eprintln!("differential: TRIPOD_TEST_SEED={base}, {seeds} seeds of {steps} steps");
     let start = Instant::now();
-    let mut played = 0;
+    let mut executed = 0;
     for seed in (base..).take(usize::try_from(seeds)?) {
         let trace = Generator::new(seed).steps(usize::try_from(steps)?);
         if let Some(failure) = run(&trace)? {
             let shortest = shrink::shortest(trace, failure, run)?;
             panic!("seed {seed}: the servers differ\n{shortest}");
         }
-        played += steps;
+        executed += steps;
         if start.elapsed() > TIME_LIMIT {
             break;
         }
     }
-    eprintln!("differential: {played} equal answers in {:?}", start.elapsed());
+    eprintln!("differential: {executed} equal answers in {:?}", start.elapsed());
     Ok(())
 }
 
@@ -71,23 +71,25 @@ pub(crate) struct Failure {
 fn run(trace: &[Step]) -> Result<Option<Failure>> {
     // The reference's data is thrown away, so it need not wait for the disk.
     let reference = Options::reference()?.flag("--unsafe-no-fsync");
-    let mut reference = Player::start(reference)?;
-    let mut candidate = Player::start(Options::candidate(1)?)?;
-    let mut marks = Marks::default();
+    let mut reference = Runner::start(reference)?;
+    let mut candidate = Runner::start(Options::candidate(1)?)?;
+    let mut revisions = Revisions::default();
     let mut sent = Vec::new();
     for (index, step) in trace.iter().enumerate() {
-        let step = step.resolve(marks);
-        let (want, have) = std::thread::scope(|scope| {
-            let other = scope.spawn(|| candidate.play(&step, marks));
-            let want = reference.play(&step, marks);
+        let step = step.resolve(revisions);
+        let (want, got) = std::thread::scope(|scope| {
+            let other = scope.spawn(|| candidate.execute(&step, revisions));
+            let want = reference.execute(&step, revisions);
             (want, other.join().expect("playing does not panic"))
         });
         // A reference that fails makes the test unusable; a candidate that fails is a finding.
         let want = want?;
-        let have = have.unwrap_or_else(|error| Value::String(format!("no answer: {error:#}")));
+        let got = got.unwrap_or_else(|error| Value::String(format!("no answer: {error:#}")));
         sent.push(step.to_string());
-        marks.learn(&step, &want);
-        if let Some(difference) = difference(&normalise(&step, want), &normalise(&step, have)) {
+        revisions.update(&step, &want);
+        if let Some(difference) =
+            difference(&normalize_response(&step, want), &normalize_response(&step, got))
+        {
             return Ok(Some(Failure { index, difference, sent }));
         }
     }
@@ -95,46 +97,46 @@ fn run(trace: &[Step]) -> Result<Option<Failure>> {
 }
 
 /// A change to answers that a comparison must notice: a name, and what it does to one answer.
-type Lie = (&'static str, fn(&mut Value));
+type Mutation = (&'static str, fn(&mut Value));
 
 #[test]
-fn each_kind_of_wrong_answer_is_noticed() -> Result<()> {
-    let lies: [Lie; 14] = [
-        ("a revision too low", |answer| on_number(answer, "revision", -1)),
-        ("a create revision too high", |answer| on_number(answer, "create_revision", 1)),
-        ("a mod revision too low", |answer| on_number(answer, "mod_revision", -1)),
-        ("a version too high", |answer| on_number(answer, "version", 1)),
-        ("a count too low", |answer| on_number(answer, "count", -1)),
-        ("one more deleted", |answer| on_number(answer, "deleted", 1)),
-        ("no more", |answer| without(answer, "more")),
-        ("no previous pair", |answer| without(answer, "prev_kv")),
-        ("no lease on a pair", |answer| without(answer, "lease")),
-        ("a delete event as a put", |answer| without(answer, "type")),
-        ("a compare that fails", |answer| without(answer, "succeeded")),
-        ("another error code", |answer| on_number(answer, "code", 1)),
-        ("pairs in reverse", |answer| on_list(answer, "kvs", |list| list.reverse())),
-        ("the last event lost", |answer| on_list(answer, "events", |list| drop(list.pop()))),
+fn detects_corrupted_responses() -> Result<()> {
+    let mutations: [Mutation; 14] = [
+        ("a revision too low", |response| on_number(response, "revision", -1)),
+        ("a create revision too high", |response| on_number(response, "create_revision", 1)),
+        ("a mod revision too low", |response| on_number(response, "mod_revision", -1)),
+        ("a version too high", |response| on_number(response, "version", 1)),
+        ("a count too low", |response| on_number(response, "count", -1)),
+        ("one more deleted", |response| on_number(response, "deleted", 1)),
+        ("no more", |response| remove_field(response, "more")),
+        ("no previous pair", |response| remove_field(response, "prev_kv")),
+        ("no lease on a pair", |response| remove_field(response, "lease")),
+        ("a delete event as a put", |response| remove_field(response, "type")),
+        ("a compare that fails", |response| remove_field(response, "succeeded")),
+        ("another error code", |response| on_number(response, "code", 1)),
+        ("pairs in reverse", |response| on_list(response, "kvs", |list| list.reverse())),
+        ("the last event lost", |response| on_list(response, "events", |list| drop(list.pop()))),
     ];
-    let mut server = Player::start(Options::reference()?.flag("--unsafe-no-fsync"))?;
-    let mut marks = Marks::default();
-    let mut noticed = [0; 14];
+    let mut server = Runner::start(Options::reference()?.flag("--unsafe-no-fsync"))?;
+    let mut revisions = Revisions::default();
+    let mut detected = [0; 14];
     let mut random = Random::new(1);
     for step in Generator::new(random.bits()).steps(600) {
-        let step = step.resolve(marks);
-        let answer = server.play(&step, marks)?;
-        marks.learn(&step, &answer);
-        let want = normalise(&step, answer.clone());
+        let step = step.resolve(revisions);
+        let response = server.execute(&step, revisions)?;
+        revisions.update(&step, &response);
+        let want = normalize_response(&step, response.clone());
         ensure!(
-            difference(&want, &normalise(&step, answer.clone())).is_none(),
+            difference(&want, &normalize_response(&step, response.clone())).is_none(),
             "unequal to itself"
         );
-        for (count, (_, lie)) in noticed.iter_mut().zip(lies) {
-            let mut changed = answer.clone();
-            lie(&mut changed);
-            *count += usize::from(difference(&want, &normalise(&step, changed)).is_some());
+        for (count, (_, mutate)) in detected.iter_mut().zip(mutations) {
+            let mut changed = response.clone();
+            mutate(&mut changed);
+            *count += usize::from(difference(&want, &normalize_response(&step, changed)).is_some());
         }
     }
-    for (count, (name, _)) in noticed.iter().zip(lies) {
+    for (count, (name, _)) in detected.iter().zip(mutations) {
         ensure!(*count > 0, "{name}: not noticed in 600 steps");
     }
     Ok(())
@@ -156,10 +158,10 @@ fn on_each(value: &mut Value, name: &str, change: &mut impl FnMut(&mut Value)) {
     }
 }
 
-fn on_number(value: &mut Value, name: &str, by: i64) {
+fn on_number(value: &mut Value, name: &str, delta: i64) {
     on_each(value, name, &mut |inner| {
         if let Some(number) = step::integer(inner) {
-            *inner = Value::String((number + by).to_string());
+            *inner = Value::String((number + delta).to_string());
         }
     });
 }
@@ -172,13 +174,13 @@ fn on_list(value: &mut Value, name: &str, change: fn(&mut Vec<Value>)) {
     });
 }
 
-fn without(value: &mut Value, name: &str) {
+fn remove_field(value: &mut Value, name: &str) {
     match value {
         Value::Object(fields) => {
             fields.remove(name);
-            fields.values_mut().for_each(|inner| without(inner, name));
+            fields.values_mut().for_each(|inner| remove_field(inner, name));
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| without(item, name)),
+        Value::Array(items) => items.iter_mut().for_each(|item| remove_field(item, name)),
         _ => {}
     }
 }

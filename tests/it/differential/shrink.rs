@@ -31,16 +31,16 @@ pub(crate) fn shortest(
 ) -> Result<Shortest> {
     let start = Instant::now();
     trace.truncate(failure.index + 1);
-    let mut part = (trace.len() / 2).max(1);
+    let mut chunk_len = (trace.len() / 2).max(1);
     loop {
         let mut removed = false;
-        let mut at = 0;
-        while at < trace.len() {
+        let mut offset = 0;
+        while offset < trace.len() {
             if start.elapsed() > TIME_LIMIT {
                 return Ok(Shortest(failure));
             }
-            let end = (at + part).min(trace.len());
-            let shorter = [&trace[..at], &trace[end..]].concat();
+            let end = (offset + chunk_len).min(trace.len());
+            let shorter = [&trace[..offset], &trace[end..]].concat();
             match run(&shorter)? {
                 Some(found) => {
                     trace = shorter;
@@ -48,13 +48,13 @@ pub(crate) fn shortest(
                     failure = found;
                     removed = true;
                 }
-                None => at = end,
+                None => offset = end,
             }
         }
-        if part == 1 && !removed {
+        if chunk_len == 1 && !removed {
             return Ok(Shortest(failure));
         }
-        part = (part / 2).max(1);
+        chunk_len = (chunk_len / 2).max(1);
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_steps_that_matter_are_left() {
+    fn keeps_only_relevant_steps() {
         // Fails at the first 90 after a 7 and a 41.
         let run = |trace: &[Step]| {
             let index = trace.iter().enumerate().position(|(index, step)| {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::play::Marks;
+use super::runner::Revisions;
 
 /// How a request travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,16 +83,16 @@ pub(crate) enum Step {
 
 impl Step {
     /// The step with its revisions filled in.
-    pub(crate) fn resolve(&self, marks: Marks) -> Self {
+    pub(crate) fn resolve(&self, revisions: Revisions) -> Self {
         match self.clone() {
             Self::Call { transport, method, mut body } => {
-                fill(&mut body, marks);
+                resolve_placeholders(&mut body, revisions);
                 Self::Call { transport, method, body }
             }
             Self::Watch { transport, mut creates } => {
                 for create in &mut creates {
-                    fill(create, marks);
-                    keep_defined(create, marks);
+                    resolve_placeholders(create, revisions);
+                    adjust_start_revision(create, revisions);
                 }
                 Self::Watch { transport, creates }
             }
@@ -117,23 +117,27 @@ impl fmt::Display for Step {
     }
 }
 
-fn fill(value: &mut Value, marks: Marks) {
+fn resolve_placeholders(value: &mut Value, revisions: Revisions) {
     match value {
         Value::String(text) if text.starts_with('@') => {
-            *value = Value::String(marks.revision(text).to_string());
+            *value = Value::String(revisions.revision(text).to_string());
         }
-        Value::Object(fields) => fields.values_mut().for_each(|inner| fill(inner, marks)),
-        Value::Array(items) => items.iter_mut().for_each(|item| fill(item, marks)),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(|inner| resolve_placeholders(inner, revisions))
+        }
+        Value::Array(items) => {
+            items.iter_mut().for_each(|item| resolve_placeholders(item, revisions))
+        }
         _ => {}
     }
 }
 
 /// Moves a start revision that releases of etcd treat differently: the compacted one, negatives.
-fn keep_defined(create: &mut Value, marks: Marks) {
+fn adjust_start_revision(create: &mut Value, revisions: Revisions) {
     let Some(start) = create.get_mut("start_revision") else { return };
     let revision = integer(start).unwrap_or(0).max(1);
-    let defined = if revision == marks.low() { revision + 1 } else { revision };
-    *start = Value::String(defined.to_string());
+    let adjusted = if revision == revisions.low() { revision + 1 } else { revision };
+    *start = Value::String(adjusted.to_string());
 }
 
 /// A 64-bit integer as JSON carries it: text or number.

@@ -32,78 +32,78 @@ use std::{
 
 use mutate::Mutator;
 
-use crate::support::random::{number, seed};
+use crate::support::random::{env_number, seed};
 
 /// Time of each target, in seconds.
 const SECONDS: u64 = 2;
 /// Time one input may take, as in `scripts/fuzz.sh`.
-const INPUT_MAX: Duration = Duration::from_secs(10);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fewer inputs than this in the time would not be worth the name.
 const RUNS_MIN: u64 = 100;
 /// Bytes of a bad input that are printed.
-const SHOWN_BYTES_MAX: usize = 4_096;
+const PRINTED_BYTES_MAX: usize = 4_096;
 
 /// What came of the runs of one target.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     /// All came back.
-    Fine { runs: u64 },
+    Passed { runs: u64 },
     /// This one did not, within its time.
-    Hangs { run: u64 },
+    TimedOut { run: u64 },
     /// This one panicked.
-    Panics { run: u64, input: Vec<u8> },
+    Panicked { run: u64, input: Vec<u8> },
 }
 
 /// Runs `target` with changed inputs until `time` is over.
-fn outcome(
+fn run_target(
     seed: u64,
-    time: Duration,
+    duration: Duration,
     mutator: Mutator,
     target: impl Fn(&[u8]) + Send + 'static,
 ) -> Outcome {
     let counter = Arc::new(AtomicU64::new(0));
-    let (report, reported) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let count = Arc::clone(&counter);
     // Not joined: a run that hangs would keep it.
     std::thread::spawn(move || {
         let started = Instant::now();
         let mut run = 0;
-        while started.elapsed() < time {
+        while started.elapsed() < duration {
             count.store(run, Ordering::Relaxed);
             let input = mutator.input(seed, run);
-            let began = Instant::now();
+            let run_started = Instant::now();
             if catch_unwind(AssertUnwindSafe(|| target(&input))).is_err() {
-                let _ = report.send(Outcome::Panics { run, input });
+                let _ = sender.send(Outcome::Panicked { run, input });
                 return;
             }
-            if began.elapsed() > INPUT_MAX {
-                let _ = report.send(Outcome::Hangs { run });
+            if run_started.elapsed() > INPUT_TIMEOUT {
+                let _ = sender.send(Outcome::TimedOut { run });
                 return;
             }
             run += 1;
         }
-        let _ = report.send(Outcome::Fine { runs: run });
+        let _ = sender.send(Outcome::Passed { runs: run });
     });
-    let hangs = |_| Outcome::Hangs { run: counter.load(Ordering::Relaxed) };
-    reported.recv_timeout(time + 2 * INPUT_MAX).unwrap_or_else(hangs)
+    let timed_out = |_| Outcome::TimedOut { run: counter.load(Ordering::Relaxed) };
+    receiver.recv_timeout(duration + 2 * INPUT_TIMEOUT).unwrap_or_else(timed_out)
 }
 
 /// Runs a target for its time and fails with what repeats a failure.
 fn fuzz(name: &str, mutator: Mutator, target: impl Fn(&[u8]) + Send + 'static) {
     let seed = seed();
-    let seconds = number("TRIPOD_FUZZ_SECONDS").unwrap_or(SECONDS);
+    let seconds = env_number("TRIPOD_FUZZ_SECONDS").unwrap_or(SECONDS);
     eprintln!("fuzz: {name}: TRIPOD_TEST_SEED={seed}, {seconds} s");
-    match outcome(seed, Duration::from_secs(seconds), mutator, target) {
-        Outcome::Fine { runs } => {
+    match run_target(seed, Duration::from_secs(seconds), mutator, target) {
+        Outcome::Passed { runs } => {
             eprintln!("fuzz: {name}: {runs} runs, all came back");
             assert!(runs >= RUNS_MIN || seconds < SECONDS, "{name}: only {runs} runs");
         }
-        Outcome::Hangs { run } => {
-            panic!("{name}: run {run} of TRIPOD_TEST_SEED={seed} takes over {INPUT_MAX:?}")
+        Outcome::TimedOut { run } => {
+            panic!("{name}: run {run} of TRIPOD_TEST_SEED={seed} takes over {INPUT_TIMEOUT:?}")
         }
-        Outcome::Panics { run, input } => {
-            let shown = &input[..input.len().min(SHOWN_BYTES_MAX)];
-            let hex: String = shown.iter().map(|byte| format!("{byte:02x}")).collect();
+        Outcome::Panicked { run, input } => {
+            let excerpt = &input[..input.len().min(PRINTED_BYTES_MAX)];
+            let hex: String = excerpt.iter().map(|byte| format!("{byte:02x}")).collect();
             let bytes = input.len();
             panic!("{name}: run {run} of TRIPOD_TEST_SEED={seed} panics; {bytes} bytes: {hex}")
         }
@@ -111,19 +111,19 @@ fn fuzz(name: &str, mutator: Mutator, target: impl Fn(&[u8]) + Send + 'static) {
 }
 
 #[test]
-fn changed_log_segments_are_recovered_or_refused() -> anyhow::Result<()> {
+fn survives_mutated_log_segments() -> anyhow::Result<()> {
     fuzz("wal", Mutator::new(seeds::segments()?, &[]), wal::run);
     Ok(())
 }
 
 #[test]
-fn changed_peer_frames_are_decoded_or_refused() {
+fn survives_mutated_peer_frames() {
     fuzz("peer_frames", Mutator::new(tripod_raft::sample_frames(), &[]), peer_frames::run);
 }
 
 #[test]
-fn changed_json_bodies_are_read_alike_twice_or_refused() {
-    fuzz("json", Mutator::new(seeds::json(), seeds::JSON_WORDS), |input| {
+fn mutated_json_round_trips_or_is_rejected() {
+    fuzz("json", Mutator::new(seeds::json(), seeds::JSON_TOKENS), |input| {
         if let Some((&choice, text)) = input.split_first() {
             json::run(choice, text);
         }
@@ -131,20 +131,20 @@ fn changed_json_bodies_are_read_alike_twice_or_refused() {
 }
 
 #[test]
-fn changed_http2_bytes_are_served_or_refused() {
+fn survives_mutated_http2_input() {
     fuzz("http2", Mutator::new(seeds::http2(), &[]), http2::run);
 }
 
 #[test]
-fn changed_snapshots_are_taken_or_refused() -> anyhow::Result<()> {
+fn survives_mutated_snapshots() -> anyhow::Result<()> {
     fuzz("snapshot", Mutator::new(seeds::snapshots()?, &[]), |input| {
-        snapshot::run(&seeds::pieces(input));
+        snapshot::run(&seeds::split_chunks(input));
     });
     Ok(())
 }
 
 #[test]
-fn changed_etcd_files_are_taken_in_or_refused() {
+fn survives_mutated_etcd_files() {
     fuzz("etcd_file", Mutator::new(seeds::file_changes(), &[]), |input| {
         let changes = input.chunks_exact(3);
         let changes = changes.map(|part| (u16::from_le_bytes([part[0], part[1]]), part[2]));
@@ -155,7 +155,7 @@ fn changed_etcd_files_are_taken_in_or_refused() {
 /// A fuzzer that finds nothing shows nothing: a fault behind a checked prefix, and one that only
 /// a changed length reaches, are found within the usual time, and found again by the seed.
 #[test]
-fn a_planted_fault_is_found_and_repeats_by_its_seed() {
+fn finds_and_reproduces_injected_bug() {
     let valid = || vec![[&b"head"[..], &8_u32.to_le_bytes(), b"contents"].concat()];
     let faulty = |input: &[u8]| {
         let Some(rest) = input.strip_prefix(b"head") else { return };
@@ -164,9 +164,9 @@ fn a_planted_fault_is_found_and_repeats_by_its_seed() {
         // As code that believes a length.
         let _ = &rest[..len];
     };
-    let time = Duration::from_secs(20);
-    let found = || outcome(7, time, Mutator::new(valid(), &[]), faulty);
-    let first = found();
-    assert!(matches!(first, Outcome::Panics { .. }), "{first:?}");
-    assert_eq!(found(), first);
+    let duration = Duration::from_secs(20);
+    let run_once = || run_target(7, duration, Mutator::new(valid(), &[]), faulty);
+    let first = run_once();
+    assert!(matches!(first, Outcome::Panicked { .. }), "{first:?}");
+    assert_eq!(run_once(), first);
 }

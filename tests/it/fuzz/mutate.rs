@@ -3,15 +3,15 @@
 use crate::support::random::Random;
 
 /// Most changes of one input.
-const CHANGES_MAX: usize = 6;
+const MUTATIONS_MAX: usize = 6;
 /// Inputs are not grown above this many bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 /// One in so many inputs is random from end to end.
-const WILD_ONE_IN: usize = 40;
+const RANDOM_ONE_IN: usize = 40;
 /// Bytes of such an input, at most.
-const WILD_BYTES_MAX: usize = 600;
+const RANDOM_BYTES_MAX: usize = 600;
 /// Numbers at which lengths, counts and indexes go wrong.
-const NUMBERS: [u64; 12] = [
+const BOUNDARY_VALUES: [u64; 12] = [
     0,
     1,
     2,
@@ -29,14 +29,14 @@ const NUMBERS: [u64; 12] = [
 /// Makes the inputs of a target.
 pub(super) struct Mutator {
     seeds: Vec<Vec<u8>>,
-    words: &'static [&'static [u8]],
+    dictionary: &'static [&'static [u8]],
 }
 
 impl Mutator {
     /// From valid inputs, and words that the format knows.
-    pub(super) fn new(seeds: Vec<Vec<u8>>, words: &'static [&'static [u8]]) -> Self {
+    pub(super) fn new(seeds: Vec<Vec<u8>>, dictionary: &'static [&'static [u8]]) -> Self {
         assert!(!seeds.is_empty(), "there is nothing to change");
-        Self { seeds, words }
+        Self { seeds, dictionary }
     }
 
     /// The input of run number `run`. The first ones are the valid inputs as they are.
@@ -45,39 +45,39 @@ impl Mutator {
             return valid.clone();
         }
         let mut random = Random::new(seed ^ run.rotate_left(32));
-        if random.below(WILD_ONE_IN) == 0 {
-            return bytes(&mut random, WILD_BYTES_MAX);
+        if random.below(RANDOM_ONE_IN) == 0 {
+            return bytes(&mut random, RANDOM_BYTES_MAX);
         }
         let mut input = random.pick(&self.seeds).clone();
-        for _ in 0..=random.below(CHANGES_MAX) {
-            self.change(&mut random, &mut input);
+        for _ in 0..=random.below(MUTATIONS_MAX) {
+            self.mutate(&mut random, &mut input);
         }
         input.truncate(INPUT_BYTES_MAX);
         input
     }
 
-    fn change(&self, random: &mut Random, input: &mut Vec<u8>) {
-        let at = random.below(input.len());
+    fn mutate(&self, random: &mut Random, input: &mut Vec<u8>) {
+        let offset = random.below(input.len());
         // Damage near the front meets headers and lengths.
-        let at = if random.chance(30) { at % 64 } else { at };
-        let end = at + random.below(input.len() - at.min(input.len()) + 1).min(200);
+        let offset = if random.chance(30) { offset % 64 } else { offset };
+        let end = offset + random.below(input.len() - offset.min(input.len()) + 1).min(200);
         match random.weighted(&[30, 15, 20, 8, 8, 8, 8, 10, 8]) {
             _ if input.is_empty() => *input = bytes(random, 16),
-            0 => input[at] ^= 1 << random.below(8),
+            0 => input[offset] ^= 1 << random.below(8),
             1 => {
                 let other = byte(random);
-                input[at] = *random.pick(&[0, 1, 0x7f, 0x80, 0xff, other]);
+                input[offset] = *random.pick(&[0, 1, 0x7f, 0x80, 0xff, other]);
             }
-            2 => set_number(random, input, at),
-            3 => input.truncate(at),
-            4 => drop(input.drain(at..end)),
+            2 => set_number(random, input, offset),
+            3 => input.truncate(offset),
+            4 => drop(input.drain(offset..end)),
             5 => {
-                let again = input[at..end].to_vec();
-                input.splice(at..at, again);
+                let duplicate = input[offset..end].to_vec();
+                input.splice(offset..offset, duplicate);
             }
             6 => {
                 let new = bytes(random, 24);
-                input.splice(at..at, new);
+                input.splice(offset..offset, new);
             }
             // The end of another valid input, or a piece of it.
             7 => {
@@ -88,25 +88,25 @@ impl Mutator {
                 } else {
                     from + random.below(other.len() - from)
                 };
-                let until = if random.chance(50) { input.len() } else { at };
-                input.splice(at..until, other[from..to].iter().copied());
+                let until = if random.chance(50) { input.len() } else { offset };
+                input.splice(offset..until, other[from..to].iter().copied());
             }
-            _ if self.words.is_empty() => input[at] = byte(random),
+            _ if self.dictionary.is_empty() => input[offset] = byte(random),
             _ => {
-                let word = random.pick(self.words);
-                input.splice(at..at, word.iter().copied());
+                let word = random.pick(self.dictionary);
+                input.splice(offset..offset, word.iter().copied());
             }
         }
     }
 }
 
 /// Writes a number where a length may be: fixed in either order, or a varint.
-fn set_number(random: &mut Random, input: &mut Vec<u8>, at: usize) {
-    let near = (input.len() as u64).wrapping_add(random.bits() % 5).wrapping_sub(2);
+fn set_number(random: &mut Random, input: &mut Vec<u8>, offset: usize) {
+    let near_length = (input.len() as u64).wrapping_add(random.bits() % 5).wrapping_sub(2);
     let number = match random.below(3) {
-        0 => near,
+        0 => near_length,
         1 => random.bits() % 300,
-        _ => *random.pick(&NUMBERS),
+        _ => *random.pick(&BOUNDARY_VALUES),
     };
     let width = *random.pick(&[1, 2, 4, 8]);
     let field = match random.below(5) {
@@ -114,8 +114,8 @@ fn set_number(random: &mut Random, input: &mut Vec<u8>, at: usize) {
         2 | 3 => number.to_be_bytes()[8 - width..].to_vec(),
         _ => varint(number),
     };
-    let end = (at + field.len()).min(input.len());
-    input.splice(at..end, field);
+    let end = (offset + field.len()).min(input.len());
+    input.splice(offset..end, field);
 }
 
 fn varint(mut number: u64) -> Vec<u8> {

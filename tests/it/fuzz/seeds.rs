@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use tripod::etcd::json::Schema;
 use tripod_storage::{
-    apply::{Mark, Options, StateMachine},
+    apply::{LastApplied, Options, StateMachine},
     command::{Command, DeleteRange, Put},
     engine::MemoryEngine,
     log::{Wal, WalOptions},
@@ -38,14 +38,18 @@ pub(super) fn segments() -> Result<Vec<Vec<u8>>> {
     seeds.retain(|bytes| bytes.len() as u64 >= SEGMENT_BYTES);
     ensure!(seeds.len() > 1, "no segments");
     // Sequence, then per record: kind, argument, index, wide, length of the payload, synced.
-    let rows = |kinds: &[u8]| {
+    let records = |kinds: &[u8]| {
         let mut list = vec![1];
         for (index, kind) in (5_u8..).zip(kinds) {
             list.extend_from_slice(&[*kind, 1, index, 0, 4, 0, b'd', b'a', b't', b'a']);
         }
         list
     };
-    seeds.extend([rows(&[4, 0, 0, 0, 1, 2, 0, 5]), rows(&[0, 0, 3, 0, 1]), rows(&[4, 3, 0, 2, 0])]);
+    seeds.extend([
+        records(&[4, 0, 0, 0, 1, 2, 0, 5]),
+        records(&[0, 0, 3, 0, 1]),
+        records(&[4, 3, 0, 2, 0]),
+    ]);
     Ok(seeds)
 }
 
@@ -92,7 +96,7 @@ pub(super) fn json() -> Vec<Vec<u8>> {
 }
 
 /// What JSON is made of.
-pub(super) const JSON_WORDS: &[&[u8]] = &[
+pub(super) const JSON_TOKENS: &[&[u8]] = &[
     b"{",
     b"}",
     b"[",
@@ -160,10 +164,10 @@ pub(super) fn http2() -> Vec<Vec<u8>> {
 
 /// Chunks of a whole state, each behind its length.
 pub(super) fn snapshots() -> Result<Vec<Vec<u8>>> {
-    let whole = |commands: Vec<Command>| -> Result<Vec<u8>> {
+    let snapshot = |commands: Vec<Command>| -> Result<Vec<u8>> {
         let engine = Arc::new(MemoryEngine::default());
         let mut machine = StateMachine::open(engine, Options::default())?;
-        let mark = Mark { index: 7, payload: Bytes::from_static(b"mark") };
+        let mark = LastApplied { index: 7, payload: Bytes::from_static(b"mark") };
         machine.apply(mark, commands)?;
         let mut export = machine.export();
         let mut out = Vec::new();
@@ -181,19 +185,19 @@ pub(super) fn snapshots() -> Result<Vec<Vec<u8>>> {
     commands.extend((0..60).map(put));
     let delete = DeleteRange { key: "key1".into(), range_end: "key3".into(), prev_kv: false };
     commands.push(Command::DeleteRange(delete));
-    Ok(vec![whole(Vec::new())?, whole(vec![put(3)])?, whole(commands)?])
+    Ok(vec![snapshot(Vec::new())?, snapshot(vec![put(3)])?, snapshot(commands)?])
 }
 
 /// Cuts what [`snapshots`] makes, also where the lengths were changed.
-pub(super) fn pieces(mut input: &[u8]) -> Vec<&[u8]> {
-    let mut pieces = Vec::new();
+pub(super) fn split_chunks(mut input: &[u8]) -> Vec<&[u8]> {
+    let mut chunks = Vec::new();
     while let Some((length, rest)) = input.split_first_chunk::<4>() {
         let length = (u32::from_le_bytes(*length) as usize).min(rest.len());
-        let (piece, rest) = rest.split_at(length);
-        pieces.push(piece);
+        let (chunk, rest) = rest.split_at(length);
+        chunks.push(chunk);
         input = rest;
     }
-    pieces
+    chunks
 }
 
 /// Changes of a database file: a place in two bytes, then what is there instead.
@@ -202,9 +206,9 @@ pub(super) fn file_changes() -> Vec<Vec<u8>> {
     for page in 0_u16..12 {
         // The fields of a page's header: its number, kind, entries and overflow.
         for field in [0, 8, 10, 12, 16, 20, 24] {
-            for to in [0, 1, 2, 4, 0x10, 0xff] {
-                let at = (page * 4096 + field).to_le_bytes();
-                seeds.push([&at[..], &[to]].concat());
+            for value in [0, 1, 2, 4, 0x10, 0xff] {
+                let offset = (page * 4096 + field).to_le_bytes();
+                seeds.push([&offset[..], &[value]].concat());
             }
         }
     }

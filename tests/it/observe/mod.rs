@@ -20,15 +20,15 @@ use crate::support::{
 };
 
 /// How long a probe, a watch or a health check may take to show.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The metrics of a server on 127.0.0.1.
 fn scrape(port: u16) -> Result<Families> {
-    let answer = Http::new(port).get("/metrics")?;
-    ensure!(answer.status == 200, "{}", answer.text());
-    let content_type = answer.header("content-type");
+    let response = Http::new(port).get("/metrics")?;
+    ensure!(response.status == 200, "{}", response.text());
+    let content_type = response.header("content-type");
     ensure!(content_type == Some("text/plain; version=0.0.4; charset=utf-8"), "{content_type:?}");
-    parse(&answer.text())
+    parse(&response.text())
 }
 
 /// The value of the one sample with these labels.
@@ -48,15 +48,15 @@ fn value(families: &Families, name: &str, labels: &[(&str, &str)]) -> Result<f64
 /// The log is synced before an answer; the rest of the store follows with far fewer syncs. A sled that was synced with each
 /// batch took thirty times as many.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_synced_once_and_the_store_seldom() -> Result<()> {
+async fn syncs_wal_per_write_and_store_rarely() -> Result<()> {
     const WRITES: u32 = 1_000;
     const STORE_SYNCS_MAX: u32 = WRITES / 30;
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let member = &cluster.members[0];
     let syncs = || -> Result<[f64; 2]> {
-        let now = scrape(member.client_port())?;
-        let log = value(&now, "etcd_disk_wal_fsync_duration_seconds_count", &[])?;
-        Ok([log, value(&now, "etcd_disk_backend_commit_duration_seconds_count", &[])?])
+        let metrics = scrape(member.client_port())?;
+        let log = value(&metrics, "etcd_disk_wal_fsync_duration_seconds_count", &[])?;
+        Ok([log, value(&metrics, "etcd_disk_backend_commit_duration_seconds_count", &[])?])
     };
     let before = syncs()?;
     let client = member.client();
@@ -72,7 +72,7 @@ async fn a_write_is_synced_once_and_the_store_seldom() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_follow_what_clients_do() -> Result<()> {
+async fn counters_track_client_requests() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let member = &cluster.members[0];
     let client = member.client();
@@ -88,51 +88,51 @@ async fn counters_follow_what_clients_do() -> Result<()> {
     }
     client.get("k").await?;
     client.delete("k").await?;
-    let refused = client.put("", "v").await;
-    assert!(refused.is_err(), "an empty key");
+    let rejected = client.put("", "v").await;
+    assert!(rejected.is_err(), "an empty key");
     let mut seen = 0;
     while seen < 4 {
         seen += watch.next().await.context("the watch ended")??.events.len();
     }
     let after = scrape(member.client_port())?;
-    let grown = |name: &str, labels: &[(&str, &str)]| -> Result<f64> {
+    let delta = |name: &str, labels: &[(&str, &str)]| -> Result<f64> {
         Ok(value(&after, name, labels)? - value(&before, name, labels)?)
     };
     let put = [("grpc_method", "Put"), ("grpc_service", "etcdserverpb.KV")];
-    let put_ended = |code| [("grpc_code", code), put[0], put[1]];
-    assert_eq!(grown("grpc_server_started_total", &put)?, 4.0);
-    assert_eq!(grown("grpc_server_handled_total", &put_ended("OK"))?, 3.0);
-    assert_eq!(grown("grpc_server_handled_total", &put_ended("InvalidArgument"))?, 1.0);
-    assert_eq!(grown("grpc_server_msg_sent_total", &put)?, 3.0);
-    let watching = [("grpc_method", "Watch"), ("grpc_service", "etcdserverpb.Watch")];
-    assert_eq!(grown("grpc_server_started_total", &watching)?, 1.0);
-    assert_eq!(grown("grpc_server_msg_received_total", &watching)?, 1.0);
-    assert!(grown("grpc_server_msg_sent_total", &watching)? >= 2.0);
+    let put_handled = |code| [("grpc_code", code), put[0], put[1]];
+    assert_eq!(delta("grpc_server_started_total", &put)?, 4.0);
+    assert_eq!(delta("grpc_server_handled_total", &put_handled("OK"))?, 3.0);
+    assert_eq!(delta("grpc_server_handled_total", &put_handled("InvalidArgument"))?, 1.0);
+    assert_eq!(delta("grpc_server_msg_sent_total", &put)?, 3.0);
+    let watch_labels = [("grpc_method", "Watch"), ("grpc_service", "etcdserverpb.Watch")];
+    assert_eq!(delta("grpc_server_started_total", &watch_labels)?, 1.0);
+    assert_eq!(delta("grpc_server_msg_received_total", &watch_labels)?, 1.0);
+    assert!(delta("grpc_server_msg_sent_total", &watch_labels)? >= 2.0);
     let unary = [("client_api_version", "unknown"), ("type", "unary")];
     assert!(value(&after, "etcd_server_client_requests_total", &unary)? >= 6.0);
     assert_eq!(value(&after, "etcd_debugging_mvcc_keys_total", &[])?, 0.0, "it was deleted");
-    assert_eq!(grown("etcd_mvcc_put_total", &[])?, 3.0);
-    assert_eq!(grown("etcd_mvcc_delete_total", &[])?, 1.0);
-    assert_eq!(grown("etcd_debugging_mvcc_total_put_size_in_bytes", &[])?, 18.0);
-    assert_eq!(grown("etcd_debugging_mvcc_current_revision", &[])?, 4.0);
-    assert_eq!(grown("etcd_debugging_mvcc_events_total", &[])?, 4.0);
-    assert_eq!(grown("etcd_debugging_mvcc_watcher_total", &[])?, 1.0);
-    assert!(grown("etcd_mvcc_range_total", &[])? >= 1.0);
-    assert!(grown("etcd_disk_wal_fsync_duration_seconds_count", &[])? >= 4.0);
-    assert!(grown("tripod_batch_commands_count", &[])? >= 4.0);
-    assert!(grown("tripod_sole_voter_reads_total", &[])? >= 1.0);
-    assert!(grown("etcd_network_client_grpc_received_bytes_total", &[])? > 30.0);
+    assert_eq!(delta("etcd_mvcc_put_total", &[])?, 3.0);
+    assert_eq!(delta("etcd_mvcc_delete_total", &[])?, 1.0);
+    assert_eq!(delta("etcd_debugging_mvcc_total_put_size_in_bytes", &[])?, 18.0);
+    assert_eq!(delta("etcd_debugging_mvcc_current_revision", &[])?, 4.0);
+    assert_eq!(delta("etcd_debugging_mvcc_events_total", &[])?, 4.0);
+    assert_eq!(delta("etcd_debugging_mvcc_watcher_total", &[])?, 1.0);
+    assert!(delta("etcd_mvcc_range_total", &[])? >= 1.0);
+    assert!(delta("etcd_disk_wal_fsync_duration_seconds_count", &[])? >= 4.0);
+    assert!(delta("tripod_batch_commands_count", &[])? >= 4.0);
+    assert!(delta("tripod_sole_voter_reads_total", &[])? >= 1.0);
+    assert!(delta("etcd_network_client_grpc_received_bytes_total", &[])? > 30.0);
     assert!(value(&after, "tripod_client_connections", &[])? >= 2.0);
     assert_eq!(value(&after, "etcd_server_is_leader", &[])?, 1.0);
-    assert!(value(&after, "etcd_server_health_success", &[])? >= 1.0, "the start waited for it");
-    assert!(!after.contains_key("grpc_server_handling_seconds"), "only where asked for");
+    assert!(value(&after, "etcd_server_health_success", &[])? >= 1.0, "startup polls /health");
+    assert!(!after.contains_key("grpc_server_handling_seconds"), "histogram is opt-in");
     drop(watch);
-    wait::eventually("the watch is gone", PATIENCE, || async {
-        let now = scrape(member.client_port())?;
-        ensure!(value(&now, "etcd_debugging_mvcc_watcher_total", &[])? == 0.0, "watchers");
-        ensure!(value(&now, "etcd_debugging_mvcc_watch_stream_total", &[])? == 0.0, "streams");
-        let gone = [("grpc_code", "Canceled"), watching[0], watching[1]];
-        ensure!(value(&now, "grpc_server_handled_total", &gone)? == 1.0, "its end");
+    wait::eventually("the watch is gone", TIMEOUT, || async {
+        let metrics = scrape(member.client_port())?;
+        ensure!(value(&metrics, "etcd_debugging_mvcc_watcher_total", &[])? == 0.0, "watchers");
+        ensure!(value(&metrics, "etcd_debugging_mvcc_watch_stream_total", &[])? == 0.0, "streams");
+        let canceled = [("grpc_code", "Canceled"), watch_labels[0], watch_labels[1]];
+        ensure!(value(&metrics, "grpc_server_handled_total", &canceled)? == 1.0, "handled count");
         Ok(())
     })
     .await?;
@@ -141,16 +141,16 @@ async fn counters_follow_what_clients_do() -> Result<()> {
 
 /// As Prometheus asks.
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_are_packed_for_who_can_unpack() -> Result<()> {
+async fn compresses_metrics_when_client_accepts_gzip() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let mut http = cluster.members[0].http();
     let plain = http.get("/metrics")?;
     ensure!(plain.header("content-encoding").is_none());
-    let packed = http.request("GET", "/metrics", &[("Accept-Encoding", "gzip")], b"")?;
-    ensure!(packed.header("content-encoding") == Some("gzip"), "{:?}", packed.headers);
-    ensure!(packed.body.len() < plain.body.len() / 5, "{} bytes", packed.body.len());
+    let compressed = http.request("GET", "/metrics", &[("Accept-Encoding", "gzip")], b"")?;
+    ensure!(compressed.header("content-encoding") == Some("gzip"), "{:?}", compressed.headers);
+    ensure!(compressed.body.len() < plain.body.len() / 5, "{} bytes", compressed.body.len());
     let mut text = String::new();
-    flate2::read::GzDecoder::new(&packed.body[..]).read_to_string(&mut text)?;
+    flate2::read::GzDecoder::new(&compressed.body[..]).read_to_string(&mut text)?;
     ensure!(parse(&text)?.keys().eq(parse(&plain.text())?.keys()));
     cluster.close()
 }
@@ -161,15 +161,15 @@ async fn maintenance_is_timed() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let member = &cluster.members[0];
     let mut http = member.http();
-    let none = serde_json::json!({});
+    let empty = serde_json::json!({});
     for path in ["hash", "hashkv", "hashkv", "defragment", "snapshot"] {
-        let answer = http.post(&format!("/v3/maintenance/{path}"), &none)?;
-        ensure!(answer.status == 200, "{path}: {}", answer.text());
+        let response = http.post(&format!("/v3/maintenance/{path}"), &empty)?;
+        ensure!(response.status == 200, "{path}: {}", response.text());
     }
     let future = http.post("/v3/maintenance/hashkv", &serde_json::json!({"revision": 99}))?;
     ensure!(future.status == 400, "{}", future.text());
     let families = scrape(member.client_port())?;
-    for (name, times) in [
+    for (name, count) in [
         ("etcd_mvcc_hash_duration_seconds_count", 1.0),
         ("etcd_mvcc_hash_rev_duration_seconds_count", 2.0),
         ("etcd_disk_backend_defrag_duration_seconds_count", 1.0),
@@ -177,32 +177,32 @@ async fn maintenance_is_timed() -> Result<()> {
         ("etcd_disk_defrag_inflight", 0.0),
         ("etcd_debugging_auth_revision", 1.0),
     ] {
-        assert_eq!(value(&families, name, &[])?, times, "{name}");
+        assert_eq!(value(&families, name, &[])?, count, "{name}");
     }
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_urls_serve_metrics_and_health_also_without_a_quorum() -> Result<()> {
+async fn metrics_listener_serves_without_quorum() -> Result<()> {
     let port = Port::claim()?;
     let flag = format!("--listen-metrics-urls=http://127.0.0.1:{}", port.number);
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     cluster.members[0].add_flag(flag);
     cluster.members[0].start()?;
     let mut http = Http::new(port.number);
-    wait::eventually("the metrics URL answers", PATIENCE, || async {
+    wait::eventually("the metrics URL answers", TIMEOUT, || async {
         Http::new(port.number).get("/livez").map(drop)
     })
     .await?;
-    let answer = http.get("/health")?;
+    let response = http.get("/health")?;
     let reason = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
-    assert_eq!((answer.status, answer.text().as_str()), (503, reason));
-    assert_eq!(answer.header("access-control-allow-origin"), None);
+    assert_eq!((response.status, response.text().as_str()), (503, reason));
+    assert_eq!(response.header("access-control-allow-origin"), None);
     assert_eq!(http.get("/livez?verbose")?.text(), "[+]serializable_read ok\nok\n");
     for path in ["/version", "/v3/kv/put", "/debug/vars", "/"] {
-        let answer = http.get(path)?;
+        let response = http.get(path)?;
         assert_eq!(
-            (answer.status, answer.text().as_str()),
+            (response.status, response.text().as_str()),
             (404, "404 page not found\n"),
             "{path}"
         );
@@ -215,7 +215,7 @@ async fn metrics_urls_serve_metrics_and_health_also_without_a_quorum() -> Result
     assert!(value(&families, "etcd_server_healthchecks_total", &check)? >= 1.0);
     let mut client_port = cluster.members[0].http().timeout(Duration::from_millis(500));
     assert!(client_port.get("/version").is_err(), "clients are served without a quorum");
-    cluster.restart_missing().await?;
+    cluster.start_stopped().await?;
     assert_eq!(http.get("/health")?.status, 200);
     assert_eq!(client_port.get("/version")?.status, 200);
     assert_eq!(http.get("/readyz")?.text(), "ok\n");
@@ -225,23 +225,23 @@ async fn metrics_urls_serve_metrics_and_health_also_without_a_quorum() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_exist_where_they_are_asked_for() -> Result<()> {
+async fn pprof_endpoints_are_opt_in() -> Result<()> {
     let plain = Cluster::start(Options::candidate(1)?).await?;
     let mut http = plain.members[0].http();
-    let answer = http.get("/debug/vars")?;
-    assert_eq!(answer.header("content-type"), Some("application/json"));
-    let vars = answer.json()?;
+    let response = http.get("/debug/vars")?;
+    assert_eq!(response.header("content-type"), Some("application/json"));
+    let vars = response.json()?;
     assert_eq!(vars["raft.status"]["raftState"], "StateLeader");
     assert_eq!(vars["raft.status"]["id"], vars["raft.status"]["lead"]);
     assert!(vars["file_descriptor_limit"].as_u64() > Some(0));
-    let off = http.get("/debug/pprof/threads")?;
-    assert_eq!(off.status, 404);
-    assert!(off.text().contains("--enable-pprof"), "{}", off.text());
+    let disabled = http.get("/debug/pprof/threads")?;
+    assert_eq!(disabled.status, 404);
+    assert!(disabled.text().contains("--enable-pprof"), "{}", disabled.text());
     assert_eq!(http.get("/debug/requests")?.text(), "404 page not found\n");
     plain.close()?;
 
-    let open = Cluster::start(Options::candidate(1)?.flag("--enable-pprof")).await?;
-    let mut http = open.members[0].http();
+    let with_pprof = Cluster::start(Options::candidate(1)?.flag("--enable-pprof")).await?;
+    let mut http = with_pprof.members[0].http();
     for path in ["/debug/pprof", "/debug/pprof/"] {
         let index = http.get(path)?.text();
         assert!(index.contains("/debug/pprof/threads"), "{index}");
@@ -251,5 +251,5 @@ async fn reports_exist_where_they_are_asked_for() -> Result<()> {
     let missing = http.get("/debug/pprof/profile")?;
     assert_eq!(missing.status, 404);
     assert!(missing.text().contains("perf record"), "{}", missing.text());
-    open.close()
+    with_pprof.close()
 }

@@ -8,10 +8,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{PATIENCE, parser::Families, scrape, value};
+use super::{TIMEOUT, parser::Families, scrape, value};
 use crate::support::{
+    binary::repository,
     cluster::{Cluster, Options},
-    program::repository,
     wait,
 };
 
@@ -24,8 +24,8 @@ fn read(name: &str) -> Result<String> {
 
 /// The metric names in a PromQL expression.
 fn metrics_in(expression: &str) -> BTreeSet<String> {
-    let is_inside = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let words = expression.split(|c: char| !is_inside(c));
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let words = expression.split(|c: char| !is_name_char(c));
     let is_metric = |word: &&str| PREFIXES.iter().any(|prefix| word.starts_with(prefix));
     words.filter(is_metric).map(str::to_owned).collect()
 }
@@ -67,7 +67,10 @@ fn documented() -> Result<(BTreeMap<String, String>, BTreeSet<String>)> {
         let mut cells = line.split('|').map(str::trim).skip(1);
         let name = cells.next().context("no name")?.trim_matches('`').to_owned();
         let kind = cells.next().context("no kind")?.to_owned();
-        ensure!(cells.next().is_some_and(|meaning| !meaning.is_empty()), "{name} has no meaning");
+        ensure!(
+            cells.next().is_some_and(|description| !description.is_empty()),
+            "{name} has no meaning"
+        );
         ensure!(present.insert(name.clone(), kind).is_none(), "{name} is listed twice");
     }
     for word in rest.split('`').skip(1).step_by(2) {
@@ -77,10 +80,10 @@ fn documented() -> Result<(BTreeMap<String, String>, BTreeSet<String>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn documents_name_what_members_export_and_all_of_it() -> Result<()> {
+async fn docs_match_exported_metrics() -> Result<()> {
     let options = Options::candidate(3)?.flag("--metrics=extensive");
     let cluster = Cluster::start(options).await?;
-    let all = wait::eventually("every member has probed both others", PATIENCE, || async {
+    let all = wait::eventually("every member has probed both others", TIMEOUT, || async {
         let mut all = Vec::new();
         for member in &cluster.members {
             let families = scrape(member.client_port())?;
@@ -118,10 +121,11 @@ async fn documents_name_what_members_export_and_all_of_it() -> Result<()> {
         for (name, kind) in &kinds {
             assert_eq!(present.get(name), Some(kind), "{name} in docs/metrics.md");
         }
-        let gone: Vec<_> = present.keys().filter(|name| !kinds.contains_key(*name)).collect();
-        assert!(gone.is_empty(), "documented and not exported: {gone:?}");
-        let there: Vec<_> = missing.iter().filter(|name| kinds.contains_key(*name)).collect();
-        assert!(there.is_empty(), "listed as left out, and exported: {there:?}");
+        let not_exported: Vec<_> =
+            present.keys().filter(|name| !kinds.contains_key(*name)).collect();
+        assert!(not_exported.is_empty(), "documented and not exported: {not_exported:?}");
+        let unexpected: Vec<_> = missing.iter().filter(|name| kinds.contains_key(*name)).collect();
+        assert!(unexpected.is_empty(), "listed as left out, and exported: {unexpected:?}");
     }
     let leaders = all.iter().map(|families| value(families, "etcd_server_is_leader", &[]));
     assert_eq!(leaders.sum::<Result<f64>>()?, 1.0);
@@ -129,13 +133,13 @@ async fn documents_name_what_members_export_and_all_of_it() -> Result<()> {
 }
 
 #[test]
-fn metric_names_are_found_in_expressions() {
+fn extracts_metric_names_from_expressions() {
     let found = metrics_in(r#"sum by (le) (rate(etcd_a_bucket{job="x"}[5m])) / tripod_b > up"#);
     assert_eq!(found.into_iter().collect::<Vec<_>>(), ["etcd_a_bucket", "tripod_b"]);
 }
 
 #[test]
-fn every_alert_says_how_bad_it_is_and_what_to_do() -> Result<()> {
+fn every_alert_has_severity_and_description() -> Result<()> {
     let rules: Value = serde_saphyr::from_str(&read("alerts.yaml")?)?;
     let rules = rules["groups"][0]["rules"].as_array().context("no rules")?;
     let mut names = BTreeSet::new();

@@ -31,26 +31,26 @@ pub(crate) fn parse(text: &str) -> Result<Families> {
     let mut current = String::new();
     let mut help = None;
     for (number, line) in text.lines().enumerate() {
-        let at = || format!("line {}: {line}", number + 1);
+        let location = || format!("line {}: {line}", number + 1);
         if let Some(rest) = line.strip_prefix("# HELP ") {
-            let (name, says) = rest.split_once(' ').with_context(at)?;
-            ensure!(!says.is_empty(), "no help in {}", at());
+            let (name, help_text) = rest.split_once(' ').with_context(location)?;
+            ensure!(!help_text.is_empty(), "no help in {}", location());
             help = Some(name.to_owned());
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = rest.split_once(' ').with_context(at)?;
-            ensure!(help.take().as_deref() == Some(name), "no help before {}", at());
-            ensure!(is_name(name), "bad name in {}", at());
-            ensure!(matches!(kind, "counter" | "gauge" | "histogram"), "{}", at());
+            let (name, kind) = rest.split_once(' ').with_context(location)?;
+            ensure!(help.take().as_deref() == Some(name), "no help before {}", location());
+            ensure!(is_name(name), "bad name in {}", location());
+            ensure!(matches!(kind, "counter" | "gauge" | "histogram"), "{}", location());
             let family = Family { kind: kind.to_owned(), samples: Vec::new() };
-            ensure!(families.insert(name.to_owned(), family).is_none(), "twice: {}", at());
+            ensure!(families.insert(name.to_owned(), family).is_none(), "twice: {}", location());
             current = name.to_owned();
         } else {
-            let sample = sample(line).with_context(at)?;
-            let family = families.get_mut(&current).with_context(at)?;
-            let suffix = sample.name.strip_prefix(&current).with_context(at)?;
+            let sample = sample(line).with_context(location)?;
+            let family = families.get_mut(&current).with_context(location)?;
+            let suffix = sample.name.strip_prefix(&current).with_context(location)?;
             let allowed: &[&str] =
                 if family.kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
-            ensure!(allowed.contains(&suffix), "not of family {current}: {}", at());
+            ensure!(allowed.contains(&suffix), "not of family {current}: {}", location());
             family.samples.push(sample);
         }
     }
@@ -64,8 +64,8 @@ fn check(family: &Family) -> Result<()> {
     let mut seen = BTreeSet::new();
     for sample in &family.samples {
         ensure!(seen.insert((&sample.name, &sample.labels)), "two samples {sample:?}");
-        let is_sane = sample.value.is_finite() && (family.kind == "gauge" || sample.value >= 0.0);
-        ensure!(is_sane, "{sample:?}");
+        let is_valid = sample.value.is_finite() && (family.kind == "gauge" || sample.value >= 0.0);
+        ensure!(is_valid, "{sample:?}");
     }
     if family.kind != "histogram" {
         return Ok(());
@@ -88,7 +88,8 @@ fn check(family: &Family) -> Result<()> {
         }
     }
     for buckets in series.values() {
-        let ordered = buckets.windows(2).all(|two| two[0].0 < two[1].0 && two[0].1 <= two[1].1);
+        let ordered =
+            buckets.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1);
         ensure!(ordered, "buckets are not cumulative: {buckets:?}");
     }
     Ok(())
@@ -128,11 +129,11 @@ fn sample(line: &str) -> Result<Sample> {
 /// A label value up to its closing quote, and what follows.
 fn quoted(text: &str) -> Result<(String, &str)> {
     let mut value = String::new();
-    let mut letters = text.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
-            '"' => return Ok((value, &text[at + 1..])),
-            '\\' => match letters.next() {
+    let mut chars = text.char_indices();
+    while let Some((index, c)) = chars.next() {
+        match c {
+            '"' => return Ok((value, &text[index + 1..])),
+            '\\' => match chars.next() {
                 Some((_, 'n')) => value.push('\n'),
                 Some((_, escaped @ ('\\' | '"'))) => value.push(escaped),
                 other => bail!("bad escape {other:?}"),
@@ -144,23 +145,23 @@ fn quoted(text: &str) -> Result<(String, &str)> {
 }
 
 #[test]
-fn the_parser_refuses_what_the_format_forbids() {
+fn rejects_invalid_format() {
     let good = "# HELP a_total x\n# TYPE a_total counter\na_total{b=\"c\\\"\"} 1\n";
     assert_eq!(parse(good).unwrap()["a_total"].samples[0].labels["b"], "c\"");
-    for (bad, why) in [
+    for (bad, reason) in [
         ("# TYPE a counter\na 1\n", "no help"),
-        ("# HELP a x\n# TYPE a counter\na 1", "no end"),
+        ("# HELP a x\n# TYPE a counter\na 1", "no final newline"),
         ("# HELP a x\n# TYPE a counter\nb 1\n", "other family"),
         ("# HELP a x\n# TYPE a counter\na 1\na 2\n", "twice"),
         ("# HELP a x\n# TYPE a counter\na -1\n", "negative counter"),
         ("# HELP a x\n# TYPE a counter\na{b=\"c} 1\n", "open quote"),
-        ("# HELP a x\n# TYPE a gauge\na NaN\n", "no number"),
+        ("# HELP a x\n# TYPE a gauge\na NaN\n", "not a number"),
         (
             "# HELP a x\n# TYPE a histogram\na_bucket{le=\"1\"} 2\na_bucket{le=\"+Inf\"} 1\na_sum 1\na_count 1\n",
             "falling",
         ),
         ("# HELP a x\n# TYPE a histogram\na_bucket{le=\"+Inf\"} 1\na_sum 1\na_count 2\n", "count"),
     ] {
-        assert!(parse(bad).is_err(), "{why}");
+        assert!(parse(bad).is_err(), "{reason}");
     }
 }

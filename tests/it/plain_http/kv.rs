@@ -5,15 +5,15 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{Server, soon};
-use crate::support::http::{Answer, Http, Lines};
+use super::{Server, default_deadline};
+use crate::support::http::{Http, HttpResponse, Lines};
 
-fn number(answer: &Answer, name: &str) -> i64 {
-    answer.header(name).and_then(|value| value.parse().ok()).unwrap_or(-1)
+fn header_number(response: &HttpResponse, name: &str) -> i64 {
+    response.header(name).and_then(|value| value.parse().ok()).unwrap_or(-1)
 }
 
 #[test]
-fn values_go_in_and_out_as_they_are() -> Result<()> {
+fn binary_keys_and_values_round_trip() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     let bytes = [0_u8, 0xff, b'\n', b'%'];
@@ -28,7 +28,7 @@ fn values_go_in_and_out_as_they_are() -> Result<()> {
         ("x-lease", 0),
         ("x-revision", 2),
     ] {
-        assert_eq!(number(&got, name), want, "{name}");
+        assert_eq!(header_number(&got, name), want, "{name}");
     }
     assert_eq!(got.header("content-type"), Some("application/octet-stream"));
     let head = http.request("HEAD", "/kv/a%2F/../b%00//", &[], b"")?;
@@ -46,7 +46,7 @@ fn values_go_in_and_out_as_they_are() -> Result<()> {
 }
 
 #[test]
-fn refusals_are_sentences_with_the_right_status() -> Result<()> {
+fn errors_have_expected_status_and_message() -> Result<()> {
     let server = Server::start(&["--max-request-bytes=1000"])?;
     let mut http = server.http();
     http.request("PUT", "/kv/k", &[], b"1")?;
@@ -76,10 +76,10 @@ fn refusals_are_sentences_with_the_right_status() -> Result<()> {
         ("GET", "/kv/k?watch", &[("Last-Event-ID", "x")], b"", 400, "Last-Event-ID"),
     ];
     for (method, path, headers, body, status, text) in cases {
-        let answer = http.request(method, path, headers, body)?;
-        assert_eq!(answer.status, *status, "{method} {path} {headers:?}: {}", answer.text());
-        assert!(answer.text().contains(text), "{method} {path}: {}", answer.text());
-        assert!(answer.header("content-type").is_some_and(|kind| kind.starts_with("text/plain")));
+        let response = http.request(method, path, headers, body)?;
+        assert_eq!(response.status, *status, "{method} {path} {headers:?}: {}", response.text());
+        assert!(response.text().contains(text), "{method} {path}: {}", response.text());
+        assert!(response.header("content-type").is_some_and(|kind| kind.starts_with("text/plain")));
     }
     server.close()
 }
@@ -93,7 +93,7 @@ fn prefixes_are_listed_and_deleted() -> Result<()> {
     }
     let list = http.get("/kv/p/?prefix")?;
     assert_eq!(list.text(), "p/a\np/b%20c\np/%FF\n");
-    assert_eq!((number(&list, "x-count"), list.header("x-more")), (3, None));
+    assert_eq!((header_number(&list, "x-count"), list.header("x-more")), (3, None));
     let part = http.get("/kv/?prefix&limit=2")?;
     assert_eq!((part.text().as_str(), part.header("x-more")), ("p/a\np/b%20c\n", Some("true")));
     let json_list = |http: &mut Http, path: &str| -> Result<Value> {
@@ -105,43 +105,43 @@ fn prefixes_are_listed_and_deleted() -> Result<()> {
     assert_eq!(all["kvs"][2]["key_base64"], "cC//");
     let keys = json_list(&mut http, "/kv/p/?prefix&keys_only")?;
     assert!(keys["kvs"][0].get("value").is_none(), "{keys}");
-    let one = json_list(&mut http, "/kv/q")?;
-    assert_eq!((&one["value"], &one["mod_revision"]), (&json!("4"), &json!(5)));
-    let gone = http.request("DELETE", "/kv/p/?prefix", &[], b"")?;
-    assert_eq!((gone.status, gone.text().as_str()), (200, "3\n"));
+    let single = json_list(&mut http, "/kv/q")?;
+    assert_eq!((&single["value"], &single["mod_revision"]), (&json!("4"), &json!(5)));
+    let deleted = http.request("DELETE", "/kv/p/?prefix", &[], b"")?;
+    assert_eq!((deleted.status, deleted.text().as_str()), (200, "3\n"));
     assert_eq!(http.request("DELETE", "/kv/p/?prefix", &[], b"")?.text(), "0\n");
     assert_eq!(http.request("DELETE", "/kv/q", &[], b"")?.text(), "1\n");
     server.close()
 }
 
 #[test]
-fn of_many_writers_that_saw_the_same_version_one_wins() -> Result<()> {
+fn only_one_conditional_write_wins() -> Result<()> {
     const WRITERS: usize = 8;
     let server = Server::start(&[])?;
     let mut http = server.http();
     for round in 0..5 {
-        let seen = http.request("PUT", "/kv/k", &[], b"start")?;
-        let etag = seen.header("etag").context("an etag")?.to_owned();
+        let initial = http.request("PUT", "/kv/k", &[], b"start")?;
+        let etag = initial.header("etag").context("an etag")?.to_owned();
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let (mut http, etag) = (server.http(), etag.clone());
                 std::thread::spawn(move || {
                     let value = format!("{round}.{writer}");
                     let headers = [("If-Match", etag.as_str())];
-                    let answer = http.request("PUT", "/kv/k", &headers, value.as_bytes());
-                    answer.map(|answer| (answer.status, value))
+                    let response = http.request("PUT", "/kv/k", &headers, value.as_bytes());
+                    response.map(|response| (response.status, value))
                 })
             })
             .collect();
-        let mut won = Vec::new();
+        let mut winners = Vec::new();
         for writer in writers {
             match writer.join().map_err(|_| anyhow::anyhow!("a writer panicked"))?? {
-                (204, value) => won.push(value),
+                (204, value) => winners.push(value),
                 (status, _) => assert_eq!(status, 412),
             }
         }
-        assert_eq!(won.len(), 1, "round {round}");
-        assert_eq!(http.get("/kv/k")?.text(), won[0]);
+        assert_eq!(winners.len(), 1, "round {round}");
+        assert_eq!(http.get("/kv/k")?.text(), winners[0]);
     }
     server.close()
 }
@@ -150,7 +150,7 @@ fn of_many_writers_that_saw_the_same_version_one_wins() -> Result<()> {
 fn event(lines: &mut Lines) -> Result<(String, Option<i64>, Value)> {
     let (mut name, mut id, mut data) = (String::new(), None, Value::Null);
     loop {
-        let line = lines.next_line(soon())?.context("the stream ended")?;
+        let line = lines.next_line(default_deadline())?.context("the stream ended")?;
         if line.is_empty() && !name.is_empty() {
             return Ok((name, id, data));
         }
@@ -164,11 +164,11 @@ fn event(lines: &mut Lines) -> Result<(String, Option<i64>, Value)> {
 }
 
 #[test]
-fn changes_stream_and_a_broken_stream_goes_on_where_it_was() -> Result<()> {
+fn watch_streams_changes_and_resumes() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     let mut lines = Lines::get(server.port(), "/kv/p/?watch&prefix", &[])?;
-    assert_eq!(lines.opened(soon())?, 200);
+    assert_eq!(lines.read_status(default_deadline())?, 200);
     http.request("PUT", "/kv/p/a", &[], b"1")?;
     http.request("PUT", "/kv/other", &[], b"1")?;
     http.request("DELETE", "/kv/p/a", &[], b"")?;
@@ -193,7 +193,7 @@ fn changes_stream_and_a_broken_stream_goes_on_where_it_was() -> Result<()> {
 }
 
 #[test]
-fn a_watch_from_compacted_history_ends_with_an_error_event() -> Result<()> {
+fn compacted_watch_ends_with_error_event() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     for value in ["1", "2", "3"] {
@@ -203,12 +203,12 @@ fn a_watch_from_compacted_history_ends_with_an_error_event() -> Result<()> {
     let mut lines = Lines::get(server.port(), "/kv/k?watch&rev=2", &[])?;
     let (name, _, data) = event(&mut lines)?;
     assert_eq!((name.as_str(), &data["compact_revision"]), ("error", &json!(4)));
-    assert_eq!(lines.next_line(soon())?, None, "the stream ends");
+    assert_eq!(lines.next_line(default_deadline())?, None, "the stream ends");
     server.close()
 }
 
 #[test]
-fn the_walk_through_of_the_readme_works_with_curl() -> Result<()> {
+fn readme_walkthrough_works_with_curl() -> Result<()> {
     let server = Server::start(&[])?;
     let url = format!("http://127.0.0.1:{}", server.port());
     let curl = |args: &[&str]| -> Result<String> {

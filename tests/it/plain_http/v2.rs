@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 
-use super::{Server, soon};
+use super::{Server, default_deadline};
 use crate::support::{http::Lines, wait};
 
 #[test]
@@ -28,8 +28,8 @@ fn keys_are_set_read_compared_and_deleted() -> Result<()> {
     assert_eq!(swap.json()?["cause"], "[nope != bar]");
     let read = http.form("GET", "/v2/keys/foo?quorum=true", "")?;
     assert_eq!((read.status, &read.json()?["node"]["value"]), (200, &json!("bar")));
-    let gone = http.form("DELETE", "/v2/keys/foo", "")?;
-    assert_eq!(gone.json()?["action"], "delete");
+    let deleted = http.form("DELETE", "/v2/keys/foo", "")?;
+    assert_eq!(deleted.json()?["action"], "delete");
     let missing = http.form("GET", "/v2/keys/foo", "")?;
     assert_eq!((missing.status, &missing.json()?["errorCode"]), (404, &json!(100)));
     let head = http.form("HEAD", "/v2/keys/", "")?;
@@ -40,15 +40,15 @@ fn keys_are_set_read_compared_and_deleted() -> Result<()> {
 }
 
 #[test]
-fn headers_of_a_wait_come_at_once_and_its_event_later() -> Result<()> {
+fn wait_sends_headers_before_first_event() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     let path = "/v2/keys/w?wait=true&recursive=true&stream=true";
     let mut lines = Lines::get(server.port(), path, &[])?;
-    assert_eq!(lines.opened(soon())?, 200);
+    assert_eq!(lines.read_status(default_deadline())?, 200);
     for value in ["1", "2"] {
         http.form("PUT", "/v2/keys/w/x", &format!("value={value}"))?;
-        let event = lines.next(soon())?.unwrap_or_default();
+        let event = lines.next(default_deadline())?.unwrap_or_default();
         assert_eq!(event["node"]["value"], value);
     }
     let watchers = |http: &mut crate::support::http::Http| -> Result<u64> {
@@ -68,21 +68,21 @@ fn headers_of_a_wait_come_at_once_and_its_event_later() -> Result<()> {
 }
 
 #[test]
-fn keys_end_when_their_time_is_over() -> Result<()> {
+fn keys_expire_after_ttl() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     let set = http.form("PUT", "/v2/keys/k", "value=1&ttl=1")?;
     assert_eq!(set.json()?["node"]["ttl"], 1);
     let mut wait = Lines::get(server.port(), "/v2/keys/k?wait=true", &[])?;
-    let event = wait.next(soon())?.unwrap_or_default();
+    let event = wait.next(default_deadline())?.unwrap_or_default();
     assert_eq!((&event["action"], &event["prevNode"]["value"]), (&json!("expire"), &json!("1")));
-    assert!(wait.next(soon())?.is_none(), "a plain wait ends with its event");
+    assert!(wait.next(default_deadline())?.is_none(), "a plain wait ends with its event");
     assert_eq!(http.form("GET", "/v2/keys/k", "")?.status, 404);
     server.close()
 }
 
 #[test]
-fn a_restart_keeps_keys_index_history_and_deadlines() -> Result<()> {
+fn restart_keeps_keys_index_history_and_expirations() -> Result<()> {
     let mut server = Server::start(&[])?;
     let mut http = server.http();
     let first = http.form("PUT", "/v2/keys/d/a", "value=1")?;
@@ -94,8 +94,8 @@ fn a_restart_keeps_keys_index_history_and_deadlines() -> Result<()> {
     let mut http = server.http();
     let after = http.form("GET", "/v2/keys/?recursive=true", "")?;
     assert_eq!(after.header("x-etcd-index"), before.header("x-etcd-index"));
-    let node = |answer: &crate::support::http::Answer| -> Result<serde_json::Value> {
-        let mut node = answer.json()?["node"]["nodes"][0]["nodes"][0].clone();
+    let node = |response: &crate::support::http::HttpResponse| -> Result<serde_json::Value> {
+        let mut node = response.json()?["node"]["nodes"][0]["nodes"][0].clone();
         node["ttl"] = json!("left open");
         Ok(node)
     };
@@ -106,13 +106,13 @@ fn a_restart_keeps_keys_index_history_and_deadlines() -> Result<()> {
 }
 
 #[test]
-fn a_server_without_v2_does_not_know_its_paths() -> Result<()> {
+fn v2_paths_return_404_when_disabled() -> Result<()> {
     let server = Server::start(&["--enable-v2=false"])?;
     let mut http = server.http();
     for path in ["/v2/keys/", "/v2/members", "/v2/machines", "/v2/stats/self"] {
-        let answer = http.get(path)?;
+        let response = http.get(path)?;
         assert_eq!(
-            (answer.status, answer.text().as_str()),
+            (response.status, response.text().as_str()),
             (404, "404 page not found\n"),
             "{path}"
         );
@@ -121,7 +121,7 @@ fn a_server_without_v2_does_not_know_its_paths() -> Result<()> {
 }
 
 #[test]
-fn members_and_statistics_tell_what_is_so() -> Result<()> {
+fn serves_members_and_stats() -> Result<()> {
     let server = Server::start(&[])?;
     let mut http = server.http();
     let members = http.get("/v2/members")?.json()?;
@@ -129,9 +129,9 @@ fn members_and_statistics_tell_what_is_so() -> Result<()> {
     assert_eq!(member["name"], "m0");
     assert_eq!(http.get("/v2/members/leader")?.json()?, *member);
     assert_eq!(http.get("/v2/machines")?.text(), server.cluster.members[0].client_url());
-    let own = http.get("/v2/stats/self")?.json()?;
-    assert_eq!((&own["id"], &own["state"]), (&member["id"], &json!("StateLeader")));
-    assert_eq!(own["leaderInfo"]["leader"], member["id"]);
+    let self_stats = http.get("/v2/stats/self")?.json()?;
+    assert_eq!((&self_stats["id"], &self_stats["state"]), (&member["id"], &json!("StateLeader")));
+    assert_eq!(self_stats["leaderInfo"]["leader"], member["id"]);
     assert_eq!(http.get("/v2/stats/leader")?.json()?["followers"], json!({}));
     http.form("PUT", "/v2/keys/a", "value=1")?;
     http.form("PUT", "/v2/keys/a/b", "value=1")?;
@@ -141,8 +141,8 @@ fn members_and_statistics_tell_what_is_so() -> Result<()> {
     assert_eq!(added.status, 201);
     let id = added.json()?["id"].as_str().unwrap_or_default().to_owned();
     assert_eq!(http.get("/v2/members")?.json()?["members"].as_array().map(Vec::len), Some(2));
-    let same = http.post("/v2/members", &json!({"peerURLs": ["http://127.0.0.1:9"]}))?;
-    assert_eq!(same.status, 409);
+    let duplicate = http.post("/v2/members", &json!({"peerURLs": ["http://127.0.0.1:9"]}))?;
+    assert_eq!(duplicate.status, 409);
     let path = format!("/v2/members/{id}");
     assert_eq!(http.call("PUT", &path, br#"{"peerURLs":["http://127.0.0.1:7"]}"#)?.status, 204);
     assert_eq!(http.call("DELETE", &path, b"")?.status, 204);
@@ -151,20 +151,20 @@ fn members_and_statistics_tell_what_is_so() -> Result<()> {
 }
 
 #[test]
-fn too_large_values_are_refused() -> Result<()> {
+fn rejects_oversized_values() -> Result<()> {
     let server = Server::start(&["--max-request-bytes=10000"])?;
     let mut http = server.http();
-    let answer = http.form("PUT", "/v2/keys/k", &format!("value={}", "x".repeat(10_000)))?;
-    assert_eq!((answer.status, &answer.json()?["errorCode"]), (500, &json!(300)));
-    assert_eq!(answer.json()?["cause"], "etcdserver: request is too large");
-    let answer = http.form("PUT", "/v2/keys/k", &format!("value={}", "x".repeat(200_000)))?;
-    assert_eq!((answer.status, &answer.json()?["errorCode"]), (400, &json!(210)));
+    let response = http.form("PUT", "/v2/keys/k", &format!("value={}", "x".repeat(10_000)))?;
+    assert_eq!((response.status, &response.json()?["errorCode"]), (500, &json!(300)));
+    assert_eq!(response.json()?["cause"], "etcdserver: request is too large");
+    let response = http.form("PUT", "/v2/keys/k", &format!("value={}", "x".repeat(200_000)))?;
+    assert_eq!((response.status, &response.json()?["errorCode"]), (400, &json!(210)));
     assert_eq!(http.form("PUT", "/v2/keys/k", "value=1")?.status, 201);
     server.close()
 }
 
 #[test]
-fn foreign_hosts_and_origins_are_told_apart() -> Result<()> {
+fn enforces_host_whitelist_and_cors() -> Result<()> {
     let server = Server::start(&["--host-whitelist=127.0.0.1", "--cors=http://a.example"])?;
     let mut http = server.http();
     let evil = http.request("GET", "/v2/keys/", &[("Host", "evil.example")], b"")?;
@@ -172,8 +172,8 @@ fn foreign_hosts_and_origins_are_told_apart() -> Result<()> {
     let put = http.request("PUT", "/kv/k", &[("Host", "evil.example:80")], b"x")?;
     assert_eq!(put.status, 421);
     for (origin, want) in [("http://a.example", Some("http://a.example")), ("http://b", None)] {
-        let answer = http.request("GET", "/v2/keys/", &[("Origin", origin)], b"")?;
-        assert_eq!((answer.status, answer.header("access-control-allow-origin")), (200, want));
+        let response = http.request("GET", "/v2/keys/", &[("Origin", origin)], b"")?;
+        assert_eq!((response.status, response.header("access-control-allow-origin")), (200, want));
     }
     server.close()
 }

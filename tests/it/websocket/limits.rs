@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::Message;
 
-use super::{PATIENCE, Socket, Told, base64, call, put};
+use super::{Received, Socket, TIMEOUT, base64, call, put};
 use crate::support::{
     cluster::{Cluster, Options},
     http::Http,
@@ -20,18 +20,23 @@ use crate::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_too_large_is_refused_and_the_next_is_served() -> Result<()> {
+async fn rejects_oversized_messages() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     let large = |bytes: usize| json!({"key": base64("k"), "value": base64(&"x".repeat(bytes))});
-    let told = call(port, "/v3/kv/put", large(1 << 20)).await?;
-    ensure!(matches!(&told[..], [Told::Json(_), Told::End(Some(1000))]), "{told:?}");
+    let received = call(port, "/v3/kv/put", large(1 << 20)).await?;
+    ensure!(
+        matches!(&received[..], [Received::Json(_), Received::Closed(Some(1000))]),
+        "{received:?}"
+    );
     let read = call(port, "/v3/kv/range", json!({"key": base64("k")})).await?;
-    let [Told::Json(range), _] = &read[..] else { bail!("{}", read.len()) };
+    let [Received::Json(range), _] = &read[..] else { bail!("{}", read.len()) };
     ensure!(range["kvs"][0]["value"].as_str().is_some_and(|value| value.len() > 1 << 20));
     for bytes in [1_600_000, 2_500_000] {
-        let told = call(port, "/v3/kv/put", large(bytes)).await?;
-        let [Told::Json(error), Told::End(Some(1000))] = &told[..] else { bail!("{told:?}") };
+        let received = call(port, "/v3/kv/put", large(bytes)).await?;
+        let [Received::Json(error), Received::Closed(Some(1000))] = &received[..] else {
+            bail!("{received:?}")
+        };
         let want =
             tokio::task::block_in_place(|| Http::new(port).post("/v3/kv/put", &large(bytes)))?;
         assert_eq!(*error, want.json()?);
@@ -40,28 +45,28 @@ async fn what_is_too_large_is_refused_and_the_next_is_served() -> Result<()> {
     let mut socket = Socket::open(port, "/v3/kv/put").await?;
     let sent = socket.0.send(Message::binary(vec![b' '; 9 << 20])).await;
     match socket.next().await? {
-        Told::End(Some(1009)) => {}
+        Received::Closed(Some(1009)) => {}
         other => bail!("{sent:?}, {other:?}"),
     }
     let mut socket = Socket::open(port, "/v3/watch").await?;
-    socket.text("{\"create_request\":{\"key\":\"").await?;
-    let piece = "A".repeat(1 << 20);
+    socket.send_text("{\"create_request\":{\"key\":\"").await?;
+    let chunk = "A".repeat(1 << 20);
     for _ in 0..12 {
-        if socket.text(&piece).await.is_err() {
+        if socket.send_text(&chunk).await.is_err() {
             break;
         }
     }
-    let Told::Json(error) = socket.next().await? else { bail!("no error") };
+    let Received::Json(error) = socket.next().await? else { bail!("no error") };
     ensure!(error["code"] == 8, "{error}");
     put(port, "k", "small").await?;
     cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_ends_its_own_websocket_alone() -> Result<()> {
+async fn garbage_closes_only_its_own_websocket() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
-    let mut innocent = Socket::open(port, "/v3/lease/keepalive").await?;
+    let mut healthy = Socket::open(port, "/v3/lease/keepalive").await?;
     let seed = seed();
     eprintln!("websocket: TRIPOD_TEST_SEED={seed}");
     let mut random = Random::new(seed);
@@ -77,35 +82,35 @@ async fn garbage_ends_its_own_websocket_alone() -> Result<()> {
         }
         stream.write_all(&bytes).await?;
         let mut got = Vec::new();
-        let read = timeout(PATIENCE, stream.read_to_end(&mut got)).await;
+        let read = timeout(TIMEOUT, stream.read_to_end(&mut got)).await;
         ensure!(read.is_ok(), "round {round}: the connection stays");
         ensure!(got.starts_with(b"HTTP/1.1 101"), "round {round}");
         ensure!(got.ends_with(b"incorrect mask flag"), "round {round}");
     }
-    innocent.json(json!({"ID": "5"})).await?;
-    ensure!(innocent.result().await?["ID"] == "5");
+    healthy.send_json(json!({"ID": "5"})).await?;
+    ensure!(healthy.result().await?["ID"] == "5");
     cluster.close()
 }
 
 /// Events that a client has not read wait where they are, not in memory made for them; all come.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_reads_late_gets_every_event_and_delays_nobody() -> Result<()> {
+async fn slow_reader_gets_all_events_without_blocking_writers() -> Result<()> {
     const PUTS: usize = 300;
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
-    let mut late = Socket::open(port, "/v3/watch").await?;
-    late.json(json!({"create_request": {"key": base64("k")}})).await?;
-    late.result().await?;
+    let mut slow = Socket::open(port, "/v3/watch").await?;
+    slow.send_json(json!({"create_request": {"key": base64("k")}})).await?;
+    slow.result().await?;
     let value = "v".repeat(64 << 10);
-    for at in 0..PUTS {
-        let value = format!("{at}:{value}");
+    for index in 0..PUTS {
+        let value = format!("{index}:{value}");
         timeout(Duration::from_secs(5), put(port, "k", &value))
             .await
             .context("a put waits for the reader")??;
     }
     let mut next = 0;
     while next < PUTS {
-        let message = late.result().await?;
+        let message = slow.result().await?;
         for event in message["events"].as_array().context("events")? {
             let want = base64(&format!("{next}:{value}"));
             ensure!(event["kv"]["value"] == want, "event {next}");

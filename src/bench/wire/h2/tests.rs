@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// What a server may send for three calls: one fine, one refused, one reset.
-fn session() -> Vec<u8> {
+fn server_bytes() -> Vec<u8> {
     let mut bytes = vec![];
     frame(&mut bytes, SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100, 0, 4, 0, 1, 0, 0]);
     frame(&mut bytes, SETTINGS, ACK, 0, &[]);
@@ -19,10 +19,10 @@ fn session() -> Vec<u8> {
     frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 1, &trailers);
     frame(&mut bytes, WINDOW_UPDATE, 0, 0, &[0, 0, 1, 0]);
     // Trailers only, over two frames, with a message.
-    let mut refused = vec![0x88, 0x00, 11];
-    refused.extend_from_slice(b"grpc-status\x0214\x00\x0cgrpc-message\x04busy");
-    frame(&mut bytes, HEADERS, END_STREAM, 3, &refused[..9]);
-    frame(&mut bytes, CONTINUATION, END_HEADERS, 3, &refused[9..]);
+    let mut rejected = vec![0x88, 0x00, 11];
+    rejected.extend_from_slice(b"grpc-status\x0214\x00\x0cgrpc-message\x04busy");
+    frame(&mut bytes, HEADERS, END_STREAM, 3, &rejected[..9]);
+    frame(&mut bytes, CONTINUATION, END_HEADERS, 3, &rejected[9..]);
     frame(&mut bytes, RST_STREAM, 0, 5, &[0, 0, 0, 8]);
     // Frames of a stream that is gone are dropped.
     frame(&mut bytes, DATA, END_STREAM, 5, b"late");
@@ -32,15 +32,15 @@ fn session() -> Vec<u8> {
 }
 
 fn client() -> Grpc {
-    let mut wire = Grpc::new("h:1").capturing(4);
+    let mut codec = Grpc::new("h:1").with_capture(4);
     for slot in 0..4 {
-        wire.open(slot, Method::Put, b"request", true);
+        codec.open(slot, Method::Put, b"request", true);
     }
-    wire.output.clear();
-    wire
+    codec.output.clear();
+    codec
 }
 
-fn done(events: Vec<Event>) -> Vec<(u32, usize, Outcome)> {
+fn completions(events: Vec<Event>) -> Vec<(u32, usize, Outcome)> {
     events
         .into_iter()
         .filter_map(|event| match event {
@@ -51,10 +51,10 @@ fn done(events: Vec<Event>) -> Vec<(u32, usize, Outcome)> {
 }
 
 fn check(chunks: &[&[u8]]) {
-    let mut wire = client();
+    let mut codec = client();
     let mut events = vec![];
     for chunk in chunks {
-        wire.feed(chunk, &mut events).unwrap();
+        codec.feed(chunk, &mut events).unwrap();
     }
     let want = vec![
         (0, 8, Ok(())),
@@ -62,29 +62,29 @@ fn check(chunks: &[&[u8]]) {
         (2, 0, Err(Box::new(Failure::Reset(8)))),
         (3, 0, Ok(())),
     ];
-    assert_eq!(done(events), want);
-    assert_eq!(wire.captured(0).unwrap().as_slice(), b"\0\0\0\0\x03abc");
-    assert_eq!(wire.streams_max(), 100);
-    assert!(wire.streams.is_empty() && wire.rest.is_empty());
-    let mut acknowledged = vec![];
-    frame(&mut acknowledged, SETTINGS, ACK, 0, &[]);
-    frame(&mut acknowledged, PING, ACK, 0, b"01234567");
-    assert_eq!(wire.output, acknowledged);
+    assert_eq!(completions(events), want);
+    assert_eq!(codec.captured(0).unwrap().as_slice(), b"\0\0\0\0\x03abc");
+    assert_eq!(codec.streams_max(), 100);
+    assert!(codec.streams.is_empty() && codec.partial.is_empty());
+    let mut acks = vec![];
+    frame(&mut acks, SETTINGS, ACK, 0, &[]);
+    frame(&mut acks, PING, ACK, 0, b"01234567");
+    assert_eq!(codec.output, acks);
 }
 
 #[test]
-fn answers_split_at_any_one_point_mean_the_same() {
-    let bytes = session();
-    for at in 0..=bytes.len() {
-        check(&[&bytes[..at], &bytes[at..]]);
+fn parses_input_split_at_any_offset() {
+    let bytes = server_bytes();
+    for split in 0..=bytes.len() {
+        check(&[&bytes[..split], &bytes[split..]]);
     }
     check(&bytes.chunks(1).collect::<Vec<_>>());
 }
 
 proptest! {
     #[test]
-    fn answers_split_anywhere_mean_the_same(sizes in prop::collection::vec(1_usize..40, 1..60)) {
-        let bytes = session();
+    fn parses_input_in_arbitrary_chunks(sizes in prop::collection::vec(1_usize..40, 1..60)) {
+        let bytes = server_bytes();
         let mut rest = bytes.as_slice();
         let mut chunks = vec![];
         for size in sizes {
@@ -106,11 +106,11 @@ proptest! {
         frames in prop::collection::vec(
             (0_u8..12, any::<u8>(), 0_u32..9, prop::collection::vec(any::<u8>(), 0..40)), 0..20)
     ) {
-        let mut wire = client();
+        let mut codec = client();
         for (kind, flags, id, payload) in frames {
             let mut bytes = vec![];
             frame(&mut bytes, kind, flags, id, &payload);
-            if wire.feed(&bytes, &mut vec![]).is_err() {
+            if codec.feed(&bytes, &mut vec![]).is_err() {
                 break;
             }
         }
@@ -118,21 +118,21 @@ proptest! {
 }
 
 #[test]
-fn a_body_above_the_window_waits_and_goes_out_in_order() {
-    let mut wire = Grpc::new("h:1");
-    wire.output.clear();
+fn queues_body_larger_than_window() {
+    let mut codec = Grpc::new("h:1");
+    codec.output.clear();
     let message = vec![7; 200_000];
-    wire.open(0, Method::Put, &message, true);
-    wire.open(1, Method::Put, b"small", true);
-    let mut sent = data_frames(&wire.output);
+    codec.open(0, Method::Put, &message, true);
+    codec.open(1, Method::Put, b"small", true);
+    let mut sent = data_frames(&codec.output);
     assert_eq!(sent.iter().map(|(.., data)| data.len()).sum::<usize>(), 65_535);
     while sent.iter().filter(|(id, flags, _)| *id == 1 && flags & END_STREAM != 0).count() == 0 {
-        wire.output.clear();
+        codec.output.clear();
         let mut grant = vec![];
         frame(&mut grant, WINDOW_UPDATE, 0, 0, &50_000_u32.to_be_bytes());
         frame(&mut grant, WINDOW_UPDATE, 0, 1, &50_000_u32.to_be_bytes());
-        wire.feed(&grant, &mut vec![]).unwrap();
-        let more = data_frames(&wire.output);
+        codec.feed(&grant, &mut vec![]).unwrap();
+        let more = data_frames(&codec.output);
         assert!(!more.is_empty(), "a grant lets something out");
         sent.extend(more);
     }
@@ -148,9 +148,13 @@ fn data_frames(mut bytes: &[u8]) -> Vec<(u32, u8, Vec<u8>)> {
     let mut frames = vec![];
     while bytes.len() >= FRAME_HEADER_BYTES {
         let length = usize::try_from(u32_at(&[0, bytes[0], bytes[1], bytes[2]], 0)).unwrap();
-        let (whole, after) = bytes.split_at(FRAME_HEADER_BYTES + length);
-        if whole[3] == DATA {
-            frames.push((u32_at(whole, 5), whole[4], whole[FRAME_HEADER_BYTES..].to_vec()));
+        let (frame_bytes, after) = bytes.split_at(FRAME_HEADER_BYTES + length);
+        if frame_bytes[3] == DATA {
+            frames.push((
+                u32_at(frame_bytes, 5),
+                frame_bytes[4],
+                frame_bytes[FRAME_HEADER_BYTES..].to_vec(),
+            ));
         }
         bytes = after;
     }
@@ -158,7 +162,7 @@ fn data_frames(mut bytes: &[u8]) -> Vec<(u32, u8, Vec<u8>)> {
 }
 
 #[test]
-fn broken_framing_ends_the_connection() {
+fn framing_error_fails_connection() {
     let mut large = vec![];
     frame_header(&mut large, FRAME_BYTES_MAX + 1, DATA, 0, 1);
     let mut goaway = vec![];
@@ -172,12 +176,12 @@ fn broken_framing_ends_the_connection() {
 }
 
 #[test]
-fn an_end_without_status_is_a_failure() {
-    let mut wire = client();
+fn missing_status_fails_call() {
+    let mut codec = client();
     let mut bytes = vec![];
     frame(&mut bytes, HEADERS, END_HEADERS, 1, &[0x88]);
     frame(&mut bytes, DATA, END_STREAM, 1, b"\0\0\0\0\0");
     let mut events = vec![];
-    wire.feed(&bytes, &mut events).unwrap();
-    assert_eq!(done(events), vec![(0, 5, Err(Box::new(Failure::Unfinished)))]);
+    codec.feed(&bytes, &mut events).unwrap();
+    assert_eq!(completions(events), vec![(0, 5, Err(Box::new(Failure::MissingStatus)))]);
 }

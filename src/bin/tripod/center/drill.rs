@@ -16,28 +16,28 @@ use tripod::{
     centers::planning::{
         deploy,
         manifest::Manifest,
-        plan::{Fault, Outcome, Place, Plan},
+        plan::{FailureDomain, Fault, Outcome, Plan},
     },
 };
 
 use super::{
-    control::{self, How, Request},
+    control::{self, FaultKind, Request},
     render, status,
 };
 use crate::ctl::Remote;
 
 /// Writing before the fault, to have something to compare with.
-const LEAD_IN: Duration = Duration::from_secs(1);
+const WARMUP: Duration = Duration::from_secs(1);
 /// Time after a failed write before the next attempt.
-const RETRY: Duration = Duration::from_millis(10);
+const RETRY_BACKOFF: Duration = Duration::from_millis(10);
 /// Longest time for the leader to come home after its center is back.
-const HOME_LIMIT: Duration = Duration::from_secs(90);
+const FAILBACK_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often it is looked for.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Keys that the drill writes.
-const KEYS: &str = "tripod/drill/";
+const KEY_PREFIX: &str = "tripod/drill/";
 /// Reports of drills, by their time.
-const REPORTS: &str = "tripod/drills/";
+const REPORT_PREFIX: &str = "tripod/drills/";
 
 /// Arguments of `center drill`.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,8 +45,8 @@ pub(crate) struct DrillArgs {
     /// The center to lose, or whose leader moves
     center: String,
     /// How it is lost
-    #[arg(long, value_enum, default_value = "cut")]
-    how: How,
+    #[arg(long, alias = "how", value_enum, default_value = "partition")]
+    fault: FaultKind,
     /// For how long, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(5..=3_600))]
     seconds: u64,
@@ -63,11 +63,14 @@ pub(crate) struct DrillArgs {
 #[serde(rename_all = "camelCase")]
 struct Report {
     center: String,
-    how: How,
+    #[serde(rename = "how")]
+    fault: FaultKind,
     seconds: u64,
     /// Longest time in which a client of another center had no write acknowledged.
-    pause_ms: f64,
-    planned_pause_ms: (f64, f64),
+    #[serde(rename = "pauseMs")]
+    rto_ms: f64,
+    #[serde(rename = "plannedPauseMs")]
+    planned_rto_ms: (f64, f64),
     /// Writes acknowledged while it lasted.
     written: u64,
     /// Of these, gone afterwards.
@@ -76,7 +79,8 @@ struct Report {
     leader: Option<(String, String)>,
     planned_leader: String,
     /// From the center's return until the leader was where it belongs.
-    home_ms: Option<f64>,
+    #[serde(rename = "homeMs")]
+    failback_ms: Option<f64>,
 }
 
 /// One client, which overwrites a key of its own with growing numbers.
@@ -86,106 +90,111 @@ struct Writer {
     /// The last number that was acknowledged.
     acknowledged: u64,
     /// When that was.
-    last: Instant,
-    longest: Duration,
+    last_ack: Instant,
+    longest_gap: Duration,
 }
 
 impl Writer {
-    async fn run(&mut self, until: Instant) {
-        let mut number = self.acknowledged;
+    async fn run(&mut self, deadline: Instant) {
+        let mut counter = self.acknowledged;
         // The first one connects, and shows nothing.
         let _ = self.remote.put(&self.key, "0").await;
-        self.last = Instant::now();
-        while Instant::now() < until {
-            number += 1;
-            if self.remote.put(&self.key, &number.to_string()).await.is_ok() {
-                self.acknowledged = number;
-                self.longest = self.longest.max(self.last.elapsed());
-                self.last = Instant::now();
+        self.last_ack = Instant::now();
+        while Instant::now() < deadline {
+            counter += 1;
+            if self.remote.put(&self.key, &counter.to_string()).await.is_ok() {
+                self.acknowledged = counter;
+                self.longest_gap = self.longest_gap.max(self.last_ack.elapsed());
+                self.last_ack = Instant::now();
             } else {
-                sleep(RETRY).await;
+                sleep(RETRY_BACKOFF).await;
             }
         }
-        self.longest = self.longest.max(self.last.elapsed());
+        self.longest_gap = self.longest_gap.max(self.last_ack.elapsed());
     }
 }
 
 /// Runs the drill.
 pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
-    let manifest = render::manifest_of(&args.dir)?;
-    let serving = status::serving(&manifest, &args.dir).await?;
-    let outcome = allowed(&manifest, args, &serving)?;
-    let usual = Plan::after(&manifest, &[]).leader.context("the manifest has voters")?;
-    let home = usual.center.as_str();
-    if args.how == How::Move && args.center != home {
-        bail!("center {} does not lead: {home} does, so move the leader from there", args.center);
+    let manifest = render::load_manifest(&args.dir)?;
+    let serving = status::serving_members(&manifest, &args.dir).await?;
+    let outcome = check_drill(&manifest, args, &serving)?;
+    let preferred_leader =
+        Plan::simulate(&manifest, &[]).leader.context("the manifest has voters")?;
+    let preferred_center = preferred_leader.center.as_str();
+    if args.fault == FaultKind::MoveLeader && args.center != preferred_center {
+        bail!(
+            "center {} does not lead: {preferred_center} does, so move the leader from there",
+            args.center
+        );
     }
     // Else nothing would be measured, and the plan speaks of a leader that is in its place.
-    if home_after(&manifest, args, home).await?.is_none() {
+    if wait_for_preferred_leader(&manifest, args, preferred_center).await?.is_none() {
         bail!("the leader is not in the center that should lead: see 'tripod center status'");
     }
     let planned = outcome.leader.as_ref().context("checked")?;
-    let others = manifest.members().filter(|(center, member)| {
+    let survivors = manifest.members().filter(|(center, member)| {
         center.name != args.center && !member.learner && serving.contains(&member.name)
     });
-    let remote = Remote::new(&render::client_variables(&args.dir)?)?;
-    let began = Instant::now();
-    let away = Duration::from_secs(args.seconds);
-    let end = began + LEAD_IN + away + LEAD_IN;
+    let remote = Remote::new(&render::read_client_env(&args.dir)?)?;
+    let started = Instant::now();
+    let fault_duration = Duration::from_secs(args.seconds);
+    let end = started + WARMUP + fault_duration + WARMUP;
     let mut writers = Vec::new();
-    for (_, member) in others {
+    for (_, member) in survivors {
         writers.push(Writer {
-            remote: remote.at(&deploy::client_url(&manifest, member))?,
-            key: format!("{KEYS}{}", member.name),
+            remote: remote.for_endpoint(&deploy::client_url(&manifest, member))?,
+            key: format!("{KEY_PREFIX}{}", member.name),
             acknowledged: 0,
-            last: began,
-            longest: Duration::ZERO,
+            last_ack: started,
+            longest_gap: Duration::ZERO,
         });
     }
     let leader = Rc::new(RefCell::new(None));
     let fault = async {
-        sleep(LEAD_IN).await;
-        if args.how == How::Move {
+        sleep(WARMUP).await;
+        if args.fault == FaultKind::MoveLeader {
             status::move_leader(&manifest, &args.dir, &planned.center).await?;
-            *leader.borrow_mut() = status::leader(&manifest, &args.dir).await?;
+            *leader.borrow_mut() = status::find_leader(&manifest, &args.dir).await?;
             return Ok(());
         }
-        let request = Request { center: args.center.clone(), how: args.how, seconds: args.seconds };
-        control::ask(&args.dir, &request).await?;
+        let request =
+            Request { center: args.center.clone(), fault: args.fault, seconds: args.seconds };
+        control::send(&args.dir, &request).await?;
         if !args.json {
-            output::line(&format!(
+            output::print_line(&format!(
                 "center {} is away for {} s; it comes back by itself",
                 args.center, args.seconds
             ));
         }
         // Late enough for a successor, and before the center is back.
-        let late = Instant::now() + away * 4 / 5;
-        while Instant::now() < late {
-            control::check(&args.dir).await?;
-            sleep(LOOK).await;
+        let sample_at = Instant::now() + fault_duration * 4 / 5;
+        while Instant::now() < sample_at {
+            control::check_running(&args.dir).await?;
+            sleep(POLL_INTERVAL).await;
         }
-        *leader.borrow_mut() = status::leader(&manifest, &args.dir).await?;
+        *leader.borrow_mut() = status::find_leader(&manifest, &args.dir).await?;
         anyhow::Ok(())
     };
-    let writing = async {
+    let workload = async {
         join_all(writers.iter_mut().map(|writer| writer.run(end))).await;
         Ok(())
     };
-    tokio::try_join!(fault, writing)?;
-    let home = home_after(&manifest, args, home).await?;
+    tokio::try_join!(fault, workload)?;
+    let failback = wait_for_preferred_leader(&manifest, args, preferred_center).await?;
     let mut lost = 0;
     for writer in &writers {
-        let found = remote.get(&writer.key).await?.and_then(|text| text.parse::<u64>().ok());
-        lost += writer.acknowledged.saturating_sub(found.unwrap_or(0));
+        let stored = remote.get(&writer.key).await?.and_then(|text| text.parse::<u64>().ok());
+        lost += writer.acknowledged.saturating_sub(stored.unwrap_or(0));
     }
-    let pause = writers.iter().map(|writer| writer.longest).max().unwrap_or_default();
+    let rto = writers.iter().map(|writer| writer.longest_gap).max().unwrap_or_default();
     let report = Report {
         center: args.center.clone(),
-        how: args.how,
+        fault: args.fault,
         seconds: args.seconds,
-        pause_ms: pause.as_secs_f64() * 1e3,
-        planned_pause_ms: if args.how == How::Move {
-            Plan::hand_over_ms(&manifest)
+        rto_ms: rto.as_secs_f64() * 1e3,
+        planned_rto_ms: if args.fault == FaultKind::MoveLeader {
+            Plan::leader_transfer_ms(&manifest)
         } else {
             outcome.pause_ms.unwrap_or_default()
         },
@@ -193,12 +202,12 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         lost,
         leader: leader.take(),
         planned_leader: planned.center.clone(),
-        home_ms: home.map(|home| home.as_secs_f64() * 1e3),
+        failback_ms: failback.map(|failback| failback.as_secs_f64() * 1e3),
     };
     let text = serde_json::to_string(&report)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    remote.put(&format!("{REPORTS}{now}"), &text).await?;
-    output::line(&if args.json { text } else { report.table() });
+    remote.put(&format!("{REPORT_PREFIX}{now}"), &text).await?;
+    output::print_line(&if args.json { text } else { report.table() });
     ensure!(
         lost == 0,
         "{lost} acknowledged writes are gone: please report this with the members' logs"
@@ -207,29 +216,33 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
 }
 
 /// What the plan says of it; refused where it would stop all writes.
-fn allowed(manifest: &Manifest, args: &DrillArgs, serving: &[String]) -> anyhow::Result<Outcome> {
+fn check_drill(
+    manifest: &Manifest,
+    args: &DrillArgs,
+    serving: &[String],
+) -> anyhow::Result<Outcome> {
     let names: Vec<&str> = manifest.centers().map(|center| center.name.as_str()).collect();
     if !names.contains(&args.center.as_str()) {
-        bail!("there is no center {}, only {}", args.center, names.join(", "));
+        bail!("unknown center {}; expected one of: {}", args.center, names.join(", "));
     }
     let missing = manifest.members().filter(|(_, member)| !serving.contains(&member.name));
     let missing: Vec<String> = missing.map(|(_, member)| member.name.clone()).collect();
     let mut faults: Vec<Fault> =
-        missing.iter().map(|name| Fault::Lost(Place::Member(name.clone()))).collect();
-    faults.push(Fault::Lost(Place::Center(args.center.clone())));
-    let outcome = Plan::after(manifest, &faults);
+        missing.iter().map(|name| Fault::Lost(FailureDomain::Member(name.clone()))).collect();
+    faults.push(Fault::Lost(FailureDomain::Center(args.center.clone())));
+    let outcome = Plan::simulate(manifest, &faults);
     if outcome.leader.is_none() {
-        let why = if missing.is_empty() {
+        let reason = if missing.is_empty() {
             "the others have no majority: give them more voters in the manifest".to_owned()
         } else {
-            format!("{} do not serve already: bring them back first", missing.join(", "))
+            format!("members already down: {}; restore them first", missing.join(", "))
         };
-        bail!("without center {} nobody could write, so it stays. {why}", args.center);
+        bail!("without center {} nobody could write, so it stays. {reason}", args.center);
     }
-    let confirms = manifest.confirms_without(|center, member| {
+    let can_confirm = manifest.has_remote_quorum_without(|center, member| {
         center.name == args.center || !serving.contains(&member.name)
     });
-    if manifest.stops_unconfirmed() && !confirms && args.how != How::Move {
+    if manifest.requires_remote_quorum() && !can_confirm && args.fault != FaultKind::MoveLeader {
         bail!(
             "without center {} nobody could confirm writes, which all wait for the other site ('durability: site'), so it \
              stays. With 'when-site-lost: fall-back' they would go on",
@@ -240,18 +253,18 @@ fn allowed(manifest: &Manifest, args: &DrillArgs, serving: &[String]) -> anyhow:
 }
 
 /// Waits until the leader is in the center that should lead, and tells how long that took.
-async fn home_after(
+async fn wait_for_preferred_leader(
     manifest: &Manifest,
     args: &DrillArgs,
-    home: &str,
+    preferred_center: &str,
 ) -> anyhow::Result<Option<Duration>> {
-    let back = Instant::now();
-    while back.elapsed() < HOME_LIMIT {
-        let leader = status::leader(manifest, &args.dir).await?;
-        if leader.is_some_and(|(_, center)| center == home) {
-            return Ok(Some(back.elapsed() + LEAD_IN));
+    let started = Instant::now();
+    while started.elapsed() < FAILBACK_TIMEOUT {
+        let leader = status::find_leader(manifest, &args.dir).await?;
+        if leader.is_some_and(|(_, center)| center == preferred_center) {
+            return Ok(Some(started.elapsed() + WARMUP));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(None)
 }
@@ -259,28 +272,29 @@ async fn home_after(
 impl Report {
     fn table(&self) -> String {
         let seconds = |ms: f64| format!("{:.2} s", ms / 1e3);
-        let (least, most) = self.planned_pause_ms;
-        let planned = if most == 0.0 {
+        let (min, max) = self.planned_rto_ms;
+        let planned = if max == 0.0 {
             "no time".to_owned()
         } else {
-            format!("{} to {}", seconds(least), seconds(most))
+            format!("{} to {}", seconds(min), seconds(max))
         };
         let leader = self.leader.as_ref().map_or("nobody".to_owned(), |(_, center)| center.clone());
-        let home = self.home_ms.map_or("not yet".to_owned(), |ms| format!("after {}", seconds(ms)));
+        let failback =
+            self.failback_ms.map_or("timed out".to_owned(), |ms| format!("after {}", seconds(ms)));
         let row = |name: &str, planned: String, measured: String| {
             vec![name.to_owned(), planned, measured]
         };
         output::table(
-            &["", "plan", "measured"],
+            &["", "planned", "measured"],
             &[
-                row("no writes for", planned, seconds(self.pause_ms)),
+                row("no writes for", planned, seconds(self.rto_ms)),
                 row(
                     "acknowledged writes lost",
                     "none".into(),
                     format!("{} of {}", self.lost, self.written),
                 ),
                 row("leader meanwhile in", self.planned_leader.clone(), leader),
-                row("leader home again", "by itself".into(), home),
+                row("leader failback", "automatic".into(), failback),
             ],
         )
     }
@@ -291,27 +305,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drill_that_would_stop_all_writes_is_refused() {
+    fn rejects_drill_that_would_stop_writes() {
         const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
-        let try_it = |more: &str, center: &str, how, missing: &[&str]| {
-            let manifest = Manifest::parse(&(CITY.to_owned() + more)).unwrap();
+        let check = |extra_yaml: &str, center: &str, fault, missing: &[&str]| {
+            let manifest = Manifest::parse(&(CITY.to_owned() + extra_yaml)).unwrap();
             let serving = manifest.members().map(|(_, member)| member.name.clone());
             let serving: Vec<_> =
                 serving.filter(|name| !missing.contains(&name.as_str())).collect();
             let center = center.to_owned();
-            let args = DrillArgs { center, how, seconds: 30, dir: PathBuf::new(), json: false };
-            allowed(&manifest, &args, &serving).map(drop).map_err(|error| error.to_string())
+            let args = DrillArgs { center, fault, seconds: 30, dir: PathBuf::new(), json: false };
+            check_drill(&manifest, &args, &serving).map(drop).map_err(|error| error.to_string())
         };
-        assert_eq!(try_it("", "remote", How::Cut, &[]), Ok(()));
-        let refused = try_it("", "production", How::Cut, &["d1"]).unwrap_err();
-        assert!(refused.contains("d1 do not serve already"), "{refused}");
+        assert_eq!(check("", "remote", FaultKind::Partition, &[]), Ok(()));
+        let error = check("", "production", FaultKind::Partition, &["d1"]).unwrap_err();
+        assert!(error.contains("d1 do not serve already"), "{error}");
         let site = "\ndurability: site\n";
-        let refused = try_it(site, "remote", How::Kill, &[]).unwrap_err();
-        assert!(refused.contains("nobody could confirm writes"), "{refused}");
-        assert_eq!(try_it(site, "production", How::Kill, &[]), Ok(()));
-        assert!(try_it(site, "production", How::Kill, &["r2", "r3"]).is_err());
+        let error = check(site, "remote", FaultKind::Kill, &[]).unwrap_err();
+        assert!(error.contains("nobody could confirm writes"), "{error}");
+        assert_eq!(check(site, "production", FaultKind::Kill, &[]), Ok(()));
+        assert!(check(site, "production", FaultKind::Kill, &["r2", "r3"]).is_err());
         assert_eq!(
-            try_it(&(site.to_owned() + "when-site-lost: fall-back\n"), "remote", How::Cut, &[]),
+            check(
+                &(site.to_owned() + "when-site-lost: fall-back\n"),
+                "remote",
+                FaultKind::Partition,
+                &[]
+            ),
             Ok(())
         );
     }

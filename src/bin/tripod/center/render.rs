@@ -15,9 +15,9 @@ use tripod::{
     centers::planning::{
         deploy,
         deploy::{CA_FILE, CERT_FILE, KEY_FILE},
-        manifest::{AUTHORITY_DIR, BROWSER_DIR, CLIENT_DIR, Manifest, Member},
+        manifest::{BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
     },
-    net::tls::{Authority, Subject, read_facts},
+    net::tls::{CertificateAuthority, Subject, read_cert_info},
 };
 
 /// The manifest that the folder was made from.
@@ -28,11 +28,11 @@ pub(super) const ENV_FILE: &str = "env";
 const CLIENT_USER: &str = "root";
 
 /// Seconds of a day.
-const DAY_S: i64 = 24 * 3600;
+const DAY_SECS: i64 = 24 * 3600;
 /// Clocks of machines differ.
-const BACKDATE_S: i64 = 300;
+const BACKDATE_SECS: i64 = 300;
 /// Days that a certificate lives, and that it must have left to be kept.
-const DAYS: i64 = 730;
+const CERT_DAYS: i64 = 730;
 const DAYS_LEFT_MIN: i64 = 365;
 /// Days that the authority lives.
 const CA_DAYS: i64 = 7_300;
@@ -51,32 +51,32 @@ pub(super) fn write(
     if let Some(unknown) = joining.iter().find(|name| !is_known(name)) {
         bail!("there is no member {unknown} in the manifest");
     }
-    refuse_foreign(manifest, dir)?;
-    let joining = &all_joining(manifest, dir, joining)?[..];
-    private_dir(dir)?;
-    let authority = if manifest.tls { Some(authority(manifest, dir)?) } else { None };
+    check_output_dir(manifest, dir)?;
+    let joining = &joining_members(manifest, dir, joining)?[..];
+    create_private_dir(dir)?;
+    let ca = if manifest.tls { Some(load_or_create_ca(manifest, dir)?) } else { None };
     for machine in deploy::machines(manifest, joining) {
-        let folder = dir.join(&machine.member);
-        private_dir(&folder)?;
+        let member_dir = dir.join(&machine.member);
+        create_private_dir(&member_dir)?;
         for (name, text) in &machine.files {
-            replace(&folder.join(name), text)?;
+            write_atomic(&member_dir.join(name), text)?;
         }
-        if let Some(authority) = &authority {
+        if let Some(ca) = &ca {
             let hosts = vec![machine.address.to_string()];
-            certificate(authority, &folder, &machine.member, hosts)?;
+            ensure_certificate(ca, &member_dir, &machine.member, hosts)?;
         }
     }
     let client = dir.join(CLIENT_DIR);
-    private_dir(&client)?;
-    if let Some(authority) = &authority {
-        certificate(authority, &client, CLIENT_USER, Vec::new())?;
+    create_private_dir(&client)?;
+    if let Some(ca) = &ca {
+        ensure_certificate(ca, &client, CLIENT_USER, Vec::new())?;
         let browser = dir.join(BROWSER_DIR);
-        private_dir(&browser)?;
-        certificate(authority, &browser, "", Vec::new())?;
+        create_private_dir(&browser)?;
+        ensure_certificate(ca, &browser, "", Vec::new())?;
     }
-    replace(&client.join(ENV_FILE), &variables(manifest, &client)?)?;
+    write_atomic(&client.join(ENV_FILE), &client_env(manifest, &client)?)?;
     // Last: it says that the folder is whole.
-    replace(&dir.join(MANIFEST_FILE), text)
+    write_atomic(&dir.join(MANIFEST_FILE), text)
 }
 
 /// What to do with the folder, for people.
@@ -88,26 +88,25 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     // Where one does not serve again the others stay as they are.
     let line = |(_, member): (_, &Member)| {
         let (dir, name, address) = (dir.display(), &member.name, member.address);
-        let copied_to =
-            if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
+        let scp_host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
         format!(
-            "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {copied_to}:tripod-{name} && \
-             scp \"$(command -v tripod)\" {copied_to}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh"
+            "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {scp_host}:tripod-{name} && \
+             scp \"$(command -v tripod)\" {scp_host}:tripod-{name}/ && ssh {address} sh tripod-{name}/install.sh"
         )
     };
     text += &manifest.members().map(line).collect::<Vec<_>>().join(" && \\\n");
     text += "\n";
     text += &format!(
-        "\nApplications connect to\n  {}\n\nand you with\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
+        "\nClient endpoints:\n  {}\n\nTo check the cluster:\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
         deploy::endpoints(manifest).join(","),
         dir.join(CLIENT_DIR).join(ENV_FILE).display(),
         dir.display(),
     );
     if manifest.tls {
-        let authority = dir.join(AUTHORITY_DIR);
+        let ca_dir = dir.join(CA_DIR);
         text += &format!(
             "\n\nKeep {} offline, and bring it back to render again: whoever has it can join the cluster.",
-            authority.display()
+            ca_dir.display()
         );
     }
     text
@@ -117,7 +116,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
 ///
 /// # Errors
 /// The folder was not made by `render` or `up`.
-pub(super) fn client_variables(dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
+pub(super) fn read_client_env(dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
     let path = dir.join(CLIENT_DIR).join(ENV_FILE);
     let text = fs::read_to_string(&path).with_context(|| {
         let path = path.display();
@@ -128,11 +127,11 @@ pub(super) fn client_variables(dir: &Path) -> anyhow::Result<Vec<(String, String
 }
 
 /// The manifest that the folder was made from.
-pub(super) fn manifest_of(dir: &Path) -> anyhow::Result<Manifest> {
-    Ok(super::read(&dir.join(MANIFEST_FILE))?.0)
+pub(super) fn load_manifest(dir: &Path) -> anyhow::Result<Manifest> {
+    Ok(super::read_manifest(&dir.join(MANIFEST_FILE))?.0)
 }
 
-fn variables(manifest: &Manifest, client: &Path) -> anyhow::Result<String> {
+fn client_env(manifest: &Manifest, client: &Path) -> anyhow::Result<String> {
     let client = client.canonicalize()?;
     let mut text = format!("ETCDCTL_ENDPOINTS={}\n", deploy::endpoints(manifest).join(","));
     if manifest.tls {
@@ -144,18 +143,18 @@ fn variables(manifest: &Manifest, client: &Path) -> anyhow::Result<String> {
 }
 
 /// Another cluster's folder is left alone.
-fn refuse_foreign(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
+fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let path = dir.join(MANIFEST_FILE);
     if !path.exists() {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
-            && !dir.join(AUTHORITY_DIR).exists()
+            && !dir.join(CA_DIR).exists()
         {
             bail!("{} holds other things: choose a new folder", dir.display());
         }
         return Ok(());
     }
     let old =
-        manifest_of(dir).with_context(|| format!("{} was changed by hand", path.display()))?;
+        load_manifest(dir).with_context(|| format!("{} was changed by hand", path.display()))?;
     let (known, new) = (&old.cluster.value, &manifest.cluster.value);
     if known != new {
         bail!("{} belongs to cluster {known}, not {new}: choose another folder", dir.display());
@@ -171,16 +170,20 @@ fn refuse_foreign(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
 
 /// Those that are named, and those that joined by an earlier configuration. Voters that the running cluster does not know
 /// would found a second one.
-fn all_joining(manifest: &Manifest, dir: &Path, named: &[String]) -> anyhow::Result<Vec<String>> {
-    let mut joining = named.to_vec();
+fn joining_members(
+    manifest: &Manifest,
+    dir: &Path,
+    requested: &[String],
+) -> anyhow::Result<Vec<String>> {
+    let mut joining = requested.to_vec();
     if !dir.join(MANIFEST_FILE).exists() {
         return Ok(joining);
     }
-    let old = manifest_of(dir)?;
+    let old = load_manifest(dir)?;
     for (_, member) in manifest.members() {
         let name = &member.name;
         let config = fs::read_to_string(dir.join(name).join(deploy::CONFIG_FILE));
-        let has_joined = config.is_ok_and(|text| text.contains(deploy::JOINS));
+        let has_joined = config.is_ok_and(|text| text.contains(deploy::JOIN_EXISTING_LINE));
         if has_joined && !joining.contains(name) {
             joining.push(name.clone());
         }
@@ -199,82 +202,82 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX / 2)
 }
 
-fn authority(manifest: &Manifest, folder: &Path) -> anyhow::Result<Authority> {
-    let dir = folder.join(AUTHORITY_DIR);
+fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<CertificateAuthority> {
+    let dir = root.join(CA_DIR);
     let (cert, key) = (dir.join(CA_FILE), dir.join("ca-key.pem"));
     if cert.exists() {
-        return Ok(Authority::read(&cert, &key)?);
+        return Ok(CertificateAuthority::read(&cert, &key)?);
     }
     let has_certificate = |entry: fs::DirEntry| entry.path().join(CERT_FILE).exists();
-    if fs::read_dir(folder)?.flatten().any(has_certificate) {
+    if fs::read_dir(root)?.flatten().any(has_certificate) {
         bail!(
             "{} is not here, and has signed the certificates that are: bring it back for this, or choose a new folder for \
              a new cluster",
             dir.display()
         );
     }
-    private_dir(&dir)?;
-    let authority = Authority::new(&Subject {
+    create_private_dir(&dir)?;
+    let ca = CertificateAuthority::new(&Subject {
         common_name: format!("Tripod authority of cluster {}", manifest.cluster.value),
-        not_before: now() - BACKDATE_S,
-        not_after: now() + CA_DAYS * DAY_S,
+        not_before: now() - BACKDATE_SECS,
+        not_after: now() + CA_DAYS * DAY_SECS,
         ..Subject::default()
     })?;
-    authority.files().write(&cert, &key)?;
-    Ok(authority)
+    ca.key_pair().write(&cert, &key)?;
+    Ok(ca)
 }
 
 /// A certificate in `folder`, beside the authority's: the one that is there, if it fits and lives on.
-fn certificate(
-    authority: &Authority,
-    folder: &Path,
+fn ensure_certificate(
+    ca: &CertificateAuthority,
+    dir: &Path,
     name: &str,
     hosts: Vec<String>,
 ) -> anyhow::Result<()> {
-    let (cert, key) = (folder.join(CERT_FILE), folder.join(KEY_FILE));
-    let lives_until = now() + DAYS_LEFT_MIN * DAY_S;
-    let ca = &authority.files().cert_pem;
-    let fits = key.exists()
-        && fs::read_to_string(folder.join(CA_FILE)).is_ok_and(|signed_by| signed_by == *ca)
-        && read_facts(&cert).is_ok_and(|facts| {
-            let own = facts.first();
-            own.is_some_and(|own| {
-                own.not_after > lives_until && hosts.iter().all(|host| own.has_host(host))
+    let (cert, key) = (dir.join(CERT_FILE), dir.join(KEY_FILE));
+    let min_expiry = now() + DAYS_LEFT_MIN * DAY_SECS;
+    let ca_pem = &ca.key_pair().cert_pem;
+    let is_reusable = key.exists()
+        && fs::read_to_string(dir.join(CA_FILE)).is_ok_and(|signed_by| signed_by == *ca_pem)
+        && read_cert_info(&cert).is_ok_and(|certs| {
+            let leaf = certs.first();
+            leaf.is_some_and(|leaf| {
+                leaf.not_after > min_expiry && hosts.iter().all(|host| leaf.has_host(host))
             })
         });
-    if !fits {
+    if !is_reusable {
         for old in [&cert, &key] {
             if old.exists() {
                 fs::remove_file(old)
                     .with_context(|| format!("cannot replace {}", old.display()))?;
             }
         }
-        let issued = authority.issue(&Subject {
+        let issued = ca.issue(&Subject {
             common_name: name.to_owned(),
             organization: String::new(),
-            for_servers: !hosts.is_empty(),
-            for_clients: true,
+            server_auth: !hosts.is_empty(),
+            client_auth: true,
             hosts,
-            not_before: now() - BACKDATE_S,
-            not_after: now() + DAYS * DAY_S,
+            not_before: now() - BACKDATE_SECS,
+            not_after: now() + CERT_DAYS * DAY_SECS,
         })?;
         issued.write(&cert, &key)?;
     }
-    replace(&folder.join(CA_FILE), ca)
+    write_atomic(&dir.join(CA_FILE), ca_pem)
 }
 
-fn private_dir(dir: &Path) -> anyhow::Result<()> {
+fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir)
         .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)))
         .with_context(|| format!("cannot make the folder {}", dir.display()))
 }
 
 /// Writes a file whole or not at all.
-fn replace(path: &Path, text: &str) -> anyhow::Result<()> {
-    let mut part: PathBuf = path.to_owned();
-    part.as_mut_os_string().push(".part");
-    fs::write(&part, text)
-        .and_then(|()| fs::rename(&part, path))
+fn write_atomic(path: &Path, text: &str) -> anyhow::Result<()> {
+    let mut temp_path: PathBuf = path.to_owned();
+    temp_path.as_mut_os_string().push(".part");
+    fs::write(&temp_path, text)
+        .and_then(|()| fs::rename(&temp_path, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -285,7 +288,7 @@ mod tests {
     const CITY: &str = include_str!("../../../../examples/three-center/city.yaml");
 
     #[test]
-    fn again_keeps_what_fits_and_follows_the_manifest() {
+    fn rerender_updates_config_and_reuses_certificates() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("deploy");
         let write = |text: &str| super::write(&Manifest::parse(text).unwrap(), text, &out, &[]);
@@ -295,16 +298,16 @@ mod tests {
         assert!(read("client/env").starts_with("ETCDCTL_ENDPOINTS=https://10.81.1.1:2379,"));
         let moved = CITY.replace("10.81.1.2", "10.81.1.9");
         write(&moved).unwrap();
-        assert_eq!(read("p1/member.pem"), p1, "kept");
-        assert_ne!(read("p2/member.pem"), p2, "it has moved");
+        assert_eq!(read("p1/member.pem"), p1, "certificate is reused");
+        assert_ne!(read("p2/member.pem"), p2, "address change reissues the certificate");
         assert!(read("p1/tripod.yaml").contains("10.81.1.9:2380"));
         fs::rename(out.join("authority"), dir.path().join("offline")).unwrap();
-        let without = write(CITY).unwrap_err().to_string();
-        assert!(without.contains("bring it back"), "{without}");
+        let error = write(CITY).unwrap_err().to_string();
+        assert!(error.contains("bring it back"), "{error}");
         assert!(read("p1/tripod.yaml").contains("10.81.1.9:2380"), "nothing was changed");
         fs::rename(dir.path().join("offline"), out.join("authority")).unwrap();
-        let other = write(&CITY.replace("cluster: city", "cluster: town")).unwrap_err();
-        assert!(other.to_string().contains("belongs to cluster city"), "{other}");
+        let error = write(&CITY.replace("cluster: city", "cluster: town")).unwrap_err();
+        assert!(error.to_string().contains("belongs to cluster city"), "{error}");
         assert!(
             read("p1/tripod.yaml").contains("initial-cluster-token: \"city\""),
             "nothing was changed"
@@ -314,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn new_voters_join_the_cluster_that_runs() {
+    fn new_voters_must_join_existing_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("deploy");
         let write = |text: &str, joining: &[&str]| {
@@ -323,18 +326,21 @@ mod tests {
         };
         let small = CITY.replace("      - { name: d2, address: 10.81.2.2 }\n", "");
         write(&small, &[]).unwrap();
-        let refused = write(CITY, &[]).unwrap_err().to_string();
-        assert!(refused.contains("--joining d2"), "{refused}");
+        let error = write(CITY, &[]).unwrap_err().to_string();
+        assert!(error.contains("--joining d2"), "{error}");
         write(CITY, &["d2"]).unwrap();
         write(CITY, &[]).unwrap();
         let config = fs::read_to_string(out.join("d2/tripod.yaml")).unwrap();
-        assert!(config.contains(deploy::JOINS), "once it has joined it never founds one");
-        let plain = write(&format!("{CITY}\ntls: false\n"), &[]).unwrap_err().to_string();
-        assert!(plain.contains("cannot change 'tls'"), "{plain}");
+        assert!(
+            config.contains(deploy::JOIN_EXISTING_LINE),
+            "once it has joined it never founds one"
+        );
+        let error = write(&format!("{CITY}\ntls: false\n"), &[]).unwrap_err().to_string();
+        assert!(error.contains("cannot change 'tls'"), "{error}");
     }
 
     #[test]
-    fn a_folder_with_other_things_is_left_alone() {
+    fn rejects_directory_with_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "x").unwrap();
         assert!(write(&Manifest::parse(CITY).unwrap(), CITY, dir.path(), &[]).is_err());

@@ -26,9 +26,9 @@ use tripod::centers::planning::manifest::Manifest;
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 /// Largest packet. Large ones, since each costs two switches between kernel and program.
-const PACKET_BYTES_MAX: u16 = 65_000;
+const MTU: u16 = 65_000;
 /// Packets under way at one distance; more are lost, as on any line.
-const PACKETS_MAX: usize = 8_192;
+const QUEUE_PACKETS_MAX: usize = 8_192;
 /// Address of the machine itself in this network: of the range for benchmarks, which nobody routes.
 const HOST_ADDRESS: &str = "198.18.0.1";
 /// The device through which this machine reaches the others.
@@ -37,7 +37,7 @@ const HOST_DEVICE: &str = "tripod-wan";
 const DEVICE: &str = "wan";
 
 /// One end of the network.
-struct Place {
+struct Port {
     device: SyncDevice,
     /// Its place in the list of centers.
     center: usize,
@@ -52,12 +52,12 @@ struct Packet {
 
 /// What all threads share.
 struct Shared {
-    places: Vec<Place>,
+    ports: Vec<Port>,
     by_address: BTreeMap<Ipv4Addr, usize>,
     /// By center and center: the queue of their distance.
-    lines: Vec<Vec<(Duration, SyncSender<Packet>)>>,
+    links: Vec<Vec<(Duration, SyncSender<Packet>)>>,
     /// Centers that nothing reaches or leaves.
-    cut: Vec<AtomicBool>,
+    partitioned: Vec<AtomicBool>,
 }
 
 /// The network.
@@ -101,49 +101,50 @@ impl Wan {
     /// Not root, no TUN devices, or an address that this machine reaches elsewhere already.
     pub(super) fn new(manifest: &Manifest) -> anyhow::Result<Self> {
         let mut addresses = Vec::new();
-        for (at, center) in manifest.centers().enumerate() {
+        for (index, center) in manifest.centers().enumerate() {
             for member in &center.members {
                 let std::net::IpAddr::V4(address) = member.value.address else {
                     bail!("member {}: 'up' plays IPv4 addresses only", member.value.name);
                 };
-                refuse_taken(address)?;
-                addresses.push((at, member.value.name.as_str(), address));
+                check_address_unused(address)?;
+                addresses.push((index, member.value.name.as_str(), address));
             }
         }
         let (cluster, mut namespaces) = (&manifest.cluster.value, Namespaces::default());
-        let (mut places, mut by_address) = (Vec::new(), BTreeMap::new());
+        let (mut ports, mut by_address) = (Vec::new(), BTreeMap::new());
         for (center, member, address) in &addresses {
             let namespace = namespace(cluster, member);
             namespaces.add(namespace.clone())?;
-            let device = device(&format!("tripod-w{}", places.len()))?;
+            let device = create_device(&format!("tripod-w{}", ports.len()))?;
             let name = device.name()?;
             ip(&format!("link set {name} netns {namespace} name {DEVICE}"))?;
-            for line in [
+            for args in [
                 "link set lo up".to_owned(),
                 format!("address add {address}/32 dev {DEVICE}"),
                 format!("link set {DEVICE} up"),
                 format!("route add default dev {DEVICE}"),
             ] {
-                ip(&format!("-n {namespace} {line}"))?;
+                ip(&format!("-n {namespace} {args}"))?;
             }
-            by_address.insert(*address, places.len());
-            places.push(Place { device, center: *center });
+            by_address.insert(*address, ports.len());
+            ports.push(Port { device, center: *center });
         }
-        let home = manifest.preference().first().map(|name| (*name).to_owned()).unwrap_or_default();
-        let home = manifest.centers().position(|center| center.name == home).unwrap_or(0);
-        by_address.insert(HOST_ADDRESS.parse()?, places.len());
-        let device = device(HOST_DEVICE)?;
+        let preferred =
+            manifest.preference().first().map(|name| (*name).to_owned()).unwrap_or_default();
+        let preferred = manifest.centers().position(|center| center.name == preferred).unwrap_or(0);
+        by_address.insert(HOST_ADDRESS.parse()?, ports.len());
+        let device = create_device(HOST_DEVICE)?;
         ip(&format!("address add {HOST_ADDRESS}/32 dev {HOST_DEVICE}"))?;
         ip(&format!("link set {HOST_DEVICE} up"))?;
         for (_, _, address) in &addresses {
             ip(&format!("route add {address}/32 dev {HOST_DEVICE} src {HOST_ADDRESS}"))?;
         }
-        places.push(Place { device, center: home });
+        ports.push(Port { device, center: preferred });
         let shared = Arc::new(Shared {
-            places,
+            ports,
             by_address,
-            cut: manifest.centers().map(|_| AtomicBool::new(false)).collect(),
-            lines: Vec::new(),
+            partitioned: manifest.centers().map(|_| AtomicBool::new(false)).collect(),
+            links: Vec::new(),
         });
         Self::start(shared, manifest, namespaces)
     }
@@ -155,80 +156,83 @@ impl Wan {
     ) -> anyhow::Result<Self> {
         let mut shared = Arc::into_inner(shared).context("nobody has it yet")?;
         let mut queues: Vec<(Duration, SyncSender<Packet>)> = Vec::new();
-        let mut ends: Vec<Receiver<Packet>> = Vec::new();
+        let mut receivers: Vec<Receiver<Packet>> = Vec::new();
         for a in manifest.centers() {
-            let mut lines = Vec::new();
+            let mut links = Vec::new();
             for b in manifest.centers() {
-                let half = Duration::from_secs_f64(manifest.round_trip_ms(a, b) / 2_000.0);
-                let known = queues.iter().find(|(distance, _)| *distance == half).cloned();
-                lines.push(known.unwrap_or_else(|| {
-                    let (queue, end) = sync_channel(PACKETS_MAX);
-                    ends.push(end);
-                    queues.push((half, queue.clone()));
-                    (half, queue)
+                let one_way = Duration::from_secs_f64(manifest.round_trip_ms(a, b) / 2_000.0);
+                let existing = queues.iter().find(|(delay, _)| *delay == one_way).cloned();
+                links.push(existing.unwrap_or_else(|| {
+                    let (queue, receiver) = sync_channel(QUEUE_PACKETS_MAX);
+                    receivers.push(receiver);
+                    queues.push((one_way, queue.clone()));
+                    (one_way, queue)
                 }));
             }
-            shared.lines.push(lines);
+            shared.links.push(links);
         }
         let shared = Arc::new(shared);
-        for end in ends {
+        for receiver in receivers {
             let shared = Arc::clone(&shared);
             thread::Builder::new()
-                .name("tripod-line".into())
-                .spawn(move || shared.deliver(&end))?;
+                .name("tripod-link".into())
+                .spawn(move || shared.deliver(&receiver))?;
         }
-        for at in 0..shared.places.len() {
+        for index in 0..shared.ports.len() {
             let shared = Arc::clone(&shared);
-            thread::Builder::new().name("tripod-port".into()).spawn(move || shared.collect(at))?;
+            thread::Builder::new()
+                .name("tripod-port".into())
+                .spawn(move || shared.receive(index))?;
         }
         Ok(Self { shared, _namespaces: namespaces })
     }
 
     /// Cuts a center off from all others, or lets it back.
-    pub(super) fn cut(&self, center: usize, is_cut: bool) {
-        self.shared.cut[center].store(is_cut, Ordering::Relaxed);
+    pub(super) fn set_partitioned(&self, center: usize, is_partitioned: bool) {
+        self.shared.partitioned[center].store(is_partitioned, Ordering::Relaxed);
     }
 }
 
 impl Shared {
     /// Takes what a place sends.
-    fn collect(&self, from: usize) {
-        let mut packet = vec![0; usize::from(PACKET_BYTES_MAX)];
-        while let Ok(bytes) = self.places[from].device.recv(&mut packet) {
+    fn receive(&self, from: usize) {
+        let mut packet = vec![0; usize::from(MTU)];
+        while let Ok(bytes) = self.ports[from].device.recv(&mut packet) {
             let packet = &packet[..bytes];
             let Some(&to) = destination(packet).and_then(|address| self.by_address.get(&address))
             else {
                 continue;
             };
-            if self.is_cut(from, to) {
+            if self.is_partitioned(from, to) {
                 continue;
             }
-            let (a, b) = (self.places[from].center, self.places[to].center);
-            let (distance, queue) = &self.lines[a][b];
-            let packet = Packet { due: Instant::now() + *distance, to, bytes: packet.to_vec() };
+            let (a, b) = (self.ports[from].center, self.ports[to].center);
+            let (delay, queue) = &self.links[a][b];
+            let packet = Packet { due: Instant::now() + *delay, to, bytes: packet.to_vec() };
             // A full line loses packets; their senders try again.
             let _ = queue.try_send(packet);
         }
     }
 
     /// Hands packets over when they are due.
-    fn deliver(&self, line: &Receiver<Packet>) {
-        while let Ok(Packet { due, to, bytes }) = line.recv() {
+    fn deliver(&self, queue: &Receiver<Packet>) {
+        while let Ok(Packet { due, to, bytes }) = queue.recv() {
             let wait = due.saturating_duration_since(Instant::now());
             if !wait.is_zero() {
                 thread::sleep(wait);
             }
             // The device is down or its namespace gone: nobody is there.
-            let _ = self.places[to].device.send(&bytes);
+            let _ = self.ports[to].device.send(&bytes);
         }
     }
 
     /// The machine itself, the last place, sees everybody at any time.
-    fn is_cut(&self, from: usize, to: usize) -> bool {
-        let host = self.places.len() - 1;
-        let (a, b) = (self.places[from].center, self.places[to].center);
-        let is_one = self.cut[a].load(Ordering::Relaxed) || self.cut[b].load(Ordering::Relaxed);
-        from != host && to != host && a != b && is_one
+    fn is_partitioned(&self, from: usize, to: usize) -> bool {
+        let host = self.ports.len() - 1;
+        let (a, b) = (self.ports[from].center, self.ports[to].center);
+        let either_partitioned = self.partitioned[a].load(Ordering::Relaxed)
+            || self.partitioned[b].load(Ordering::Relaxed);
+        from != host && to != host && a != b && either_partitioned
     }
 }
 
@@ -238,21 +242,21 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     (packet[0] >> 4 == 4).then(|| Ipv4Addr::from(bytes))
 }
 
-fn device(name: &str) -> anyhow::Result<SyncDevice> {
-    let device = DeviceBuilder::new().name(name).mtu(PACKET_BYTES_MAX).build_sync();
+fn create_device(name: &str) -> anyhow::Result<SyncDevice> {
+    let device = DeviceBuilder::new().name(name).mtu(MTU).build_sync();
     device.with_context(|| {
         format!("cannot make the network device {name}; 'up' needs root and /dev/net/tun")
     })
 }
 
 /// An address of a real machine nearby must not be played here.
-fn refuse_taken(address: Ipv4Addr) -> anyhow::Result<()> {
+fn check_address_unused(address: Ipv4Addr) -> anyhow::Result<()> {
     let output = Command::new("ip").args(["route", "get", &address.to_string()]).output();
     let output = output.context("cannot run 'ip' (Debian package iproute2)")?;
     let route = String::from_utf8_lossy(&output.stdout);
-    let is_elsewhere = route.is_empty() || route.contains(" via ");
+    let is_remote = route.is_empty() || route.contains(" via ");
     ensure!(
-        is_elsewhere,
+        is_remote,
         "{address} belongs to this machine or to a network that it is in ({}): is the cluster up already? Else give the \
          members other addresses",
         route.lines().next().unwrap_or_default().trim()
@@ -260,10 +264,10 @@ fn refuse_taken(address: Ipv4Addr) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ip(line: &str) -> anyhow::Result<()> {
-    let output = Command::new("ip").args(line.split(' ')).output().context("cannot run 'ip'")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "'ip {line}' failed: {}", said.trim());
+fn ip(args: &str) -> anyhow::Result<()> {
+    let output = Command::new("ip").args(args.split(' ')).output().context("cannot run 'ip'")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "'ip {args}' failed: {}", stderr.trim());
     Ok(())
 }
 
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_go_where_they_say() {
+    fn parses_ipv4_destination() {
         let mut packet = [0; 40];
         packet[0] = 0x45;
         packet[16..20].copy_from_slice(&[10, 81, 1, 2]);

@@ -4,8 +4,8 @@
 //! and its tolerance for extra ones. Booleans are plain switches here; [`parse`] lets them have
 //! Go's values, as in `--flag=false`.
 
-mod copies;
-mod typed;
+mod backup;
+mod normalize;
 mod users;
 
 use std::{ffi::OsString, time::Duration};
@@ -14,8 +14,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use tripod::config::duration;
 
 pub(super) use self::{
-    copies::{MirrorArgs, RestoreArgs, SnapshotCommand},
-    typed::{command, parse, parse_line},
+    backup::{MirrorArgs, RestoreArgs, SnapshotCommand},
+    normalize::{command, parse, parse_line},
     users::{AuthCommand, RoleCommand, UserCommand},
 };
 
@@ -130,10 +130,10 @@ pub(super) struct Global {
 
 impl Global {
     /// Spaces around the endpoints of a list, and commas too many, mean nothing.
-    pub(super) fn tidy_endpoints(&mut self) {
-        let given = std::mem::take(&mut self.endpoints);
-        let named = given.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
-        self.endpoints = named.map(str::to_owned).collect();
+    pub(super) fn normalize_endpoints(&mut self) {
+        let raw = std::mem::take(&mut self.endpoints);
+        let trimmed = raw.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
+        self.endpoints = trimmed.map(str::to_owned).collect();
     }
 }
 
@@ -412,7 +412,7 @@ pub(super) enum MemberCommand {
 }
 
 #[derive(Clone, Debug, Args)]
-pub(super) struct RangeOfKeys {
+pub(super) struct PermissionArgs {
     /// Role, permission (to grant), key, end of the range
     #[arg(value_name = "ARG")]
     pub(super) args: Vec<String>,
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn global_flags_stand_before_or_behind_the_command() {
+    fn accepts_global_flags_in_any_position() {
         for args in [
             &["-w", "json", "--endpoints=a:1,b:2", "get", "k", "--prefix"][..],
             &["get", "k", "--prefix=true", "-wjson", "--endpoints", "a:1,b:2"],
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_look_like_flags_stand_behind_two_dashes() {
+    fn double_dash_ends_flag_parsing() {
         for args in [&["put", "k", "--", "-v"][..], &["put", "--", "k", "-v"]] {
             let Command::Put(put) = parse(args).command else { panic!("{args:?}") };
             assert_eq!(put.args, ["k", "-v"], "{args:?}");
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_knows_its_command() {
+    fn parses_watch_exec_command() {
         let Command::Watch(watch) =
             parse(&["watch", "a", "--rev", "3", "b", "--", "sh", "-c", "x"]).command
         else {

@@ -8,12 +8,12 @@ use tripod::etcd::proto::{
 
 use super::{
     Session,
-    args::{AuthCommand, Positional, RangeOfKeys, RoleCommand, UserCommand},
+    args::{AuthCommand, PermissionArgs, Positional, RoleCommand, UserCommand},
     client::Effect,
     exit::Exit,
     kv::prefix_end,
     password,
-    print::{Answer, range_text},
+    print::{Output, range_text},
 };
 
 /// The user and the role that may do everything.
@@ -22,15 +22,15 @@ const ROOT: &str = "root";
 const ZERO: &str = "\0";
 
 /// The only argument.
-fn one<'a>(args: &'a Positional, missing: &str) -> Result<&'a str, Exit> {
+fn single_arg<'a>(args: &'a Positional, usage: &str) -> Result<&'a str, Exit> {
     match args.args.as_slice() {
-        [one] => Ok(one),
-        _ => Err(Exit::args(missing)),
+        [arg] => Ok(arg),
+        _ => Err(Exit::bad_args(usage)),
     }
 }
 
-fn none(args: &Positional, surplus: &str) -> Result<(), Exit> {
-    if args.args.is_empty() { Ok(()) } else { Err(Exit::args(surplus)) }
+fn expect_no_args(args: &Positional, usage: &str) -> Result<(), Exit> {
+    if args.args.is_empty() { Ok(()) } else { Err(Exit::bad_args(usage)) }
 }
 
 /// Sends a request that changes something and prints its answer.
@@ -38,32 +38,32 @@ macro_rules! change {
     ($session:expr, $request:expr, $($text:tt)*) => {{
         let session: &Session = $session;
         let request = $request;
-        let answer = session.client.call(Effect::Writes, &request).await?;
-        session.show(&Answer::Changed {
+        let response = session.client.call(Effect::Writes, &request).await?;
+        session.print(&Output::Changed {
             text: &format!($($text)*),
-            header: &answer.header,
-            message: &answer.encode_to_vec(),
+            header: &response.header,
+            message: &response.encode_to_vec(),
         })
     }};
 }
 
 /// Runs one of the commands of `auth`.
-pub(super) async fn switch(session: &Session, command: AuthCommand) -> Result<(), Exit> {
+pub(super) async fn run(session: &Session, command: AuthCommand) -> Result<(), Exit> {
     match command {
         AuthCommand::Enable(args) => {
-            none(&args, "auth enable command does not accept any arguments")?;
+            expect_no_args(&args, "auth enable command does not accept any arguments")?;
             enable(session).await?;
             super::write(b"Authentication Enabled\n")
         }
         AuthCommand::Disable(args) => {
-            none(&args, "auth disable command does not accept any arguments")?;
+            expect_no_args(&args, "auth disable command does not accept any arguments")?;
             session.client.call(Effect::Writes, &pb::AuthDisableRequest {}).await?;
             super::write(b"Authentication Disabled\n")
         }
         AuthCommand::Status(args) => {
-            none(&args, "auth status command does not accept any arguments")?;
-            let answer = session.client.call(Effect::Reads, &pb::AuthStatusRequest {});
-            session.show(&Answer::AuthStatus(&answer.await?))
+            expect_no_args(&args, "auth status command does not accept any arguments")?;
+            let response = session.client.call(Effect::Reads, &pb::AuthStatusRequest {});
+            session.print(&Output::AuthStatus(&response.await?))
         }
     }
 }
@@ -71,10 +71,10 @@ pub(super) async fn switch(session: &Session, command: AuthCommand) -> Result<()
 /// Switches authentication on; gives root the role that is missing, as etcdctl does.
 async fn enable(session: &Session) -> Result<(), Exit> {
     loop {
-        let enabled = session.client.call(Effect::Writes, &pb::AuthEnableRequest {}).await;
-        match enabled {
+        let result = session.client.call(Effect::Writes, &pb::AuthEnableRequest {}).await;
+        match result {
             Err(exit) if exit.message == "etcdserver: root user does not have root role" => {}
-            enabled => return enabled.map(drop),
+            result => return result.map(drop),
         }
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
         session.client.call(Effect::Writes, &pb::AuthRoleAddRequest { name: role.clone() }).await?;
@@ -86,13 +86,13 @@ async fn enable(session: &Session) -> Result<(), Exit> {
 pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), Exit> {
     match command {
         UserCommand::Add { name, interactive, new_user_password, no_password } => {
-            let name = one(&name, "user add command requires user name as its argument")?;
+            let name = single_arg(&name, "user add command requires user name as its argument")?;
             let (name, password) = match name.split_once(':') {
                 _ if no_password => (name, String::new()),
                 _ if !new_user_password.is_empty() => (name, new_user_password),
-                Some(("", _)) => return Err(Exit::args("empty user name is not allowed")),
+                Some(("", _)) => return Err(Exit::bad_args("empty user name is not allowed")),
                 Some((name, password)) => (name, password.to_owned()),
-                None => (name, password::ask(name, interactive)?),
+                None => (name, password::read_new(name, interactive)?),
             };
             let request = pb::AuthUserAddRequest {
                 name: name.to_owned(),
@@ -103,22 +103,22 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
             change!(session, request, "User {name} created")
         }
         UserCommand::Delete(args) => {
-            let name = one(&args, "user delete command requires user name as its argument")?;
+            let name = single_arg(&args, "user delete command requires user name as its argument")?;
             let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
             change!(session, request, "User {name} deleted")
         }
         UserCommand::Get { name, detail } => {
-            let name = one(&name, "user get command requires user name as its argument")?;
+            let name = single_arg(&name, "user get command requires user name as its argument")?;
             user_get(session, name, detail).await
         }
         UserCommand::List(args) => {
-            none(&args, "user list command requires no arguments")?;
-            let answer = session.client.call(Effect::Reads, &pb::AuthUserListRequest {});
-            session.show(&Answer::Users(&answer.await?))
+            expect_no_args(&args, "user list command requires no arguments")?;
+            let response = session.client.call(Effect::Reads, &pb::AuthUserListRequest {});
+            session.print(&Output::Users(&response.await?))
         }
         UserCommand::Passwd { name, interactive } => {
-            let name = one(&name, "user passwd command requires user name as its argument")?;
-            let password = password::ask(name, interactive)?;
+            let name = single_arg(&name, "user passwd command requires user name as its argument")?;
+            let password = password::read_new(name, interactive)?;
             let (name, hashed_password) = (name.to_owned(), String::new());
             let request = pb::AuthUserChangePasswordRequest { name, password, hashed_password };
             change!(session, request, "Password updated")
@@ -126,7 +126,7 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
         UserCommand::GrantRole(args) => {
             let [user, role] = args.args.as_slice() else {
                 let text = "user grant command requires user name and role name as its argument";
-                return Err(Exit::args(text));
+                return Err(Exit::bad_args(text));
             };
             let request = pb::AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
             change!(session, request, "Role {role} is granted to user {user}")
@@ -134,7 +134,7 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
         UserCommand::RevokeRole(args) => {
             let [name, role] = args.args.as_slice() else {
                 let text = "user revoke-role requires user name and role name as its argument";
-                return Err(Exit::args(text));
+                return Err(Exit::bad_args(text));
             };
             let request = pb::AuthUserRevokeRoleRequest { name: name.clone(), role: role.clone() };
             change!(session, request, "Role {role} is revoked from user {name}")
@@ -144,12 +144,12 @@ pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), 
 
 async fn user_get(session: &Session, name: &str, detail: bool) -> Result<(), Exit> {
     let request = pb::AuthUserGetRequest { name: name.to_owned() };
-    let answer = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Effect::Reads, &request).await?;
     if !detail {
-        return session.show(&Answer::User(name, &answer));
+        return session.print(&Output::User(name, &response));
     }
     super::write(format!("User: {name}\n").as_bytes())?;
-    for role in &answer.roles {
+    for role in &response.roles {
         super::write(b"\n")?;
         role_get(session, role).await?;
     }
@@ -158,47 +158,46 @@ async fn user_get(session: &Session, name: &str, detail: bool) -> Result<(), Exi
 
 async fn role_get(session: &Session, role: &str) -> Result<(), Exit> {
     let request = pb::AuthRoleGetRequest { role: role.to_owned() };
-    let answer = session.client.call(Effect::Reads, &request).await?;
-    session.show(&Answer::Role(role, &answer))
+    let response = session.client.call(Effect::Reads, &request).await?;
+    session.print(&Output::Role(role, &response))
 }
 
 /// Runs one of the commands of `role`.
 pub(super) async fn role(session: &Session, command: RoleCommand) -> Result<(), Exit> {
     match command {
         RoleCommand::Add(args) => {
-            let name = one(&args, "role add command requires role name as its argument")?;
+            let name = single_arg(&args, "role add command requires role name as its argument")?;
             let request = pb::AuthRoleAddRequest { name: name.to_owned() };
             change!(session, request, "Role {name} created")
         }
         RoleCommand::Delete(args) => {
-            let role = one(&args, "role delete command requires role name as its argument")?;
+            let role = single_arg(&args, "role delete command requires role name as its argument")?;
             let request = pb::AuthRoleDeleteRequest { role: role.to_owned() };
             change!(session, request, "Role {role} deleted")
         }
         RoleCommand::Get(args) => {
-            let role = one(&args, "role get command requires role name as its argument")?;
+            let role = single_arg(&args, "role get command requires role name as its argument")?;
             role_get(session, role).await
         }
         RoleCommand::List(args) => {
-            none(&args, "role list command requires no arguments")?;
-            let answer = session.client.call(Effect::Reads, &pb::AuthRoleListRequest {});
-            session.show(&Answer::Roles(&answer.await?))
+            expect_no_args(&args, "role list command requires no arguments")?;
+            let response = session.client.call(Effect::Reads, &pb::AuthRoleListRequest {});
+            session.print(&Output::Roles(&response.await?))
         }
         RoleCommand::GrantPermission(range) => {
             let [name, kind, key, rest @ ..] = range.args.as_slice() else {
                 let text = "role grant command requires role name, permission type, and key \
                             [endkey] as its argument";
-                return Err(Exit::args(text));
+                return Err(Exit::bad_args(text));
             };
-            let kind_number = match kind.to_ascii_lowercase().as_str() {
+            let perm_type = match kind.to_ascii_lowercase().as_str() {
                 "read" => Type::Read,
                 "write" => Type::Write,
                 "readwrite" => Type::Readwrite,
-                _ => return Err(Exit::args(format!("invalid permission type: {kind}"))),
+                _ => return Err(Exit::bad_args(format!("invalid permission type: {kind}"))),
             };
-            let (key, range_end) = range_of(&range, key, rest)?;
-            let permission =
-                Permission { perm_type: kind_number.into(), key: key.into(), range_end };
+            let (key, range_end) = permission_range(&range, key, rest)?;
+            let permission = Permission { perm_type: perm_type.into(), key: key.into(), range_end };
             let (name, perm) = (name.clone(), Some(permission));
             let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
             change!(session, request, "Role {name} updated")
@@ -207,17 +206,17 @@ pub(super) async fn role(session: &Session, command: RoleCommand) -> Result<(), 
     }
 }
 
-async fn revoke_permission(session: &Session, range: &RangeOfKeys) -> Result<(), Exit> {
-    let [role, named, rest @ ..] = range.args.as_slice() else {
+async fn revoke_permission(session: &Session, range: &PermissionArgs) -> Result<(), Exit> {
+    let [role, key_arg, rest @ ..] = range.args.as_slice() else {
         let text = "role revoke-permission command requires role name and key [endkey] as its \
                     argument";
-        return Err(Exit::args(text));
+        return Err(Exit::bad_args(text));
     };
-    let (key, range_end) = range_of(range, named, rest)?;
-    let what = if range_end.is_empty() {
-        format!("key {named}")
+    let (key, range_end) = permission_range(range, key_arg, rest)?;
+    let target = if range_end.is_empty() {
+        format!("key {key_arg}")
     } else {
-        format!("range {}", range_text(named.as_bytes(), &range_end))
+        format!("range {}", range_text(key_arg.as_bytes(), &range_end))
     };
     let role = role.clone();
     let request = pb::AuthRoleRevokePermissionRequest {
@@ -225,18 +224,18 @@ async fn revoke_permission(session: &Session, range: &RangeOfKeys) -> Result<(),
         key: key.to_owned().into(),
         range_end,
     };
-    let text = format!("Permission of {what} is revoked from role {role}");
+    let text = format!("Permission of {target} is revoked from role {role}");
     change!(session, request, "{text}")
 }
 
 /// Key and end that arguments and flags mean. The empty key stands for the first one.
-fn range_of(
-    range: &RangeOfKeys,
+fn permission_range(
+    range: &PermissionArgs,
     key: &str,
     rest: &[String],
 ) -> Result<(String, bytes::Bytes), Exit> {
     let both = range.prefix && range.from_key;
-    let exclusive = || Exit::args("--from-key and --prefix flags are mutually exclusive");
+    let exclusive = || Exit::bad_args("--from-key and --prefix flags are mutually exclusive");
     if key.is_empty() {
         if both {
             return Err(exclusive());
@@ -250,10 +249,10 @@ fn range_of(
         None if range.from_key => ZERO.into(),
         None => bytes::Bytes::new(),
         Some(_) if range.prefix => {
-            return Err(Exit::args("unexpected endkey argument with --prefix flag"));
+            return Err(Exit::bad_args("unexpected endkey argument with --prefix flag"));
         }
         Some(_) if range.from_key => {
-            return Err(Exit::args("unexpected endkey argument with --from-key flag"));
+            return Err(Exit::bad_args("unexpected endkey argument with --from-key flag"));
         }
         Some(end) => end.clone().into(),
     };

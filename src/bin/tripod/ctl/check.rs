@@ -26,9 +26,9 @@ const MEGABYTE: f64 = 1024.0 * 1024.0;
 /// Slowest put that passes, in seconds.
 const SLOWEST_MAX_S: f64 = 0.5;
 /// Spread of the latencies that passes, in seconds.
-const SPREAD_MAX_S: f64 = 0.1;
+const STDDEV_MAX_S: f64 = 0.1;
 /// Part of the asked rate that does not pass yet.
-const RATE_PART: f64 = 0.9;
+const RATE_RATIO_MIN: f64 = 0.9;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CheckCommand {
@@ -72,15 +72,15 @@ pub(super) struct CheckArgs {
 
 impl CheckArgs {
     /// The one of four sizes that the load names.
-    fn choose<T: Copy>(&self, sizes: [T; 4]) -> Result<T, Exit> {
-        let at = match self.load.as_str() {
+    fn select_size<T: Copy>(&self, sizes: [T; 4]) -> Result<T, Exit> {
+        let index = match self.load.as_str() {
             "s" | "small" => 0,
             "m" | "medium" => 1,
             "l" | "large" => 2,
             "xl" | "xLarge" => 3,
             other => return Err(Exit::new(BAD_FEATURE, format!("unknown load option {other}"))),
         };
-        Ok(sizes[at])
+        Ok(sizes[index])
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn run(
     match command {
         CheckCommand::Perf { args, prefix, seconds } => {
             let (rate, clients) =
-                args.choose([(150, 50), (1000, 200), (8000, 500), (15_000, 1000)])?;
+                args.select_size([(150, 50), (1000, 200), (8000, 500), (15_000, 1000)])?;
             if !is_empty(&session.client, &prefix).await? {
                 let text = format!(
                     "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
@@ -105,18 +105,18 @@ pub(super) async fn run(
                 clients,
                 key_bytes: 256,
                 value_bytes: 1024,
-                pace: load::Pace::Rate { per_s: rate, time: Duration::from_secs(seconds) },
+                pace: load::Pace::Rate { per_s: rate, duration: Duration::from_secs(seconds) },
             };
             let outcome = load::put(session, global, &load).await?;
             clean_up(session, global, &args, &prefix).await?;
-            let (text, passed) = performance(&outcome, f64::from(rate));
+            let (text, passed) = perf_report(&outcome, f64::from(rate));
             super::write(text.as_bytes())?;
             if passed { Ok(()) } else { Err(Exit::silent(FAILED)) }
         }
         CheckCommand::Datascale { args, prefix, keys } => {
             let sizes = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
-            let (of_load, clients) = args.choose(sizes)?;
-            let count = keys.unwrap_or(of_load);
+            let (default_count, clients) = args.select_size(sizes)?;
+            let count = keys.unwrap_or(default_count);
             if !is_empty(&session.client, &prefix).await? {
                 let text = format!(
                     "prefix {prefix:?} has keys. Delete with etcdctl del --prefix {prefix} first"
@@ -149,7 +149,7 @@ pub(super) async fn run(
             let after = memory::resident_bytes(global, endpoint).await?;
             clean_up(session, global, &args, &prefix).await?;
             let Some(after) = after else { return unreadable("after") };
-            let (text, passed) = scale(&outcome, (after - before) / MEGABYTE);
+            let (text, passed) = datascale_report(&outcome, (after - before) / MEGABYTE);
             super::write(text.as_bytes())?;
             if passed { Ok(()) } else { Err(Exit::silent(FAILED)) }
         }
@@ -157,7 +157,7 @@ pub(super) async fn run(
 }
 
 /// The errors of a load, if there were any.
-fn errors(outcome: &Outcome) -> Option<String> {
+fn format_errors(outcome: &Outcome) -> Option<String> {
     if outcome.errors.is_empty() {
         return None;
     }
@@ -166,27 +166,27 @@ fn errors(outcome: &Outcome) -> Option<String> {
 }
 
 /// etcdctl's verdict on a load of `rate` puts a second, and whether it is good.
-fn performance(outcome: &Outcome, rate: f64) -> (String, bool) {
-    let failed = errors(outcome);
-    let throughput = outcome.per_s();
-    let (slowest, spread) = (outcome.slowest_s(), outcome.spread_s());
+fn perf_report(outcome: &Outcome, rate: f64) -> (String, bool) {
+    let failed = format_errors(outcome);
+    let throughput = outcome.throughput();
+    let (slowest, stddev) = (outcome.slowest_s(), outcome.stddev_s());
     // The whole number above, as etcdctl prints it.
-    let shown = throughput.floor() + 1.0;
+    let rounded = throughput.floor() + 1.0;
     let checks = [
-        if throughput / rate <= RATE_PART {
-            Err(format!("FAIL: Throughput too low: {shown} writes/s\n"))
+        if throughput / rate <= RATE_RATIO_MIN {
+            Err(format!("FAIL: Throughput too low: {rounded} writes/s\n"))
         } else {
-            Ok(format!("PASS: Throughput is {shown} writes/s\n"))
+            Ok(format!("PASS: Throughput is {rounded} writes/s\n"))
         },
         if slowest > SLOWEST_MAX_S {
             Err(format!("Slowest request took too long: {slowest:.6}s\n"))
         } else {
             Ok(format!("PASS: Slowest request took {slowest:.6}s\n"))
         },
-        if spread > SPREAD_MAX_S {
-            Err(format!("Stddev too high: {spread:.6}s\n"))
+        if stddev > STDDEV_MAX_S {
+            Err(format!("Stddev too high: {stddev:.6}s\n"))
         } else {
-            Ok(format!("PASS: Stddev is {spread:.6}s\n"))
+            Ok(format!("PASS: Stddev is {stddev:.6}s\n"))
         },
     ];
     let passed = failed.is_none() && checks.iter().all(Result::is_ok);
@@ -199,8 +199,8 @@ fn performance(outcome: &Outcome, rate: f64) -> (String, bool) {
 }
 
 /// etcdctl's verdict on the memory that keys took.
-fn scale(outcome: &Outcome, megabytes: f64) -> (String, bool) {
-    match errors(outcome) {
+fn datascale_report(outcome: &Outcome, megabytes: f64) -> (String, bool) {
+    match format_errors(outcome) {
         Some(text) => (text, false),
         None => (format!("PASS: Approximate system memory used : {megabytes:.2} MB.\n"), true),
     }
@@ -210,12 +210,12 @@ fn scale(outcome: &Outcome, megabytes: f64) -> (String, bool) {
 async fn is_empty(client: &Client, prefix: &str) -> Result<bool, Exit> {
     let request = RangeRequest {
         key: prefix.to_owned().into(),
-        range_end: end_of(prefix).into(),
+        range_end: prefix_end(prefix).into(),
         limit: 1,
         ..RangeRequest::default()
     };
-    let found = client.call(Effect::Reads, &request).await?;
-    Ok(found.count == 0)
+    let response = client.call(Effect::Reads, &request).await?;
+    Ok(response.count == 0)
 }
 
 /// Deletes what a load wrote, and frees its space if that is asked for.
@@ -227,7 +227,7 @@ async fn clean_up(
 ) -> Result<(), Exit> {
     let request = DeleteRangeRequest {
         key: prefix.to_owned().into(),
-        range_end: end_of(prefix).into(),
+        range_end: prefix_end(prefix).into(),
         prev_kv: false,
     };
     let deleted = session.client.call(Effect::Writes, &request).await?;
@@ -241,7 +241,7 @@ async fn clean_up(
     if args.auto_defrag {
         for endpoint in &global.endpoints {
             super::write(format!("Defragmenting {endpoint:?}\n").as_bytes())?;
-            let client = session.client.single(global, endpoint)?;
+            let client = session.client.for_endpoint(global, endpoint)?;
             client.call(Effect::Writes, &DefragmentRequest {}).await?;
             super::write(format!("Defragmented {endpoint:?}\n").as_bytes())?;
         }
@@ -250,7 +250,7 @@ async fn clean_up(
 }
 
 /// The first key behind all keys of a prefix; that of everything where there is none.
-fn end_of(prefix: &str) -> Vec<u8> {
+fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     while let Some(last) = end.pop() {
         if let Some(next) = last.checked_add(1) {
@@ -267,8 +267,8 @@ mod tests {
 
     fn outcome(millis: &[u64], seconds: u64, errors: &[&str]) -> Outcome {
         let mut outcome = Outcome::default();
-        for &took in millis {
-            outcome.add(Duration::from_millis(took), None);
+        for &latency_ms in millis {
+            outcome.add(Duration::from_millis(latency_ms), None);
         }
         for error in errors {
             outcome.add(Duration::ZERO, Some((*error).to_owned()));
@@ -278,26 +278,26 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_is_etcdctls() {
+    fn reports_match_etcdctl() {
         let good = outcome(&[10; 150], 1, &[]);
         let want = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.010000s\n\
                     PASS: Stddev is 0.000000s\nPASS\n";
-        assert_eq!(performance(&good, 150.0), (want.to_owned(), true));
+        assert_eq!(perf_report(&good, 150.0), (want.to_owned(), true));
         let slow = outcome(&[1, 900], 1, &["boom", "boom"]);
         let want = "FAIL: too many errors\nFAIL: ERROR(boom) -> 2\n\
                     FAIL: Throughput too low: 3 writes/s\n\
                     Slowest request took too long: 0.900000s\nStddev too high: 0.449500s\nFAIL\n";
-        assert_eq!(performance(&slow, 150.0), (want.to_owned(), false));
+        assert_eq!(perf_report(&slow, 150.0), (want.to_owned(), false));
         let memory = "PASS: Approximate system memory used : 48.67 MB.\n";
-        assert_eq!(scale(&good, 48.671), (memory.to_owned(), true));
-        assert!(!scale(&slow, 1.0).1);
+        assert_eq!(datascale_report(&good, 48.671), (memory.to_owned(), true));
+        assert!(!datascale_report(&slow, 1.0).1);
     }
 
     #[test]
-    fn a_prefix_ends_before_the_next_one() {
+    fn computes_prefix_end() {
         let cases: [(&str, &[u8]); 3] = [("/a/", b"/a0"), ("a", b"b"), ("", &[0])];
         for (prefix, want) in cases {
-            assert_eq!(end_of(prefix), want, "{prefix}");
+            assert_eq!(prefix_end(prefix), want, "{prefix}");
         }
     }
 }

@@ -19,30 +19,30 @@ use tripod::etcd::proto::{etcdserverpb::AuthenticateRequest, unary, unary::Unary
 use super::{
     args::Global,
     dial::{Address, Dialer},
-    exit::{BAD_CONNECTION, Exit, dial_text, status_text},
+    exit::{BAD_CONNECTION, Exit, dial_error_text, status_text},
     password,
 };
 
 /// Pause before the endpoints are tried again after all of them failed.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Shortest time between pings, as in gRPC's Go library: servers drop clients that ping more.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// A connection that says with every request who asks and how safe writes shall be.
-pub(super) type Connection = InterceptedService<Channel, Said>;
+pub(super) type Connection = InterceptedService<Channel, RequestMetadata>;
 
 /// What every request says, where there is something to say.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Said {
+pub(super) struct RequestMetadata {
     token: Option<MetadataValue<Ascii>>,
     durability: Option<MetadataValue<Ascii>>,
 }
 
-impl Interceptor for Said {
+impl Interceptor for RequestMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let said = [("token", &self.token), ("tripod-durability", &self.durability)];
-        for (name, value) in said {
+        let metadata = [("token", &self.token), ("tripod-durability", &self.durability)];
+        for (name, value) in metadata {
             if let Some(value) = value {
                 request.metadata_mut().insert(name, value.clone());
             }
@@ -57,7 +57,7 @@ fn durability(global: &Global) -> Result<Option<MetadataValue<Ascii>>, Exit> {
         "" => Ok(None),
         "quorum" => Ok(Some(MetadataValue::from_static("quorum"))),
         "site" => Ok(Some(MetadataValue::from_static("site"))),
-        other => Err(Exit::args(format!("--durability {other}: 'quorum' or 'site'"))),
+        other => Err(Exit::bad_args(format!("--durability {other}: 'quorum' or 'site'"))),
     }
 }
 
@@ -103,10 +103,10 @@ pub(super) struct Client {
 #[derive(Default)]
 struct State {
     /// Endpoint to use or try next.
-    at: usize,
+    index: usize,
     connection: Option<Connection>,
     /// A server refused the user of the flags.
-    refused: bool,
+    auth_failed: bool,
     /// Why the last endpoint did not answer, for the user.
     last_error: Option<String>,
 }
@@ -120,15 +120,15 @@ impl Client {
         if global.endpoints.is_empty() {
             return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
         }
-        let is_secure = |name: &str| Address::of(name, global).secure;
+        let is_secure = |name: &str| Address::parse(name, global).secure;
         let dialer = if global.endpoints.iter().any(|name| is_secure(name)) {
             Some(Dialer::new(global)?)
         } else {
             None
         };
         let endpoints = global.endpoints.iter().map(|name| {
-            let endpoint = Endpoint::from_shared(Address::of(name, global).uri())
-                .map_err(|error| Exit::args(format!("bad endpoint {name:?}: {error}")))?
+            let endpoint = Endpoint::from_shared(Address::parse(name, global).uri())
+                .map_err(|error| Exit::bad_args(format!("bad endpoint {name:?}: {error}")))?
                 .connect_timeout(global.dial_timeout)
                 .http2_keep_alive_interval(global.keepalive_time.max(KEEPALIVE_TIME_MIN))
                 .keep_alive_timeout(global.keepalive_timeout);
@@ -139,14 +139,14 @@ impl Client {
             servers: endpoints.collect::<Result<_, _>>()?,
             dial_timeout: global.dial_timeout,
             command_timeout: global.command_timeout,
-            user: user(global)?,
+            user: credentials(global)?,
             durability: durability(global)?,
             state: RefCell::default(),
         })
     }
 
     /// A client of one endpoint alone, with the flags of a client that exists already.
-    pub(super) fn single(&self, global: &Global, endpoint: &str) -> Result<Self, Exit> {
+    pub(super) fn for_endpoint(&self, global: &Global, endpoint: &str) -> Result<Self, Exit> {
         let global = Global { endpoints: vec![endpoint.to_owned()], ..global.clone() };
         Self::new(&global)
     }
@@ -159,9 +159,9 @@ impl Client {
         &self,
         effect: Effect,
         request: &R,
-    ) -> Result<R::Answer, Exit> {
-        let answer = self.exchange(effect, R::PATH, request.encode_to_vec().into()).await?;
-        Ok(unary::decode(answer)?)
+    ) -> Result<R::Response, Exit> {
+        let response = self.exchange(effect, R::PATH, request.encode_to_vec().into()).await?;
+        Ok(unary::decode(response)?)
     }
 
     /// Boxed, or it would be compiled into each of its callers.
@@ -182,12 +182,12 @@ impl Client {
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Exit> {
         self.call_status(effect, request).await.map_err(|status| {
-            if let (Code::DeadlineExceeded, Some(why)) =
+            if let (Code::DeadlineExceeded, Some(reason)) =
                 (status.code(), self.state.borrow_mut().last_error.take())
             {
-                eprintln!("warning: {why}");
+                eprintln!("warning: {reason}");
             }
-            self.exit(status)
+            self.to_exit(status)
         })
     }
 
@@ -202,9 +202,9 @@ impl Client {
                 let connection = self.connection().await?;
                 match request(connection).await {
                     Ok(response) => return Ok(response.into_inner()),
-                    Err(status) if is_lost(&status) && effect == Effect::Reads => {
-                        self.give_up(status_text(&status));
-                        sleep(ROUND_PAUSE).await;
+                    Err(status) if is_unavailable(&status) && effect == Effect::Reads => {
+                        self.fail_over(status_text(&status));
+                        sleep(RETRY_BACKOFF).await;
                     }
                     Err(status) => return Err(status),
                 }
@@ -221,10 +221,10 @@ impl Client {
     /// No endpoint could be reached, or the user was refused.
     pub(super) async fn dial(&self) -> Result<Connection, Exit> {
         match timeout_at(Instant::now() + self.dial_timeout, self.connection()).await {
-            Ok(connection) => connection.map_err(|status| self.exit(status)),
+            Ok(connection) => connection.map_err(|status| self.to_exit(status)),
             Err(_) => {
-                if let Some(why) = self.state.borrow_mut().last_error.take() {
-                    eprintln!("warning: {why}");
+                if let Some(reason) = self.state.borrow_mut().last_error.take() {
+                    eprintln!("warning: {reason}");
                 }
                 Err(Exit::deadline())
             }
@@ -232,12 +232,12 @@ impl Client {
     }
 
     /// Drops the connection in use, so that the next one goes to the next endpoint.
-    pub(super) fn give_up(&self, why: String) {
+    pub(super) fn fail_over(&self, reason: String) {
         let mut state = self.state.borrow_mut();
         state.connection = None;
-        let name = &self.servers[state.at % self.servers.len()].name;
-        state.last_error = Some(format!("{name}: {why}"));
-        state.at += 1;
+        let name = &self.servers[state.index % self.servers.len()].name;
+        state.last_error = Some(format!("{name}: {reason}"));
+        state.index += 1;
     }
 
     /// The connection in use, or a new one to the first endpoint that answers. Tries for ever;
@@ -248,19 +248,19 @@ impl Client {
         }
         let mut failures = 0;
         loop {
-            let at = self.state.borrow().at % self.servers.len();
-            match self.servers[at].connect().await {
+            let index = self.state.borrow().index % self.servers.len();
+            match self.servers[index].connect().await {
                 Ok(channel) => {
-                    let token = self.authenticate(&channel).await?;
-                    let connection = InterceptedService::new(channel, token);
+                    let metadata = self.authenticate(&channel).await?;
+                    let connection = InterceptedService::new(channel, metadata);
                     self.state.borrow_mut().connection = Some(connection.clone());
                     return Ok(connection);
                 }
                 Err(error) => {
-                    self.give_up(dial_text(&error));
+                    self.fail_over(dial_error_text(&error));
                     failures += 1;
                     if failures % self.servers.len() == 0 {
-                        sleep(ROUND_PAUSE).await;
+                        sleep(RETRY_BACKOFF).await;
                     }
                 }
             }
@@ -268,41 +268,47 @@ impl Client {
     }
 
     /// Asks for a token. A server without authentication needs none.
-    async fn authenticate(&self, channel: &Channel) -> Result<Said, Status> {
-        let said = Said { token: None, durability: self.durability.clone() };
-        let Some((name, password)) = &self.user else { return Ok(said) };
+    async fn authenticate(&self, channel: &Channel) -> Result<RequestMetadata, Status> {
+        let metadata = RequestMetadata { token: None, durability: self.durability.clone() };
+        let Some((name, password)) = &self.user else { return Ok(metadata) };
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        match unary::send(InterceptedService::new(channel.clone(), Said::default()), &request).await
+        match unary::send(
+            InterceptedService::new(channel.clone(), RequestMetadata::default()),
+            &request,
+        )
+        .await
         {
-            Ok(answer) => {
-                let token = answer.token.parse().map_err(|_| {
+            Ok(response) => {
+                let token = response.token.parse().map_err(|_| {
                     Status::unauthenticated("the server's token cannot be sent as metadata")
                 })?;
-                Ok(Said { token: Some(token), ..said })
+                Ok(RequestMetadata { token: Some(token), ..metadata })
             }
-            Err(status) if status.message().contains("authentication is not enabled") => Ok(said),
+            Err(status) if status.message().contains("authentication is not enabled") => {
+                Ok(metadata)
+            }
             Err(status) => {
-                self.state.borrow_mut().refused = true;
+                self.state.borrow_mut().auth_failed = true;
                 Err(status)
             }
         }
     }
 
     /// A refused user is as bad as no connection, as in etcdctl.
-    fn exit(&self, status: Status) -> Exit {
+    fn to_exit(&self, status: Status) -> Exit {
         let exit = Exit::from(status);
-        if self.state.borrow().refused { Exit { code: BAD_CONNECTION, ..exit } } else { exit }
+        if self.state.borrow().auth_failed { Exit { code: BAD_CONNECTION, ..exit } } else { exit }
     }
 }
 
 /// The server is unavailable or the connection broke, so another server may do better.
-pub(super) fn is_lost(status: &Status) -> bool {
+pub(super) fn is_unavailable(status: &Status) -> bool {
     // Only a status made on this side has a cause; the wire carries none.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
 /// Name and password of the flags.
-fn user(global: &Global) -> Result<Option<(String, String)>, Exit> {
+fn credentials(global: &Global) -> Result<Option<(String, String)>, Exit> {
     // A password without a user means nothing to etcdctl.
     if global.user.is_empty() {
         return Ok(None);
@@ -319,7 +325,7 @@ impl Global {
     ///
     /// # Errors
     /// There is nobody to ask.
-    pub(super) fn ask_password(&mut self) -> Result<(), Exit> {
+    pub(super) fn prompt_for_password(&mut self) -> Result<(), Exit> {
         if !self.user.is_empty() && self.password.is_empty() && !self.user.contains(':') {
             let password = password::prompt("Password: ")?;
             self.user = format!("{}:{password}", self.user);

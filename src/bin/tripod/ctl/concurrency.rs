@@ -22,9 +22,9 @@ use super::{
     args::{ElectArgs, LockArgs},
     client::Effect,
     exit::{Exit, FAILED},
-    kv::bytes,
+    kv::arg_bytes,
     lease,
-    print::Answer,
+    print::Output,
 };
 use crate::signals::StopSignals;
 
@@ -33,10 +33,10 @@ const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 const REVISION_VARIABLE: &str = "ETCD_LOCK_REV";
 
 /// What a wait ended with.
-enum Ended<T> {
+enum Outcome<T> {
     Done(T),
     /// A signal asked to stop.
-    Signalled,
+    Signaled,
 }
 
 /// How far a lock or an election is, which decides what a signal ends.
@@ -46,7 +46,7 @@ enum Stage {
     #[default]
     Waiting,
     /// A command runs under it, and gets its own signals.
-    Working,
+    Running,
     /// It is held until a signal comes.
     Held,
 }
@@ -55,41 +55,41 @@ enum Stage {
 async fn while_held<T>(
     session: &Session,
     (lease, ttl): (i64, i64),
-    lost: &str,
+    lost_message: &str,
     stage: &Cell<Stage>,
     work: impl Future<Output = Result<T, Exit>>,
-) -> Result<Ended<T>, Exit> {
+) -> Result<Outcome<T>, Exit> {
     let mut signals = StopSignals::new().map_err(|error| Exit::new(FAILED, error.to_string()))?;
-    let kept = lease::keep_until_lost(session, lease, ttl);
-    tokio::pin!(work, kept);
+    let keep_alive = lease::keep_alive_until_lost(session, lease, ttl);
+    tokio::pin!(work, keep_alive);
     loop {
         tokio::select! {
             biased;
-            done = &mut work => return done.map(Ended::Done),
+            result = &mut work => return result.map(Outcome::Done),
             _ = signals.wait() => match stage.get() {
                 Stage::Waiting => return Err(Exit::new(FAILED, "context canceled")),
-                Stage::Working => {}
-                Stage::Held => return Ok(Ended::Signalled),
+                Stage::Running => {}
+                Stage::Held => return Ok(Outcome::Signaled),
             },
-            () = &mut kept => return Err(Exit::new(FAILED, lost)),
+            () = &mut keep_alive => return Err(Exit::new(FAILED, lost_message)),
         }
     }
 }
 
 /// The pair of a key that was just made.
-async fn show_own(session: &Session, key: &Bytes, lost: &str) -> Result<(), Exit> {
+async fn print_owner_key(session: &Session, key: &Bytes, lost_message: &str) -> Result<(), Exit> {
     let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-    let answer = session.client.call(Effect::Reads, &request).await?;
-    if answer.kvs.is_empty() {
-        return Err(Exit::new(FAILED, lost));
+    let response = session.client.call(Effect::Reads, &request).await?;
+    if response.kvs.is_empty() {
+        return Err(Exit::new(FAILED, lost_message));
     }
-    session.show(&Answer::Range(&answer))
+    session.print(&Output::Range(&response))
 }
 
 /// `lock NAME [COMMAND ...]`.
 pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> {
-    let name = args.name.map(bytes).ok_or_else(|| {
-        Exit::args("lock takes a lock name argument and an optional command to execute")
+    let name = args.name.map(arg_bytes).ok_or_else(|| {
+        Exit::bad_args("lock takes a lock name argument and an optional command to execute")
     })?;
     let command = args.command;
     let lease = lease::grant_new(session, args.ttl).await?;
@@ -97,15 +97,15 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
     let work = async {
         let connection = session.client.dial().await?;
         let request = LockRequest { name, lease };
-        let held = unary::send(connection, &request).await?;
-        stage.set(if command.is_empty() { Stage::Held } else { Stage::Working });
+        let response = unary::send(connection, &request).await?;
+        stage.set(if command.is_empty() { Stage::Held } else { Stage::Running });
         if command.is_empty() {
-            show_own(session, &held.key, "lock lost on init").await?;
+            print_owner_key(session, &response.key, "lock lost on init").await?;
             std::future::pending::<()>().await;
         }
-        let revision = held.header.map_or(0, |header| header.revision);
-        let code = run(&command, &held.key, revision).await?;
-        let request = UnlockRequest { key: held.key };
+        let revision = response.header.map_or(0, |header| header.revision);
+        let code = run_command(&command, &response.key, revision).await?;
+        let request = UnlockRequest { key: response.key };
         let unlocked = session.client.call(Effect::Writes, &request).await;
         if code == 0 {
             unlocked.map(drop)
@@ -113,13 +113,13 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
             Err(Exit::new(code, format!("exit status {code}")))
         }
     };
-    let ended = while_held(session, (lease, args.ttl), "session expired", &stage, work).await;
-    lease::end(session, lease).await;
-    ended.map(drop)
+    let result = while_held(session, (lease, args.ttl), "session expired", &stage, work).await;
+    lease::try_revoke(session, lease).await;
+    result.map(drop)
 }
 
 /// Runs a command to its end: its exit code.
-async fn run(command: &[OsString], key: &Bytes, revision: i64) -> Result<u8, Exit> {
+async fn run_command(command: &[OsString], key: &Bytes, revision: i64) -> Result<u8, Exit> {
     let [program, arguments @ ..] = command else { return Ok(0) };
     let key = String::from_utf8_lossy(key.chunk()).into_owned();
     let status = Command::new(program)
@@ -136,13 +136,13 @@ async fn run(command: &[OsString], key: &Bytes, revision: i64) -> Result<u8, Exi
 
 /// `elect NAME VALUE` and `elect --listen NAME`.
 pub(super) async fn elect(session: &Session, args: ElectArgs) -> Result<(), Exit> {
-    let words: Vec<Bytes> = args.args.into_iter().map(bytes).collect();
-    match (words.as_slice(), args.listen) {
+    let operands: Vec<Bytes> = args.args.into_iter().map(arg_bytes).collect();
+    match (operands.as_slice(), args.listen) {
         ([name], true) => observe(session, name.clone()).await,
-        ([_], false) => Err(Exit::args("no proposal argument but -l not set")),
-        ([_, _], true) => Err(Exit::args("proposal given but -l is set")),
+        ([_], false) => Err(Exit::bad_args("no proposal argument but -l not set")),
+        ([_, _], true) => Err(Exit::bad_args("proposal given but -l is set")),
         ([name, value], false) => campaign(session, name.clone(), value.clone(), args.ttl).await,
-        _ => Err(Exit::args(
+        _ => Err(Exit::bad_args(
             "elect takes one election name argument and an optional proposal argument",
         )),
     }
@@ -155,37 +155,37 @@ async fn campaign(session: &Session, name: Bytes, value: Bytes, ttl: i64) -> Res
     let work = async {
         let connection = session.client.dial().await?;
         let request = CampaignRequest { name, lease, value };
-        let won = unary::send(connection, &request).await?;
-        let key = won.leader.as_ref().map(|leader| leader.key.clone()).unwrap_or_default();
-        leader = won.leader;
+        let response = unary::send(connection, &request).await?;
+        let key = response.leader.as_ref().map(|leader| leader.key.clone()).unwrap_or_default();
+        leader = response.leader;
         stage.set(Stage::Held);
-        show_own(session, &key, "leadership lost on init").await?;
+        print_owner_key(session, &key, "leadership lost on init").await?;
         std::future::pending::<Result<(), Exit>>().await
     };
-    let ended = while_held(session, (lease, ttl), "elect: session expired", &stage, work).await;
-    if leader.is_some() && matches!(ended, Ok(Ended::Signalled)) {
+    let result = while_held(session, (lease, ttl), "elect: session expired", &stage, work).await;
+    if leader.is_some() && matches!(result, Ok(Outcome::Signaled)) {
         let request = ResignRequest { leader };
         session.client.call(Effect::Writes, &request).await?;
     }
-    lease::end(session, lease).await;
-    ended.map(drop)
+    lease::try_revoke(session, lease).await;
+    result.map(drop)
 }
 
 async fn observe(session: &Session, name: Bytes) -> Result<(), Exit> {
     let mut signals = StopSignals::new().map_err(|error| Exit::new(FAILED, error.to_string()))?;
     let connection = session.client.dial().await?;
-    let tell = async {
+    let print_leaders = async {
         let request = LeaderRequest { name };
         let mut leaders = ElectionClient::new(connection).observe(request).await?.into_inner();
         while let Some(leader) = leaders.message().await? {
             let kvs = leader.kv.into_iter().collect();
-            let answer = RangeResponse { header: leader.header, kvs, ..RangeResponse::default() };
-            session.show(&Answer::Range(&answer))?;
+            let response = RangeResponse { header: leader.header, kvs, ..RangeResponse::default() };
+            session.print(&Output::Range(&response))?;
         }
         Err(Exit::new(FAILED, "elect: observer lost"))
     };
     tokio::select! {
-        ended = tell => ended,
+        result = print_leaders => result,
         _ = signals.wait() => Ok(()),
     }
 }

@@ -20,9 +20,9 @@ use super::{args::Global, exit::Exit};
 /// Port of an `https` endpoint that names none.
 const DEFAULT_PORT: u16 = 443;
 /// How an endpoint begins that is a socket file.
-const FILE: &str = "unix:";
+const UNIX_SCHEME: &str = "unix:";
 /// What is spoken inside TLS.
-const PROTOCOLS: &[&[u8]] = &[b"h2"];
+const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2"];
 
 /// Opens encrypted connections for gRPC.
 #[derive(Clone, Debug)]
@@ -44,16 +44,16 @@ pub(super) struct Address {
 impl Address {
     /// Reads an endpoint. Without a scheme it is meant encrypted where certificates or authorities
     /// are named, without a host it is on this machine.
-    pub(super) fn of(endpoint: &str, global: &Global) -> Self {
-        if let Some(path) = endpoint.strip_prefix(FILE) {
+    pub(super) fn parse(endpoint: &str, global: &Global) -> Self {
+        if let Some(path) = endpoint.strip_prefix(UNIX_SCHEME) {
             let path = path.strip_prefix("//").unwrap_or(path);
-            return Self { secure: false, authority: format!("{FILE}{path}") };
+            return Self { secure: false, authority: format!("{UNIX_SCHEME}{path}") };
         }
-        let names_files =
+        let has_tls_files =
             [&global.cacert, &global.cert, &global.key].iter().any(|file| !file.is_empty());
         let (secure, authority) = match endpoint.split_once("://") {
             Some((scheme, authority)) => (scheme == "https", authority),
-            None => (!global.insecure_transport || names_files, endpoint),
+            None => (!global.insecure_transport || has_tls_files, endpoint),
         };
         let host = if authority.starts_with(':') { "localhost" } else { "" };
         Self { secure, authority: format!("{host}{}", authority.trim_end_matches('/')) }
@@ -61,7 +61,7 @@ impl Address {
 
     /// As gRPC wants it.
     pub(super) fn uri(&self) -> String {
-        if self.authority.starts_with(FILE) {
+        if self.authority.starts_with(UNIX_SCHEME) {
             return self.authority.clone();
         }
         format!("{}://{}", if self.secure { "https" } else { "http" }, self.authority)
@@ -77,7 +77,7 @@ impl Dialer {
     /// Half a pair of certificate and key, or files that cannot be used.
     pub(super) fn new(global: &Global) -> Result<Self, Exit> {
         let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
-        Ok(Self { connector: Arc::new(connector(global, PROTOCOLS)?), server_name })
+        Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
     }
 }
 
@@ -90,13 +90,13 @@ pub(super) fn connector(
     protocols: &'static [&'static [u8]],
 ) -> Result<Connector, Exit> {
     if global.cert.is_empty() != global.key.is_empty() {
-        return Err(Exit::args(format!(
+        return Err(Exit::bad_args(format!(
             "KeyFile and CertFile must both be present[key: {}, cert: {}]",
             global.key, global.cert
         )));
     }
     let trust = if global.insecure_skip_tls_verify {
-        Trust::Anyone
+        Trust::Insecure
     } else if global.cacert.is_empty() {
         Trust::System
     } else {
@@ -108,7 +108,7 @@ pub(super) fn connector(
         protocols,
         ..Settings::default()
     };
-    Connector::new(settings, trust).map_err(|error| Exit::args(error.with_causes()))
+    Connector::new(settings, trust).map_err(|error| Exit::bad_args(error.with_causes()))
 }
 
 impl Service<Uri> for Dialer {
@@ -136,23 +136,23 @@ mod tests {
     use std::{fs, path::Path};
 
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
-    use tripod::net::tls::{Acceptor, Authority, Subject};
+    use tripod::net::tls::{Acceptor, CertificateAuthority, Subject};
 
     use super::{super::args, *};
 
     /// The years 2000 and 2100, in seconds since 1970.
-    const BEGIN: i64 = 946_684_800;
-    const END: i64 = 4_102_444_800;
+    const NOT_BEFORE: i64 = 946_684_800;
+    const NOT_AFTER: i64 = 4_102_444_800;
 
     fn subject(name: &str, hosts: &[&str]) -> Subject {
         Subject {
             common_name: name.to_owned(),
             organization: String::new(),
             hosts: hosts.iter().map(|&host| host.to_owned()).collect(),
-            for_servers: true,
-            for_clients: false,
-            not_before: BEGIN,
-            not_after: END,
+            server_auth: true,
+            client_auth: false,
+            not_before: NOT_BEFORE,
+            not_after: NOT_AFTER,
         }
     }
 
@@ -163,7 +163,7 @@ mod tests {
 
     /// Source: etcdctl 3.5.1, observed.
     #[test]
-    fn endpoints_may_lack_scheme_and_host() {
+    fn defaults_scheme_and_host() {
         let (plain, secure) = (&["get", "k"][..], &["get", "k", "--insecure-transport=false"][..]);
         let cases = [
             (plain, "127.0.0.1:2379", "http://127.0.0.1:2379"),
@@ -178,17 +178,17 @@ mod tests {
         ];
         for (flags, endpoint, want) in cases {
             let global = global(flags.iter().copied());
-            assert_eq!(Address::of(endpoint, &global).uri(), want, "{flags:?} {endpoint}");
+            assert_eq!(Address::parse(endpoint, &global).uri(), want, "{flags:?} {endpoint}");
         }
     }
 
     /// A server whose certificate of `authority` is for `hosts`; its port.
-    async fn serve(dir: &Path, name: &str, authority: &Authority, hosts: &[&str]) -> u16 {
-        let issued = authority.issue(&subject(name, hosts)).unwrap();
+    async fn serve(dir: &Path, name: &str, ca: &CertificateAuthority, hosts: &[&str]) -> u16 {
+        let issued = ca.issue(&subject(name, hosts)).unwrap();
         let (cert_file, key_file) = (dir.join(name), dir.join(format!("{name}-key")));
         issued.write(&cert_file, &key_file).unwrap();
         let settings =
-            Settings { cert_file, key_file, protocols: PROTOCOLS, ..Settings::default() };
+            Settings { cert_file, key_file, protocols: ALPN_PROTOCOLS, ..Settings::default() };
         let acceptor = Acceptor::new(settings).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -216,23 +216,29 @@ mod tests {
     /// GHSA-j86v: it took a port that answers for a server. Every endpoint proves what it is,
     /// however it was found and in whatever order it is tried.
     #[tokio::test]
-    async fn every_endpoint_proves_its_name_however_it_was_found() {
+    async fn verifies_explicit_and_discovered_endpoints() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, other) = (subject("ca", &[]), subject("other", &[]));
-        let (ours, other) = (Authority::new(&ours).unwrap(), Authority::new(&other).unwrap());
+        let (trusted_ca, other_ca) = (subject("ca", &[]), subject("other", &[]));
+        let (trusted_ca, other_ca) = (
+            CertificateAuthority::new(&trusted_ca).unwrap(),
+            CertificateAuthority::new(&other_ca).unwrap(),
+        );
         let ca = dir.path().join("ca.pem");
-        fs::write(&ca, &ours.files().cert_pem).unwrap();
-        let good = serve(dir.path(), "good", &ours, &["127.0.0.1"]).await;
-        let stranger = serve(dir.path(), "stranger", &other, &["127.0.0.1"]).await;
-        let misnamed = serve(dir.path(), "misnamed", &ours, &["s1.example.test"]).await;
-        let of_domain = serve(dir.path(), "domain", &ours, &["example.test"]).await;
+        fs::write(&ca, &trusted_ca.key_pair().cert_pem).unwrap();
+        let good = serve(dir.path(), "good", &trusted_ca, &["127.0.0.1"]).await;
+        let untrusted = serve(dir.path(), "stranger", &other_ca, &["127.0.0.1"]).await;
+        let wrong_name = serve(dir.path(), "misnamed", &trusted_ca, &["s1.example.test"]).await;
+        let for_domain = serve(dir.path(), "domain", &trusted_ca, &["example.test"]).await;
         let cleartext = serve_cleartext().await;
         let ca = ca.display().to_string();
-        let given = [(stranger, false), (good, true), (misnamed, false), (cleartext, false)];
-        let given = [&given[..], &[(of_domain, false), (good, true)]].concat();
+        let explicit = [(untrusted, false), (good, true), (wrong_name, false), (cleartext, false)];
+        let explicit = [&explicit[..], &[(for_domain, false), (good, true)]].concat();
         // From DNS, which proves nothing: they must be of the domain that was asked for.
-        let found = vec![(of_domain, true), (misnamed, false), (good, false), (cleartext, false)];
-        for (flags, endpoints) in [(vec![], given), (vec!["--discovery-srv=example.test"], found)] {
+        let discovered =
+            vec![(for_domain, true), (wrong_name, false), (good, false), (cleartext, false)];
+        for (flags, endpoints) in
+            [(vec![], explicit), (vec!["--discovery-srv=example.test"], discovered)]
+        {
             let args = ["get", "k", "--cacert", &ca].into_iter().chain(flags.iter().copied());
             let mut dialer = Dialer::new(&global(args)).unwrap();
             for (port, want) in endpoints {

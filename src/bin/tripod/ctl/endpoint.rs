@@ -14,7 +14,7 @@ use super::{
     client::{Client, Effect},
     exit::{Exit, FAILED},
     member,
-    print::{Answer, EndpointHash, EndpointHealth, EndpointStatus},
+    print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
 };
 
 /// Runs one of the commands.
@@ -37,8 +37,8 @@ async fn endpoints(session: &Session, global: &Global, cluster: bool) -> Result<
         return Ok(global.endpoints.clone());
     }
     let members = member::list(&session.client, true).await.map_err(|exit| {
-        let why = exit.message;
-        let text = format!("failed to fetch endpoints from etcd cluster member list: {why}");
+        let reason = exit.message;
+        let text = format!("failed to fetch endpoints from etcd cluster member list: {reason}");
         Exit::new(FAILED, text)
     })?;
     Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
@@ -48,9 +48,9 @@ async fn status(session: &Session, global: &Global, endpoints: &[String]) -> Res
     let mut list = Vec::new();
     let mut failed = false;
     for endpoint in endpoints {
-        let client = session.client.single(global, endpoint)?;
-        let answer = client.call(Effect::Reads, &StatusRequest {}).await;
-        match answer {
+        let client = session.client.for_endpoint(global, endpoint)?;
+        let response = client.call(Effect::Reads, &StatusRequest {}).await;
+        match response {
             Ok(status) => list.push(EndpointStatus { endpoint: endpoint.clone(), status }),
             Err(exit) => {
                 failed = true;
@@ -58,7 +58,7 @@ async fn status(session: &Session, global: &Global, endpoints: &[String]) -> Res
             }
         }
     }
-    session.show(&Answer::Status(&list))?;
+    session.print(&Output::Status(&list))?;
     if failed { Err(Exit::silent(FAILED)) } else { Ok(()) }
 }
 
@@ -71,9 +71,9 @@ async fn hashes(
     let mut list = Vec::new();
     let mut failed = None;
     for endpoint in endpoints {
-        let client = session.client.single(global, endpoint)?;
-        let answer = client.call(Effect::Reads, &HashKvRequest { revision }).await;
-        match answer {
+        let client = session.client.for_endpoint(global, endpoint)?;
+        let response = client.call(Effect::Reads, &HashKvRequest { revision }).await;
+        match response {
             Ok(hash) => list.push(EndpointHash { endpoint: endpoint.clone(), hash }),
             Err(exit) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", exit.message);
@@ -81,19 +81,19 @@ async fn hashes(
             }
         }
     }
-    session.show(&Answer::Hashes(&list))?;
+    session.print(&Output::Hashes(&list))?;
     failed.map_or(Ok(()), Err)
 }
 
 async fn health(session: &Session, global: &Global, endpoints: &[String]) -> Result<(), Exit> {
     let checks = endpoints.iter().map(async |endpoint| {
-        let client = session.client.single(global, endpoint)?;
+        let client = session.client.for_endpoint(global, endpoint)?;
         let started = Instant::now();
         let error = check_health(&client).await.err().unwrap_or_default();
-        Ok(EndpointHealth { endpoint: endpoint.clone(), took: started.elapsed(), error })
+        Ok(EndpointHealth { endpoint: endpoint.clone(), latency: started.elapsed(), error })
     });
     let list = join_all(checks).await.into_iter().collect::<Result<Vec<_>, Exit>>()?;
-    session.show(&Answer::Health(&list))?;
+    session.print(&Output::Health(&list))?;
     let unhealthy: Vec<_> = list.iter().filter(|health| !health.error.is_empty()).collect();
     if session.style.format == Format::Simple {
         for EndpointHealth { endpoint, error, .. } in &unhealthy {
@@ -140,11 +140,11 @@ pub(super) async fn alarms(session: &Session, command: AlarmCommand) -> Result<(
     let (AlarmCommand::List(args) | AlarmCommand::Disarm(args)) = &command;
     if !args.args.is_empty() {
         let name = if matches!(command, AlarmCommand::List(_)) { "list" } else { "disarm" };
-        return Err(Exit::args(format!("alarm {name} command accepts no arguments")));
+        return Err(Exit::bad_args(format!("alarm {name} command accepts no arguments")));
     }
     let active = alarm(&session.client, AlarmRequest::default()).await?;
     if matches!(command, AlarmCommand::List(_)) {
-        return session.show(&Answer::Alarms(&active));
+        return session.print(&Output::Alarms(&active));
     }
     let mut disarmed = AlarmResponse::default();
     for member in active.alarms {
@@ -155,7 +155,7 @@ pub(super) async fn alarms(session: &Session, command: AlarmCommand) -> Result<(
         };
         disarmed.alarms.extend(alarm(&session.client, request).await?.alarms);
     }
-    session.show(&Answer::Alarms(&disarmed))
+    session.print(&Output::Alarms(&disarmed))
 }
 
 /// Runs `defrag`.
@@ -174,9 +174,9 @@ pub(super) async fn defrag(
     }
     let mut failed = false;
     for endpoint in endpoints(session, global, args.cluster).await? {
-        let client = session.client.single(global, &endpoint)?;
-        let answer = client.call(Effect::Writes, &DefragmentRequest {}).await;
-        match answer {
+        let client = session.client.for_endpoint(global, &endpoint)?;
+        let response = client.call(Effect::Writes, &DefragmentRequest {}).await;
+        match response {
             Ok(_) => {
                 let text = format!("Finished defragmenting etcd member[{endpoint}]\n");
                 super::write(text.as_bytes())?;

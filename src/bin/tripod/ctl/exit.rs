@@ -27,7 +27,7 @@ impl Exit {
         Self { code, message: message.into() }
     }
 
-    pub(super) fn args(message: impl Into<String>) -> Self {
+    pub(super) fn bad_args(message: impl Into<String>) -> Self {
         Self::new(BAD_ARGS, message)
     }
 
@@ -52,7 +52,7 @@ impl From<tonic::Status> for Exit {
 /// made on this side has a cause, which says more.
 pub(super) fn status_text(status: &tonic::Status) -> String {
     if let Some(cause) = std::error::Error::source(status) {
-        return dial_text(cause);
+        return dial_error_text(cause);
     }
     let message = status.message();
     match status.code() {
@@ -63,10 +63,11 @@ pub(super) fn status_text(status: &tonic::Status) -> String {
 }
 
 /// Why no connection came about. What the system says is in Go's words, since scripts look for them.
-pub(super) fn dial_text(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn dial_error_text(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = || std::iter::successors(Some(error), |error| error.source());
-    let system = causes().find_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
-    let Some(code) = system else {
+    let os_error =
+        causes().find_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
+    let Some(code) = os_error else {
         return causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
     };
     let text = std::io::Error::from_raw_os_error(code).to_string();
@@ -85,10 +86,10 @@ mod tests {
     struct Transport(#[source] io::Error);
 
     #[test]
-    fn a_refused_connection_is_told_in_gos_words() {
+    fn formats_connection_refused_like_go() {
         // ECONNREFUSED of Linux.
         let refused = Transport(io::Error::from_raw_os_error(111));
-        assert_eq!(dial_text(&refused), "connect: connection refused");
-        assert_eq!(dial_text(&io::Error::other("bad certificate")), "bad certificate");
+        assert_eq!(dial_error_text(&refused), "connect: connection refused");
+        assert_eq!(dial_error_text(&io::Error::other("bad certificate")), "bad certificate");
     }
 }

@@ -5,11 +5,11 @@ use std::borrow::Cow;
 
 /// Why a text is no number; the message is Go's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("strconv.{function}: parsing {}: {problem}", quote(text.as_bytes()))]
+#[error("strconv.{function}: parsing {}: {reason}", quote(text.as_bytes()))]
 pub(super) struct NumberError {
     function: &'static str,
     text: String,
-    problem: &'static str,
+    reason: &'static str,
 }
 
 /// `strconv.ParseInt` in one base.
@@ -29,11 +29,11 @@ fn number_error(
     error: &std::num::ParseIntError,
 ) -> NumberError {
     use std::num::IntErrorKind::{NegOverflow, PosOverflow};
-    let problem = match error.kind() {
+    let reason = match error.kind() {
         PosOverflow | NegOverflow => "value out of range",
         _ => "invalid syntax",
     };
-    NumberError { function, text: text.to_owned(), problem }
+    NumberError { function, text: text.to_owned(), reason }
 }
 
 /// A text in double quotes as Go's `%q` prints bytes.
@@ -135,7 +135,7 @@ fn unescape<'a>(rest: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
 }
 
 /// Splits a line into words: `"..."` with Go's escapes, `'...'` as it stands, or bare.
-pub(super) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
+pub(super) fn split_words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoting_is_gos() {
+    fn quotes_like_go() {
         let cases: [(&[u8], &str); 6] = [
             (b"k\"2", r#""k\"2""#),
             (b"bin\x01\xff\n", r#""bin\x01\xff\n""#),
@@ -215,21 +215,21 @@ mod tests {
     }
 
     #[test]
-    fn quoted_text_reads_back() {
+    fn quote_round_trips() {
         for bytes in [&b"a b"[..], b"\x00\xff\"\\\n", "é\u{200b}".as_bytes(), b""] {
             let quoted = quote(bytes) + " tail";
             assert_eq!(unquote_prefix(&quoted), Some((bytes.to_vec(), " tail")), "{quoted}");
         }
-        for wrong in ["\"a", "a\"", "\"\\q\"", "\"\\x4\"", ""] {
-            assert_eq!(unquote_prefix(wrong), None, "{wrong}");
+        for invalid in ["\"a", "a\"", "\"\\q\"", "\"\\x4\"", ""] {
+            assert_eq!(unquote_prefix(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn words_are_bare_or_quoted() {
-        let got = words(r#" put  k1 'a b' "c\td\x41"  "#).unwrap();
+    fn splits_bare_and_quoted_words() {
+        let got = split_words(r#" put  k1 'a b' "c\td\x41"  "#).unwrap();
         assert_eq!(got, [&b"put"[..], b"k1", b"a b", b"c\tdA"]);
-        assert!(words("put \"a").is_err());
+        assert!(split_words("put \"a").is_err());
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_fail_with_gos_words() {
+    fn number_errors_match_go() {
         assert_eq!(
             parse_int("zz", 16).unwrap_err().to_string(),
             "strconv.ParseInt: parsing \"zz\": invalid syntax"

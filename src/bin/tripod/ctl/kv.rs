@@ -18,7 +18,7 @@ use super::{
     client::Effect,
     exit::{BAD_FEATURE, Exit, FAILED},
     go,
-    print::Answer,
+    print::Output,
 };
 
 /// Range end that means "every key from here on".
@@ -27,7 +27,7 @@ pub(super) const FROM_KEY: &[u8] = b"\0";
 const FIRST_KEY: &[u8] = b"\0";
 
 /// The bytes of an argument.
-pub(super) fn bytes(arg: OsString) -> Bytes {
+pub(super) fn arg_bytes(arg: OsString) -> Bytes {
     arg.into_vec().into()
 }
 
@@ -50,29 +50,29 @@ pub(super) fn key_range(
     prefix: bool,
     from_key: bool,
 ) -> Result<(Bytes, Bytes), Exit> {
-    let mut args = args.into_iter().map(bytes);
+    let mut args = args.into_iter().map(arg_bytes);
     let Some(key) = args.next() else {
-        return Err(Exit::args(format!(
+        return Err(Exit::bad_args(format!(
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
     };
     if prefix && from_key {
-        return Err(Exit::args(
+        return Err(Exit::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
         ));
     }
     let end = args.next();
     if end.is_some() && (prefix || from_key) {
-        return Err(Exit::args(
+        return Err(Exit::bad_args(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ));
     }
-    let from = |key: Bytes| {
+    let unbounded = |key: Bytes| {
         let key = if key.is_empty() { Bytes::from_static(FIRST_KEY) } else { key };
         (key, Bytes::from_static(FROM_KEY))
     };
     Ok(match end {
-        _ if from_key || (prefix && key.is_empty()) => from(key),
+        _ if from_key || (prefix && key.is_empty()) => unbounded(key),
         _ if prefix => {
             let end = prefix_end(&key);
             (key, end)
@@ -88,18 +88,20 @@ pub(super) fn put_request(
     read_value: impl FnOnce() -> Option<Vec<u8>>,
 ) -> Result<PutRequest, Exit> {
     const USAGE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-    let mut values = args.args.into_iter().map(bytes);
-    let key = values.next().ok_or_else(|| Exit::args(USAGE))?;
+    let mut values = args.args.into_iter().map(arg_bytes);
+    let key = values.next().ok_or_else(|| Exit::bad_args(USAGE))?;
     let value = match (values.next(), args.ignore_value) {
         (Some(_), true) => {
-            return Err(Exit::args("put command needs only 1 argument when 'ignore-value' is set"));
+            return Err(Exit::bad_args(
+                "put command needs only 1 argument when 'ignore-value' is set",
+            ));
         }
         (None, true) => Bytes::new(),
         (Some(value), false) => value,
-        (None, false) => read_value().map(Bytes::from).ok_or_else(|| Exit::args(USAGE))?,
+        (None, false) => read_value().map(Bytes::from).ok_or_else(|| Exit::bad_args(USAGE))?,
     };
     let lease = go::parse_int(&args.lease, 16)
-        .map_err(|error| Exit::args(format!("bad lease ID ({error}), expecting ID in Hex")))?;
+        .map_err(|error| Exit::bad_args(format!("bad lease ID ({error}), expecting ID in Hex")))?;
     Ok(PutRequest {
         key,
         value,
@@ -125,7 +127,7 @@ pub(super) fn is_serializable(consistency: &str) -> Result<bool, Exit> {
 /// The request of `get`.
 pub(super) fn range_request(args: GetArgs) -> Result<RangeRequest, Exit> {
     if args.keys_only && args.count_only {
-        return Err(Exit::args(
+        return Err(Exit::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
@@ -166,7 +168,7 @@ pub(super) fn range_request(args: GetArgs) -> Result<RangeRequest, Exit> {
 pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> {
     let prev_kv = args.prev_kv;
     if args.args.len() > 2 {
-        return Err(Exit::args(
+        return Err(Exit::bad_args(
             "del command needs one argument as key and an optional argument as range_end",
         ));
     }
@@ -188,8 +190,8 @@ fn read_stdin() -> Option<Vec<u8>> {
 /// Runs `put`.
 pub(super) async fn put(session: &Session, args: PutArgs) -> Result<(), Exit> {
     let request = put_request(args, read_stdin)?;
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    session.show(&Answer::Put(&answer))
+    let response = session.client.call(Effect::Writes, &request).await?;
+    session.print(&Output::Put(&response))
 }
 
 /// Runs `get`.
@@ -197,28 +199,28 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
     let (count_only, value_only) = (args.count_only, args.print_value_only);
     let request = range_request(args)?;
     if count_only && session.style.format != Format::Fields {
-        return Err(Exit::args("--count-only is only for `--write-out=fields`"));
+        return Err(Exit::bad_args("--count-only is only for `--write-out=fields`"));
     }
     if value_only && session.style.format != Format::Simple {
-        return Err(Exit::args("print-value-only is only for `--write-out=simple`"));
+        return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    let answer = session.client.call(Effect::Reads, &request).await?;
+    let response = session.client.call(Effect::Reads, &request).await?;
     let mut style = session.style;
     style.value_only = value_only;
-    super::write(&style.print(&Answer::Range(&answer))?)
+    super::write(&style.print(&Output::Range(&response))?)
 }
 
 /// Runs `del`.
 pub(super) async fn del(session: &Session, args: DelArgs) -> Result<(), Exit> {
     let request = delete_request(args)?;
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    session.show(&Answer::Delete(&answer))
+    let response = session.client.call(Effect::Writes, &request).await?;
+    session.print(&Output::Delete(&response))
 }
 
 /// Runs `compaction`.
 pub(super) async fn compact(session: &Session, args: CompactionArgs) -> Result<(), Exit> {
     let [text] = args.revision.args.as_slice() else {
-        return Err(Exit::args("compaction command needs 1 argument"));
+        return Err(Exit::bad_args("compaction command needs 1 argument"));
     };
     let revision = go::parse_int(text, 10).map_err(|error| Exit::new(FAILED, error.to_string()))?;
     let request = CompactionRequest { revision, physical: args.physical };
@@ -231,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_behind_its_last_key() {
+    fn computes_prefix_end() {
         let cases: [(&[u8], &[u8]); 4] =
             [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")];
         for (prefix, end) in cases {
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_follow_the_flags() {
+    fn builds_range_from_flags() {
         type Want = Result<(&'static [u8], &'static [u8]), &'static str>;
         let cases: [(&[&str], bool, bool, Want); 9] = [
             (&["a"], false, false, Ok((b"a", b""))),

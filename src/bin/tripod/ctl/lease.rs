@@ -14,13 +14,13 @@ use super::{
     client::Effect,
     exit::{BAD_CONNECTION, Exit, FAILED},
     go,
-    print::Answer,
+    print::Output,
 };
 
 /// A lease is renewed this many times within its TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 /// Pause after a renewal that no server answered.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Runs one of the commands.
 pub(super) async fn run(session: &Session, command: LeaseCommand) -> Result<(), Exit> {
@@ -34,36 +34,36 @@ pub(super) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
 }
 
 /// The only argument as a lease id.
-fn lease_id(args: &Positional, missing: &str) -> Result<i64, Exit> {
-    let [text] = args.args.as_slice() else { return Err(Exit::args(missing)) };
+fn lease_id(args: &Positional, usage: &str) -> Result<i64, Exit> {
+    let [text] = args.args.as_slice() else { return Err(Exit::bad_args(usage)) };
     go::parse_int(text, 16)
-        .map_err(|error| Exit::args(format!("bad lease ID arg ({error}), expecting ID in Hex")))
+        .map_err(|error| Exit::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
 /// A new lease of `ttl` seconds: its id.
 pub(super) async fn grant_new(session: &Session, ttl: i64) -> Result<i64, Exit> {
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    Ok(answer.id)
+    let response = session.client.call(Effect::Writes, &request).await?;
+    Ok(response.id)
 }
 
 /// Ends a lease; one that has ended already, or cannot be reached, ends by itself.
-pub(super) async fn end(session: &Session, id: i64) {
+pub(super) async fn try_revoke(session: &Session, id: i64) {
     drop(session.client.call(Effect::Writes, &LeaseRevokeRequest { id }).await);
 }
 
 /// Renews a lease until it is lost: expired, revoked, or without a server for its whole TTL.
-pub(super) async fn keep_until_lost(session: &Session, id: i64, ttl: i64) {
+pub(super) async fn keep_alive_until_lost(session: &Session, id: i64, ttl: i64) {
     let mut expires = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     loop {
         match renew(session, id).await {
-            Ok(answer) if answer.ttl <= 0 => return,
-            Ok(answer) => {
-                let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
+            Ok(response) if response.ttl <= 0 => return,
+            Ok(response) => {
+                let ttl = Duration::from_secs(response.ttl.unsigned_abs());
                 expires = Instant::now() + ttl;
                 sleep(ttl / RENEWALS_PER_TTL).await;
             }
-            Err(_) if Instant::now() < expires => sleep(RETRY_PAUSE).await,
+            Err(_) if Instant::now() < expires => sleep(RETRY_BACKOFF).await,
             Err(_) => return,
         }
     }
@@ -71,43 +71,44 @@ pub(super) async fn keep_until_lost(session: &Session, id: i64, ttl: i64) {
 
 async fn grant(session: &Session, args: &Positional) -> Result<(), Exit> {
     let [text] = args.args.as_slice() else {
-        return Err(Exit::args("lease grant command needs TTL argument"));
+        return Err(Exit::bad_args("lease grant command needs TTL argument"));
     };
-    let ttl = go::parse_int(text, 10).map_err(|error| Exit::args(format!("bad TTL ({error})")))?;
+    let ttl =
+        go::parse_int(text, 10).map_err(|error| Exit::bad_args(format!("bad TTL ({error})")))?;
     let request = LeaseGrantRequest { ttl, id: 0 };
-    let answer =
+    let response =
         session.client.call(Effect::Writes, &request).await.map_err(|exit| {
             Exit::new(FAILED, format!("failed to grant lease ({})", exit.message))
         })?;
-    session.show(&Answer::Grant(&answer))
+    session.print(&Output::Grant(&response))
 }
 
 async fn revoke(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = lease_id(args, "lease revoke command needs 1 argument")?;
-    let answer =
+    let response =
         session.client.call(Effect::Writes, &LeaseRevokeRequest { id }).await.map_err(|exit| {
             Exit::new(FAILED, format!("failed to revoke lease ({})", exit.message))
         })?;
-    session.show(&Answer::Revoke(id, &answer))
+    session.print(&Output::Revoke(id, &response))
 }
 
 async fn time_to_live(session: &Session, args: &Positional, keys: bool) -> Result<(), Exit> {
     let id = lease_id(args, "lease timetolive command needs lease ID as argument")?;
-    let answer = session
+    let response = session
         .client
         .call(Effect::Reads, &LeaseTimeToLiveRequest { id, keys })
         .await
         .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
-    session.show(&Answer::TimeToLive { answer: &answer, keys })
+    session.print(&Output::TimeToLive { response: &response, keys })
 }
 
 async fn list(session: &Session) -> Result<(), Exit> {
-    let answer = session
+    let response = session
         .client
         .call(Effect::Reads, &LeaseLeasesRequest {})
         .await
         .map_err(|exit| Exit { code: BAD_CONNECTION, ..exit })?;
-    session.show(&Answer::Leases(&answer))
+    session.print(&Output::Leases(&response))
 }
 
 async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exit> {
@@ -115,10 +116,10 @@ async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exi
         .client
         .call_with(Effect::Reads, async |connection| {
             let requests = futures::stream::iter([LeaseKeepAliveRequest { id }]);
-            let mut answers =
+            let mut responses =
                 LeaseClient::new(connection).lease_keep_alive(requests).await?.into_inner();
-            let answer = answers.message().await?;
-            answer.map(tonic::Response::new).ok_or_else(|| {
+            let response = responses.message().await?;
+            response.map(tonic::Response::new).ok_or_else(|| {
                 tonic::Status::unavailable("the server ended the stream without an answer")
             })
         })
@@ -129,25 +130,25 @@ async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exi
 async fn keep_alive(session: &Session, args: &Positional, once: bool) -> Result<(), Exit> {
     let id = lease_id(args, "lease keep-alive command needs lease ID as argument")?;
     if once {
-        let answer = renew(session, id).await?;
-        if answer.ttl <= 0 {
+        let response = renew(session, id).await?;
+        if response.ttl <= 0 {
             return Err(Exit::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
         }
-        return session.show(&Answer::KeepAlive(&answer));
+        return session.print(&Output::KeepAlive(&response));
     }
     let mut expires: Option<Instant> = None;
     loop {
         match renew(session, id).await {
-            Ok(answer) if answer.ttl <= 0 => break,
-            Ok(answer) => {
-                session.show(&Answer::KeepAlive(&answer))?;
-                let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
+            Ok(response) if response.ttl <= 0 => break,
+            Ok(response) => {
+                session.print(&Output::KeepAlive(&response))?;
+                let ttl = Duration::from_secs(response.ttl.unsigned_abs());
                 expires = Some(Instant::now() + ttl);
                 sleep(ttl / RENEWALS_PER_TTL).await;
             }
             // Without a server a lease lives until its end, and so does the attempt.
             Err(_) if expires.is_some_and(|expires| Instant::now() < expires) => {
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_BACKOFF).await;
             }
             Err(exit) if expires.is_none() => return Err(exit),
             Err(_) => break,

@@ -14,7 +14,7 @@ use super::{
     client::{Client, Effect},
     exit::{BAD_FEATURE, Exit, FAILED},
     go, kv,
-    print::Answer,
+    print::Output,
 };
 
 /// Runs one of the commands.
@@ -27,8 +27,8 @@ pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(),
         MemberCommand::Update { id, peer_urls } => update(session, &id, &peer_urls).await,
         MemberCommand::List { consistency, .. } => {
             let linearizable = !kv::is_serializable(&consistency)?;
-            let answer = list(&session.client, linearizable).await?;
-            session.show(&Answer::MemberList(&answer))
+            let response = list(&session.client, linearizable).await?;
+            session.print(&Output::MemberList(&response))
         }
         MemberCommand::Promote(args) => promote(session, &args).await,
     }
@@ -41,15 +41,18 @@ pub(super) async fn list(client: &Client, linearizable: bool) -> Result<MemberLi
 
 /// The only argument as a member id.
 fn member_id(args: &Positional) -> Result<u64, Exit> {
-    let [text] = args.args.as_slice() else { return Err(Exit::args("member ID is not provided")) };
-    go::parse_uint(text, 16)
-        .map_err(|error| Exit::args(format!("bad member ID arg ({error}), expecting ID in Hex")))
+    let [text] = args.args.as_slice() else {
+        return Err(Exit::bad_args("member ID is not provided"));
+    };
+    go::parse_uint(text, 16).map_err(|error| {
+        Exit::bad_args(format!("bad member ID arg ({error}), expecting ID in Hex"))
+    })
 }
 
 /// Peer URLs, checked before they go anywhere.
 fn peer_urls(text: &str) -> Result<Vec<String>, Exit> {
     if text.is_empty() {
-        return Err(Exit::args("member peer urls not provided"));
+        return Err(Exit::bad_args("member peer urls not provided"));
     }
     text.parse::<Urls>().map_err(|error| Exit::new(FAILED, error.to_string()))?;
     Ok(text.split(',').map(|url| url.trim().to_owned()).collect())
@@ -57,19 +60,19 @@ fn peer_urls(text: &str) -> Result<Vec<String>, Exit> {
 
 async fn add(session: &Session, name: &Positional, urls: &str, learner: bool) -> Result<(), Exit> {
     let [name] = name.args.as_slice() else {
-        return Err(Exit::args("member name not provided"));
+        return Err(Exit::bad_args("member name not provided"));
     };
     let request = MemberAddRequest { peer_ur_ls: peer_urls(urls)?, is_learner: learner };
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    session.show(&Answer::MemberAdd(&answer))?;
+    let response = session.client.call(Effect::Writes, &request).await?;
+    session.print(&Output::MemberAdd(&response))?;
     if session.style.format != Format::Simple {
         return Ok(());
     }
     // The flags of the new member, ready to use.
-    let new = answer.member.as_ref().map(|member| member.id).unwrap_or_default();
+    let new_id = response.member.as_ref().map(|member| member.id).unwrap_or_default();
     let mut cluster = Vec::new();
-    for member in &answer.members {
-        let member_name = if member.id == new { name } else { &member.name };
+    for member in &response.members {
+        let member_name = if member.id == new_id { name } else { &member.name };
         cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{member_name}={url}")));
     }
     let quoted = |text: &str| go::quote(text.as_bytes());
@@ -85,21 +88,21 @@ async fn add(session: &Session, name: &Positional, urls: &str, learner: bool) ->
 
 async fn remove(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
-    let answer = session.client.call(Effect::Writes, &MemberRemoveRequest { id }).await?;
-    session.show(&Answer::MemberRemove(id, &answer))
+    let response = session.client.call(Effect::Writes, &MemberRemoveRequest { id }).await?;
+    session.print(&Output::MemberRemove(id, &response))
 }
 
 async fn update(session: &Session, args: &Positional, urls: &str) -> Result<(), Exit> {
     let id = member_id(args)?;
     let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls(urls)? };
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    session.show(&Answer::MemberUpdate(id, &answer))
+    let response = session.client.call(Effect::Writes, &request).await?;
+    session.print(&Output::MemberUpdate(id, &response))
 }
 
 async fn promote(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
-    let answer = session.client.call(Effect::Writes, &MemberPromoteRequest { id }).await?;
-    session.show(&Answer::MemberPromote(id, &answer))
+    let response = session.client.call(Effect::Writes, &MemberPromoteRequest { id }).await?;
+    session.print(&Output::MemberPromote(id, &response))
 }
 
 /// Runs `move-leader`: only the leader can do it, so it has to be among the endpoints.
@@ -109,22 +112,22 @@ pub(super) async fn move_leader(
     args: &Positional,
 ) -> Result<(), Exit> {
     let [text] = args.args.as_slice() else {
-        return Err(Exit::args("move-leader command needs 1 argument"));
+        return Err(Exit::bad_args("move-leader command needs 1 argument"));
     };
-    let to = go::parse_uint(text, 16).map_err(|error| Exit::args(error.to_string()))?;
+    let to = go::parse_uint(text, 16).map_err(|error| Exit::bad_args(error.to_string()))?;
     for endpoint in &global.endpoints {
-        let client = session.client.single(global, endpoint)?;
+        let client = session.client.for_endpoint(global, endpoint)?;
         let status = client.call(Effect::Reads, &StatusRequest {}).await?;
         let from = status.header.map(|header| header.member_id).unwrap_or_default();
         if from != status.leader {
             continue;
         }
         let request = MoveLeaderRequest { target_id: to };
-        let answer = client.call(Effect::Writes, &request).await?;
+        let response = client.call(Effect::Writes, &request).await?;
         return match session.style.format {
             Format::Table => Err(Exit::new(BAD_FEATURE, "table not supported as output format")),
-            _ => session.show(&Answer::MoveLeader { from, to, answer: &answer }),
+            _ => session.print(&Output::MoveLeader { from, to, response: &response }),
         };
     }
-    Err(Exit::args(format!("no leader endpoint given at [{}]", global.endpoints.join(" "))))
+    Err(Exit::bad_args(format!("no leader endpoint given at [{}]", global.endpoints.join(" "))))
 }

@@ -24,7 +24,7 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{Global, MirrorArgs},
-    client::{Client, Effect, is_lost},
+    client::{Client, Effect, is_unavailable},
     exit::{Exit, FAILED, INTERRUPTED, status_text},
     kv::{FROM_KEY, prefix_end},
 };
@@ -34,9 +34,9 @@ const PAGE_KEYS: i64 = 256;
 /// Bytes of pairs copied in one transaction, well below what a server takes.
 const TXN_BYTES: usize = 512 << 10;
 /// Time between lines that tell the number of pairs mirrored.
-const REPORT_EVERY: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause before a broken stream is opened again.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// What is copied, and where to.
 struct Mirror<'a> {
@@ -53,14 +53,14 @@ struct Mirror<'a> {
 /// Runs until interrupted.
 pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) -> Result<(), Exit> {
     let [destination] = args.destination.args.as_slice() else {
-        return Err(Exit::args("make-mirror takes one destination argument"));
+        return Err(Exit::bad_args("make-mirror takes one destination argument"));
     };
     if args.no_dest_prefix && !args.dest_prefix.is_empty() {
-        return Err(Exit::args(
+        return Err(Exit::bad_args(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let mut of_target = Global {
+    let mut target_flags = Global {
         endpoints: vec![destination.clone()],
         user: args.dest_user.clone(),
         password: args.dest_password.clone(),
@@ -70,7 +70,7 @@ pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) ->
         insecure_transport: args.dest_insecure_transport,
         ..global.clone()
     };
-    of_target.ask_password()?;
+    target_flags.prompt_for_password()?;
     let prefix = Bytes::from(args.prefix.into_bytes());
     let target_prefix = match (args.no_dest_prefix, args.dest_prefix.is_empty()) {
         (true, _) => Bytes::new(),
@@ -79,26 +79,27 @@ pub(super) async fn run(session: &Session, global: &Global, args: MirrorArgs) ->
     };
     let mirror = Mirror {
         source: &session.client,
-        target: Client::new(&of_target)?,
+        target: Client::new(&target_flags)?,
         prefix,
         target_prefix,
         ops_max: usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX).max(1),
         total: Cell::new(0),
     };
     tokio::select! {
-        ended = mirror.run(args.rev) => ended,
-        ended = mirror.report() => ended,
+        result = mirror.run(args.rev) => result,
+        result = mirror.report() => result,
     }
 }
 
 impl Mirror<'_> {
-    async fn run(&self, first: i64) -> Result<(), Exit> {
-        let mut next = if first > 1 { first } else { self.copy().await? + 1 };
+    async fn run(&self, start_revision: i64) -> Result<(), Exit> {
+        let mut next_revision =
+            if start_revision > 1 { start_revision } else { self.copy().await? + 1 };
         loop {
-            match self.follow(&mut next).await {
-                Ok(why) => {
-                    self.source.give_up(why);
-                    sleep(RETRY_PAUSE).await;
+            match self.watch_changes(&mut next_revision).await {
+                Ok(reason) => {
+                    self.source.fail_over(reason);
+                    sleep(RETRY_BACKOFF).await;
                 }
                 Err(exit) => return Err(exit),
             }
@@ -108,7 +109,7 @@ impl Mirror<'_> {
     /// One line with the number of pairs, now and then.
     async fn report(&self) -> Result<(), Exit> {
         loop {
-            sleep(REPORT_EVERY).await;
+            sleep(REPORT_INTERVAL).await;
             super::write(format!("{}\n", self.total.get()).as_bytes())?;
         }
     }
@@ -139,17 +140,17 @@ impl Mirror<'_> {
             if revision == 0 {
                 revision = page.header.map(|header| header.revision).unwrap_or_default();
             }
-            let last = page.kvs.last().map(|pair| pair.key.clone());
+            let last = page.kvs.last().map(|kv| kv.key.clone());
             let (mut ops, mut bytes) = (Vec::new(), 0);
-            for pair in page.kvs {
-                let more = pair.key.len() + pair.value.len();
-                let is_full = ops.len() >= self.ops_max || bytes + more > TXN_BYTES;
+            for kv in page.kvs {
+                let size = kv.key.len() + kv.value.len();
+                let is_full = ops.len() >= self.ops_max || bytes + size > TXN_BYTES;
                 if is_full && !ops.is_empty() {
                     self.commit(std::mem::take(&mut ops)).await?;
                     bytes = 0;
                 }
-                bytes += more;
-                ops.push(self.put(&pair.key, pair.value));
+                bytes += size;
+                ops.push(self.put(&kv.key, kv.value));
             }
             if !ops.is_empty() {
                 self.commit(ops).await?;
@@ -160,7 +161,7 @@ impl Mirror<'_> {
     }
 
     /// Follows changes from `next` on; returns why the stream broke.
-    async fn follow(&self, next: &mut i64) -> Result<String, Exit> {
+    async fn watch_changes(&self, next_revision: &mut i64) -> Result<String, Exit> {
         let connection = match self.source.dial().await {
             Err(exit) if exit == Exit::deadline() => return Ok(exit.message),
             connection => connection?,
@@ -169,7 +170,7 @@ impl Mirror<'_> {
         let create = WatchCreateRequest {
             key,
             range_end,
-            start_revision: *next,
+            start_revision: *next_revision,
             ..WatchCreateRequest::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -177,63 +178,63 @@ impl Mirror<'_> {
         let requests = futures::stream::iter([request]).chain(futures::stream::pending());
         let mut client = WatchClient::new(connection).max_decoding_message_size(usize::MAX);
         let opened = client.watch(requests).await;
-        let mut answers = match opened {
-            Ok(answers) => answers.into_inner(),
-            Err(status) if is_lost(&status) => return Ok(status_text(&status)),
+        let mut responses = match opened {
+            Ok(responses) => responses.into_inner(),
+            Err(status) if is_unavailable(&status) => return Ok(status_text(&status)),
             Err(status) => return Err(status.into()),
         };
         loop {
-            match answers.message().await {
-                Ok(Some(answer)) => self.apply(answer, next).await?,
+            match responses.message().await {
+                Ok(Some(response)) => self.apply(response, next_revision).await?,
                 Ok(None) => return Ok("the server ended the stream".to_owned()),
-                Err(status) if is_lost(&status) => return Ok(status_text(&status)),
+                Err(status) if is_unavailable(&status) => return Ok(status_text(&status)),
                 Err(status) => return Err(status.into()),
             }
         }
     }
 
-    async fn apply(&self, answer: WatchResponse, next: &mut i64) -> Result<(), Exit> {
-        if answer.compact_revision != 0 {
+    async fn apply(&self, response: WatchResponse, next_revision: &mut i64) -> Result<(), Exit> {
+        if response.compact_revision != 0 {
             let text = "etcdserver: mvcc: required revision has been compacted; begin anew \
                         without --rev";
             return Err(Exit::new(INTERRUPTED, text));
         }
-        if answer.canceled {
+        if response.canceled {
             return Err(Exit::new(INTERRUPTED, "watch is canceled by the server"));
         }
         let mut ops = Vec::new();
-        for event in answer.events {
-            let revision = event.kv.as_ref().map(|pair| pair.mod_revision).unwrap_or_default();
-            if revision >= *next && !ops.is_empty() || ops.len() >= self.ops_max {
+        for event in response.events {
+            let revision = event.kv.as_ref().map(|kv| kv.mod_revision).unwrap_or_default();
+            if revision >= *next_revision && !ops.is_empty() || ops.len() >= self.ops_max {
                 self.commit(std::mem::take(&mut ops)).await?;
             }
             ops.extend(self.operation(event));
-            *next = revision + 1;
+            *next_revision = revision + 1;
         }
         if ops.is_empty() { Ok(()) } else { self.commit(ops).await }
     }
 
     fn operation(&self, event: Event) -> Option<RequestOp> {
         let is_delete = event.r#type() == EventType::Delete;
-        let pair = event.kv?;
+        let kv = event.kv?;
         if is_delete {
             let delete = DeleteRangeRequest {
-                key: self.renamed(&pair.key),
+                key: self.target_key(&kv.key),
                 ..DeleteRangeRequest::default()
             };
             return Some(RequestOp { request: Some(Request::RequestDeleteRange(delete)) });
         }
-        Some(self.put(&pair.key, pair.value))
+        Some(self.put(&kv.key, kv.value))
     }
 
     fn put(&self, key: &[u8], value: Bytes) -> RequestOp {
         self.total.set(self.total.get() + 1);
-        let put = PutRequest { key: self.renamed(key), value, ..PutRequest::default() };
+        let put = PutRequest { key: self.target_key(key), value, ..PutRequest::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }
     }
 
-    fn renamed(&self, key: &[u8]) -> Bytes {
-        renamed(key, &self.prefix, &self.target_prefix)
+    fn target_key(&self, key: &[u8]) -> Bytes {
+        replace_prefix(key, &self.prefix, &self.target_prefix)
     }
 
     async fn commit(&self, success: Vec<RequestOp>) -> Result<(), Exit> {
@@ -247,7 +248,7 @@ impl Mirror<'_> {
 }
 
 /// `key` with another prefix.
-fn renamed(key: &[u8], prefix: &[u8], target: &[u8]) -> Bytes {
+fn replace_prefix(key: &[u8], prefix: &[u8], target: &[u8]) -> Bytes {
     let rest = key.strip_prefix(prefix).unwrap_or(key);
     [target, rest].concat().into()
 }
@@ -257,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_changes_its_prefix_and_nothing_else() {
+    fn replaces_only_leading_prefix() {
         let cases: [(&str, &str, &str, &str); 4] = [
             ("a/b/a/", "a/", "x/", "x/b/a/"),
             ("a/b", "a/", "a/", "a/b"),
@@ -265,7 +266,7 @@ mod tests {
             ("b", "", "z", "zb"),
         ];
         for (key, prefix, target, want) in cases {
-            assert_eq!(renamed(key.as_bytes(), prefix.as_bytes(), target.as_bytes()), want);
+            assert_eq!(replace_prefix(key.as_bytes(), prefix.as_bytes(), target.as_bytes()), want);
         }
     }
 }

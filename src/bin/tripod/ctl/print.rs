@@ -29,7 +29,7 @@ pub(super) struct EndpointStatus {
 #[derive(Debug)]
 pub(super) struct EndpointHealth {
     pub(super) endpoint: String,
-    pub(super) took: Duration,
+    pub(super) latency: Duration,
     /// Empty if it is healthy.
     pub(super) error: String,
 }
@@ -43,7 +43,7 @@ pub(super) struct EndpointHash {
 
 /// Something to print.
 #[derive(Debug)]
-pub(super) enum Answer<'a> {
+pub(super) enum Output<'a> {
     Put(&'a pb::PutResponse),
     Range(&'a pb::RangeResponse),
     Delete(&'a pb::DeleteRangeResponse),
@@ -53,7 +53,7 @@ pub(super) enum Answer<'a> {
     Revoke(i64, &'a pb::LeaseRevokeResponse),
     KeepAlive(&'a pb::LeaseKeepAliveResponse),
     TimeToLive {
-        answer: &'a pb::LeaseTimeToLiveResponse,
+        response: &'a pb::LeaseTimeToLiveResponse,
         keys: bool,
     },
     Leases(&'a pb::LeaseLeasesResponse),
@@ -77,7 +77,7 @@ pub(super) enum Answer<'a> {
     MoveLeader {
         from: u64,
         to: u64,
-        answer: &'a pb::MoveLeaderResponse,
+        response: &'a pb::MoveLeaderResponse,
     },
     Status(&'a [EndpointStatus]),
     Health(&'a [EndpointHealth]),
@@ -100,13 +100,13 @@ impl Style {
     ///
     /// # Errors
     /// The form does not have this answer.
-    pub(super) fn print(self, answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
+    pub(super) fn print(self, output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         match self.format {
-            Format::Simple => Ok(simple::print(self, answer)),
-            Format::Json => Ok(json::print(answer, self.hex).into_bytes()),
-            Format::Fields => fields::print(answer),
-            Format::Table => table::print(answer),
-            Format::Protobuf => protobuf(answer),
+            Format::Simple => Ok(simple::print(self, output)),
+            Format::Json => Ok(json::print(output, self.hex).into_bytes()),
+            Format::Fields => fields::print(output),
+            Format::Table => table::print(output),
+            Format::Protobuf => protobuf(output),
         }
     }
 }
@@ -122,42 +122,42 @@ fn unsupported(format: Format) -> Exit {
 
 /// The answer's message. Of leases etcdctl writes the header only, and a watch has no id, since
 /// its client keeps ids to itself; so do we.
-fn protobuf(answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
+fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     let header = |header: &Option<pb::ResponseHeader>| {
         header.as_ref().map(prost::Message::encode_to_vec).unwrap_or_default()
     };
-    Ok(match answer {
-        Answer::Put(m) => m.encode_to_vec(),
-        Answer::Range(m) => m.encode_to_vec(),
-        Answer::Delete(m) => m.encode_to_vec(),
-        Answer::Txn(m) => m.encode_to_vec(),
-        Answer::Watch(m) => pb::WatchResponse { watch_id: 0, ..(*m).clone() }.encode_to_vec(),
-        Answer::Grant(m) => header(&m.header),
-        Answer::Revoke(_, m) => m.encode_to_vec(),
-        Answer::KeepAlive(m) => header(&m.header),
-        Answer::TimeToLive { answer, .. } => header(&answer.header),
-        Answer::Leases(m) => header(&m.header),
-        Answer::MemberList(m) => m.encode_to_vec(),
-        Answer::MemberAdd(m) => m.encode_to_vec(),
-        Answer::MemberRemove(_, m) => m.encode_to_vec(),
-        Answer::MemberUpdate(_, m) => m.encode_to_vec(),
-        Answer::MemberPromote(_, m) => m.encode_to_vec(),
-        Answer::Changed { message, .. } => message.to_vec(),
-        Answer::AuthStatus(m) => m.encode_to_vec(),
-        Answer::User(_, m) => m.encode_to_vec(),
-        Answer::Users(m) => m.encode_to_vec(),
-        Answer::Role(_, m) => m.encode_to_vec(),
-        Answer::Roles(m) => m.encode_to_vec(),
-        Answer::Alarms(m) => m.encode_to_vec(),
-        Answer::MoveLeader { answer, .. } => answer.encode_to_vec(),
-        Answer::Status(_) | Answer::Health(_) | Answer::Hashes(_) | Answer::File(_) => {
+    Ok(match output {
+        Output::Put(m) => m.encode_to_vec(),
+        Output::Range(m) => m.encode_to_vec(),
+        Output::Delete(m) => m.encode_to_vec(),
+        Output::Txn(m) => m.encode_to_vec(),
+        Output::Watch(m) => pb::WatchResponse { watch_id: 0, ..(*m).clone() }.encode_to_vec(),
+        Output::Grant(m) => header(&m.header),
+        Output::Revoke(_, m) => m.encode_to_vec(),
+        Output::KeepAlive(m) => header(&m.header),
+        Output::TimeToLive { response, .. } => header(&response.header),
+        Output::Leases(m) => header(&m.header),
+        Output::MemberList(m) => m.encode_to_vec(),
+        Output::MemberAdd(m) => m.encode_to_vec(),
+        Output::MemberRemove(_, m) => m.encode_to_vec(),
+        Output::MemberUpdate(_, m) => m.encode_to_vec(),
+        Output::MemberPromote(_, m) => m.encode_to_vec(),
+        Output::Changed { message, .. } => message.to_vec(),
+        Output::AuthStatus(m) => m.encode_to_vec(),
+        Output::User(_, m) => m.encode_to_vec(),
+        Output::Users(m) => m.encode_to_vec(),
+        Output::Role(_, m) => m.encode_to_vec(),
+        Output::Roles(m) => m.encode_to_vec(),
+        Output::Alarms(m) => m.encode_to_vec(),
+        Output::MoveLeader { response, .. } => response.encode_to_vec(),
+        Output::Status(_) | Output::Health(_) | Output::Hashes(_) | Output::File(_) => {
             return Err(unsupported(Format::Protobuf));
         }
     })
 }
 
 /// Some member says where it stands. Only Tripod's do, so etcd's answers keep their form.
-fn is_placed(members: &[pb::Member]) -> bool {
+fn has_locations(members: &[pb::Member]) -> bool {
     members.iter().any(|member| !member.center.is_empty() || !member.site.is_empty())
 }
 

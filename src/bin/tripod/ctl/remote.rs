@@ -23,27 +23,27 @@ impl Remote {
     ///
     /// # Errors
     /// Endpoints or certificates that cannot be used.
-    pub(crate) fn new(variables: &[(String, String)]) -> anyhow::Result<Self> {
-        let variables = variables.iter().map(|(name, value)| (OsString::from(name), value.into()));
-        let line = ["endpoint", "status"].map(OsString::from);
-        let mut global = args::parse("tripod ctl", &line, variables)?.global;
-        global.ask_password().map_err(told)?;
-        Ok(Self { client: Client::new(&global).map_err(told)?, global })
+    pub(crate) fn new(env: &[(String, String)]) -> anyhow::Result<Self> {
+        let env = env.iter().map(|(name, value)| (OsString::from(name), value.into()));
+        let argv = ["endpoint", "status"].map(OsString::from);
+        let mut global = args::parse("tripod ctl", &argv, env)?.global;
+        global.prompt_for_password().map_err(into_error)?;
+        Ok(Self { client: Client::new(&global).map_err(into_error)?, global })
     }
 
     /// The same for one endpoint alone.
     ///
     /// # Errors
     /// As [`Remote::new`].
-    pub(crate) fn at(&self, endpoint: &str) -> anyhow::Result<Self> {
-        let client = self.client.single(&self.global, endpoint).map_err(told)?;
+    pub(crate) fn for_endpoint(&self, endpoint: &str) -> anyhow::Result<Self> {
+        let client = self.client.for_endpoint(&self.global, endpoint).map_err(into_error)?;
         Ok(Self { client, global: self.global.clone() })
     }
 
     /// What a member says of itself.
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
-        let asked = self.client.call(Effect::Reads, &StatusRequest {});
-        asked.await.map_err(told)
+        let call = self.client.call(Effect::Reads, &StatusRequest {});
+        call.await.map_err(into_error)
     }
 
     /// Writes once: whoever gets an error does not know whether it took effect.
@@ -54,7 +54,7 @@ impl Remote {
             ..PutRequest::default()
         };
         let put = self.client.call(Effect::Writes, &request);
-        put.await.map(drop).map_err(told)
+        put.await.map(drop).map_err(into_error)
     }
 
     /// Has this member, which leads, hand over to another one.
@@ -63,18 +63,18 @@ impl Remote {
             .call(Effect::Writes, &MoveLeaderRequest { target_id })
             .await
             .map(drop)
-            .map_err(told)
+            .map_err(into_error)
     }
 
     /// The value of a key, if it is there.
     pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let read = self.client.call(Effect::Reads, &request);
-        let found = read.await.map_err(told)?.kvs.into_iter().next();
-        Ok(found.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
+        let kv = read.await.map_err(into_error)?.kvs.into_iter().next();
+        Ok(kv.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
     }
 }
 
-fn told(exit: Exit) -> anyhow::Error {
+fn into_error(exit: Exit) -> anyhow::Error {
     anyhow::Error::msg(exit.message)
 }

@@ -13,16 +13,16 @@ use tripod::{
     bench::Progress,
     config::{Config, duration},
     etcd::proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
-    server::restore::{Restore, file_status, restore},
+    server::restore::{RestoreOptions, file_status, restore},
 };
-use tripod_storage::{disk::private_file, etcd::Bump};
+use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
 
 use super::{
     args::{COMMAND_TIMEOUT, Global, RestoreArgs, SnapshotCommand},
     client::Client,
     exit::{Exit, FAILED, INTERRUPTED},
     go::byte_size,
-    print::{Answer, Style},
+    print::{Output, Style},
 };
 
 /// Bytes of the checksum that ends the stream.
@@ -31,7 +31,7 @@ const CHECKSUM_BYTES: usize = 32;
 /// Saves a snapshot of the one endpoint that is given.
 pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> Result<(), Exit> {
     let [path] = args else {
-        return Err(Exit::args("snapshot save expects one argument"));
+        return Err(Exit::bad_args("snapshot save expects one argument"));
     };
     let [endpoint] = global.endpoints.as_slice() else {
         let text = "snapshot must be requested to one selected node, not multiple";
@@ -39,28 +39,28 @@ pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> R
         return Err(Exit::new(INTERRUPTED, text));
     };
     let path = Path::new(path);
-    let part = PathBuf::from(format!("{}.part", path.display()));
+    let temp_path = PathBuf::from(format!("{}.part", path.display()));
     let started = Instant::now();
     eprintln!("fetching snapshot from {endpoint}");
     // Large ones take long: only a limit that somebody gave counts.
     let limit = global.command_timeout;
     let limit = if duration::parse(COMMAND_TIMEOUT) == Ok(limit) { Duration::MAX } else { limit };
-    let fetched = timeout(limit, fetch(client, &part)).await;
+    let fetched = timeout(limit, fetch(client, &temp_path)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Exit::deadline()));
     let (bytes, version) = match fetched {
         Ok(fetched) => fetched,
         Err(exit) => {
             // The reason matters more than what is left behind.
-            let _ = fs::remove_file(&part);
+            let _ = fs::remove_file(&temp_path);
             return Err(Exit { code: INTERRUPTED, ..exit });
         }
     };
-    let renamed = fs::rename(&part, path).and_then(|()| sync_parent(path));
+    let renamed = fs::rename(&temp_path, path).and_then(|()| sync_parent(path));
     renamed.map_err(|error| {
-        Exit::new(FAILED, format!("could not rename {} ({error})", part.display()))
+        Exit::new(FAILED, format!("could not rename {} ({error})", temp_path.display()))
     })?;
-    let took = duration::format(started.elapsed());
-    eprintln!("fetched snapshot: {} in {took}", byte_size(bytes));
+    let elapsed = duration::format(started.elapsed());
+    eprintln!("fetched snapshot: {} in {elapsed}", byte_size(bytes));
     super::write(format!("Snapshot saved at {}\n", path.display()).as_bytes())?;
     if version.is_empty() {
         return Ok(());
@@ -69,42 +69,43 @@ pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> R
 }
 
 /// Receives a snapshot into a file, which is whole and on disk then; its bytes and version.
-async fn fetch(client: &Client, part: &Path) -> Result<(u64, String), Exit> {
-    let failed = |action: &'static str| {
+async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit> {
+    let io_error = |action: &'static str| {
         move |error: std::io::Error| {
-            Exit::new(FAILED, format!("cannot {action} {}: {error}", part.display()))
+            Exit::new(FAILED, format!("cannot {action} {}: {error}", temp_path.display()))
         }
     };
     let connection = client.dial().await?;
     let mut stream = MaintenanceClient::new(connection).snapshot(SnapshotRequest {}).await?;
     // Whoever reads a snapshot reads every secret in it.
-    let mut file = private_file(part).map_err(failed("create"))?;
+    let mut file = create_private_file(temp_path).map_err(io_error("create"))?;
     let stream = stream.get_mut();
-    let (mut hash, mut held) = (Sha256::new(), Vec::new());
+    let (mut hash, mut tail) = (Sha256::new(), Vec::new());
     let (mut received, mut version) = (0_u64, String::new());
     let mut progress = Progress::new(0);
     while let Some(message) = stream.message().await? {
         received += message.blob.len() as u64;
         version = message.version;
-        file.write_all(&message.blob).map_err(failed("write"))?;
+        file.write_all(&message.blob).map_err(io_error("write"))?;
         // The last bytes are the checksum, however the stream was cut.
-        held.extend_from_slice(&message.blob);
-        let body = held.len().saturating_sub(CHECKSUM_BYTES);
-        hash.update(&held[..body]);
-        held.drain(..body);
-        let all = received + message.remaining_bytes;
-        progress.set(received, all, || format!("{} of {}", byte_size(received), byte_size(all)));
+        tail.extend_from_slice(&message.blob);
+        let body = tail.len().saturating_sub(CHECKSUM_BYTES);
+        hash.update(&tail[..body]);
+        tail.drain(..body);
+        let total = received + message.remaining_bytes;
+        progress
+            .set(received, total, || format!("{} of {}", byte_size(received), byte_size(total)));
     }
     progress.finish();
     if received % 512 != CHECKSUM_BYTES as u64 {
         let text = format!("sha256 checksum not found [bytes: {received}]; save it again");
         return Err(Exit::new(INTERRUPTED, text));
     }
-    if hash.finalize().as_slice() != held.as_slice() {
+    if hash.finalize().as_slice() != tail.as_slice() {
         let text = "the checksum of what was received does not match; save it again";
         return Err(Exit::new(INTERRUPTED, text));
     }
-    file.sync_all().map_err(failed("sync"))?;
+    file.sync_all().map_err(io_error("sync"))?;
     Ok((received, version))
 }
 
@@ -124,40 +125,41 @@ pub(super) fn run_offline(style: Style, command: &SnapshotCommand) -> Option<Res
 
 fn status(style: Style, args: &[String]) -> Result<(), Exit> {
     let [path] = args else {
-        return Err(Exit::args("snapshot status requires exactly one argument"));
+        return Err(Exit::bad_args("snapshot status requires exactly one argument"));
     };
-    let status = file_status(Path::new(path)).map_err(explained)?;
-    super::write(&style.print(&Answer::File(&status))?)
+    let status = file_status(Path::new(path)).map_err(to_exit)?;
+    super::write(&style.print(&Output::File(&status))?)
 }
 
 fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
     let [file] = args.file.args.as_slice() else {
-        return Err(Exit::args("snapshot restore requires exactly one argument"));
+        return Err(Exit::bad_args("snapshot restore requires exactly one argument"));
     };
     let bump = match (args.bump_revision, args.mark_compacted) {
         (0, false) => None,
-        (0, true) => return Err(Exit::args("--mark-compacted required --bump-revision")),
-        (_, false) => return Err(Exit::args("--bump-revision required --mark-compacted")),
-        (by, true) => Some(Bump { by }),
+        (0, true) => return Err(Exit::bad_args("--mark-compacted required --bump-revision")),
+        (_, false) => return Err(Exit::bad_args("--bump-revision required --mark-compacted")),
+        (by, true) => Some(RevisionBump { amount: by }),
     };
-    let bad = |flag: &str, error: &dyn std::fmt::Display| Exit::args(format!("--{flag}: {error}"));
+    let invalid_flag =
+        |flag: &str, error: &dyn std::fmt::Display| Exit::bad_args(format!("--{flag}: {error}"));
     let mut config = Config {
         name: args.name.clone(),
         data_dir: PathBuf::from(&args.data_dir),
         wal_dir: PathBuf::from(&args.wal_dir),
         initial_cluster_token: args.initial_cluster_token.clone(),
         initial_cluster: (args.initial_cluster.parse())
-            .map_err(|error| bad("initial-cluster", &error))?,
+            .map_err(|error| invalid_flag("initial-cluster", &error))?,
         initial_advertise_peer_urls: (args.initial_advertise_peer_urls.parse())
-            .map_err(|error| bad("initial-advertise-peer-urls", &error))?,
+            .map_err(|error| invalid_flag("initial-advertise-peer-urls", &error))?,
         ..Config::default()
     };
     config.complete();
     let restored = restore(
         &config,
-        &Restore { file: file.into(), skip_hash_check: args.skip_hash_check, bump },
+        &RestoreOptions { file: file.into(), skip_hash_check: args.skip_hash_check, bump },
     );
-    let restored = restored.map_err(explained)?;
+    let restored = restored.map_err(to_exit)?;
     eprintln!(
         "restored {} at revision {}: {} changes, {} leases; start the member with --data-dir={}",
         file,
@@ -176,7 +178,7 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
 }
 
 /// An error with its causes.
-fn explained(error: impl Into<anyhow::Error>) -> Exit {
+fn to_exit(error: impl Into<anyhow::Error>) -> Exit {
     let error = error.into();
     Exit::new(FAILED, format!("{error:#}"))
 }

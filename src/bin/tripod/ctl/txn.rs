@@ -22,7 +22,7 @@ use super::{
     client::Effect,
     exit::{Exit, INVALID_INPUT},
     go, kv,
-    print::Answer,
+    print::Output,
 };
 
 /// Lines of one block; a transaction that large is refused by any server.
@@ -40,22 +40,22 @@ enum Operation {
 /// Runs `txn`.
 pub(super) async fn run(session: &Session, args: TxnArgs) -> Result<(), Exit> {
     if !args.args.is_empty() {
-        return Err(Exit::args("txn command does not accept argument"));
+        return Err(Exit::bad_args("txn command does not accept argument"));
     }
     let mut input = stdin().lock();
     let prompt = |text: &str| {
         if args.interactive { super::write(format!("{text}\n").as_bytes()) } else { Ok(()) }
     };
     prompt("compares:")?;
-    let compare = block(&mut input, parse_compare)?;
+    let compare = read_block(&mut input, parse_compare)?;
     prompt("success requests (get, put, del):")?;
-    let success = block(&mut input, parse_operation)?;
+    let success = read_block(&mut input, parse_operation)?;
     prompt("failure requests (get, put, del):")?;
-    let failure = block(&mut input, parse_operation)?;
+    let failure = read_block(&mut input, parse_operation)?;
     drop(input);
     let request = TxnRequest { compare, success, failure };
-    let answer = session.client.call(Effect::Writes, &request).await?;
-    session.show(&Answer::Txn(&answer))
+    let response = session.client.call(Effect::Writes, &request).await?;
+    session.print(&Output::Txn(&response))
 }
 
 fn invalid(message: impl Into<String>) -> Exit {
@@ -63,7 +63,7 @@ fn invalid(message: impl Into<String>) -> Exit {
 }
 
 /// The parsed lines up to an empty one. The end of input in between is an error, as in etcdctl.
-fn block<T>(
+fn read_block<T>(
     input: &mut impl BufRead,
     parse: impl Fn(&str) -> Result<T, Exit>,
 ) -> Result<Vec<T>, Exit> {
@@ -89,14 +89,16 @@ fn block<T>(
 fn parse_compare(line: &str) -> Result<Compare, Exit> {
     let malformed = || invalid(format!("malformed comparison: {line}"));
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let parsed = |key: &[u8], op: &str, value: &[u8]| {
+    let parse_error = |key: &[u8], op: &str, value: &[u8]| {
         let (key, value) = (go::quote(key), go::quote(value));
         invalid(format!("malformed comparison: {line}; got {target}({key}) {op} {value}"))
     };
-    let (key, rest) = go::unquote_prefix(rest.trim_start()).ok_or_else(|| parsed(b"", "", b""))?;
-    let rest = rest.strip_prefix(')').ok_or_else(|| parsed(&key, "", b""))?.trim_start();
+    let (key, rest) =
+        go::unquote_prefix(rest.trim_start()).ok_or_else(|| parse_error(b"", "", b""))?;
+    let rest = rest.strip_prefix(')').ok_or_else(|| parse_error(&key, "", b""))?.trim_start();
     let (op, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let (value, _) = go::unquote_prefix(rest.trim_start()).ok_or_else(|| parsed(&key, op, b""))?;
+    let (value, _) =
+        go::unquote_prefix(rest.trim_start()).ok_or_else(|| parse_error(&key, op, b""))?;
     let result = match op {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -131,7 +133,7 @@ fn parse_compare(line: &str) -> Result<Compare, Exit> {
 
 /// Reads a put, get or del line.
 fn parse_operation(line: &str) -> Result<RequestOp, Exit> {
-    let words = go::words(line).map_err(invalid)?;
+    let words = go::split_words(line).map_err(invalid)?;
     if words.len() < 2 {
         return Err(invalid(format!("invalid txn compare request: {line}")));
     }
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compares_are_read() {
+    fn parses_comparisons() {
         let cases = [
             ("mod(\"k\") > \"0\"", TargetUnion::ModRevision(0), CompareResult::Greater),
             ("ver(\"k\") < \"5\"", TargetUnion::Version(5), CompareResult::Less),
@@ -173,7 +175,7 @@ mod tests {
 
     /// Texts of etcdctl 3.5.1, but for the unknown operator, where it panics.
     #[test]
-    fn wrong_lines_are_refused_with_etcdctls_words() {
+    fn rejects_invalid_lines_like_etcdctl() {
         let compares = [
             (
                 "foo(\"k1\") = \"0\"",
@@ -197,7 +199,7 @@ mod tests {
             ("put k1 x --bogus", invalid("invalid txn request: put k1 x --bogus")),
             (
                 "put k1",
-                Exit::args("put command needs 1 argument and input from stdin or 2 arguments"),
+                Exit::bad_args("put command needs 1 argument and input from stdin or 2 arguments"),
             ),
         ];
         for (line, want) in operations {
@@ -224,7 +226,7 @@ mod tests {
     fn blocks_end_at_empty_lines() {
         let mut input = &b"a\n b \n\nc"[..];
         let line = |line: &str| Ok(line.to_owned());
-        assert_eq!(block(&mut input, line).unwrap(), ["a", "b"]);
-        assert_eq!(block(&mut input, line), Err(invalid("EOF")));
+        assert_eq!(read_block(&mut input, line).unwrap(), ["a", "b"]);
+        assert_eq!(read_block(&mut input, line), Err(invalid("EOF")));
     }
 }

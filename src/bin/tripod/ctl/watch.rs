@@ -27,16 +27,16 @@ use tripod::etcd::proto::{
 use super::{
     Session,
     args::{self, WatchArgs},
-    client::is_lost,
+    client::is_unavailable,
     exit::{BAD_CONNECTION, Exit, FAILED, INTERRUPTED, INVALID_INPUT, status_text},
     go, kv,
-    print::Answer,
+    print::Output,
 };
 
 /// Requests that may wait to be sent on a stream, and lines of input that may wait.
-const WAITING_MAX: usize = 16;
+const CHANNEL_CAPACITY: usize = 16;
 /// Pause before a broken stream is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Environment that may hold the key instead of the command line.
 #[derive(Clone, Debug, Default)]
@@ -47,18 +47,18 @@ struct EnvRange {
 
 /// One watch.
 #[derive(Debug)]
-struct Watched {
+struct Watch {
     /// How to create it; `start_revision` follows the events seen.
     create: WatchCreateRequest,
     /// Command to run for each event; empty for none.
     exec: Vec<OsString>,
     /// The server has ended it.
-    ended: bool,
+    canceled: bool,
 }
 
 /// A line of interactive input.
 enum Input {
-    Watch(Watched),
+    Watch(Watch),
     Progress,
     End(Exit),
 }
@@ -67,39 +67,43 @@ enum Input {
 pub(super) async fn run(
     session: &Session,
     args: WatchArgs,
-    separator_last: bool,
+    trailing_separator: bool,
 ) -> Result<(), Exit> {
     let env = EnvRange {
         key: std::env::var_os("ETCDCTL_WATCH_KEY").unwrap_or_default(),
         end: std::env::var_os("ETCDCTL_WATCH_RANGE_END").unwrap_or_default(),
     };
     if env.key.is_empty() && !env.end.is_empty() {
-        return Err(Exit::args(format!(
+        return Err(Exit::bad_args(format!(
             "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
             go::quote(env.end.as_encoded_bytes())
         )));
     }
-    let (sender, inputs) = mpsc::channel(WAITING_MAX);
+    let (sender, inputs) = mpsc::channel(CHANNEL_CAPACITY);
     let interactive = args.interactive;
     let mut watches = Vec::new();
     if interactive {
         std::thread::spawn(move || read_lines(&env, &sender));
     } else {
-        watches.push(watched(args, &env, separator_last)?);
+        watches.push(build_watch(args, &env, trailing_separator)?);
     }
     let stream = Stream { session, watches, pending: VecDeque::new(), interactive };
     stream.run(inputs).await
 }
 
 /// What a command line asks to watch.
-fn watched(args: WatchArgs, env: &EnvRange, separator_last: bool) -> Result<Watched, Exit> {
-    if separator_last && args.exec.is_empty() {
-        return Err(Exit::args("bad number of arguments (found separator --, but no commands)"));
+fn build_watch(args: WatchArgs, env: &EnvRange, trailing_separator: bool) -> Result<Watch, Exit> {
+    if trailing_separator && args.exec.is_empty() {
+        return Err(Exit::bad_args(
+            "bad number of arguments (found separator --, but no commands)",
+        ));
     }
     let mut keys = args.args;
     if !env.key.is_empty() {
         if !keys.is_empty() {
-            return Err(Exit::args("bad number of arguments (found conflicting environment key)"));
+            return Err(Exit::bad_args(
+                "bad number of arguments (found conflicting environment key)",
+            ));
         }
         keys.push(env.key.clone());
         if !env.end.is_empty() {
@@ -107,10 +111,10 @@ fn watched(args: WatchArgs, env: &EnvRange, separator_last: bool) -> Result<Watc
         }
     }
     if keys.is_empty() || keys.len() > 2 {
-        return Err(Exit::args("bad number of arguments"));
+        return Err(Exit::bad_args("bad number of arguments"));
     }
     if keys.len() == 2 && args.prefix {
-        return Err(Exit::args("`range_end` and `--prefix` are mutually exclusive"));
+        return Err(Exit::bad_args("`range_end` and `--prefix` are mutually exclusive"));
     }
     let (key, range_end) = kv::key_range("watch", keys, args.prefix, false)?;
     let create = WatchCreateRequest {
@@ -121,7 +125,7 @@ fn watched(args: WatchArgs, env: &EnvRange, separator_last: bool) -> Result<Watc
         prev_kv: args.prev_kv,
         ..WatchCreateRequest::default()
     };
-    Ok(Watched { create, exec: args.exec, ended: false })
+    Ok(Watch { create, exec: args.exec, canceled: false })
 }
 
 /// A `watch` line of interactive input.
@@ -134,8 +138,8 @@ struct WatchLine {
 
 /// Reads lines until the end of input, on a thread of its own since reading blocks.
 fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
-    let end = |why: String| {
-        let text = format!("error reading watch request line: {why}");
+    let end = |reason: String| {
+        let text = format!("error reading watch request line: {reason}");
         Input::End(Exit::new(INVALID_INPUT, text))
     };
     let mut lines = std::io::stdin().lock().lines();
@@ -145,14 +149,14 @@ fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
             Some(Err(error)) => end(error.to_string()),
             Some(Ok(line)) => match parse_line(&line, env) {
                 Ok(input) => input,
-                Err(complaint) => {
-                    eprintln!("{complaint}");
+                Err(message) => {
+                    eprintln!("{message}");
                     continue;
                 }
             },
         };
-        let last = matches!(input, Input::End(_));
-        if sender.blocking_send(input).is_err() || last {
+        let is_last = matches!(input, Input::End(_));
+        if sender.blocking_send(input).is_err() || is_last {
             return;
         }
     }
@@ -160,7 +164,7 @@ fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
 
 /// Reads one line, or says what is wrong with it and lets the next one come.
 fn parse_line(line: &str, env: &EnvRange) -> Result<Input, String> {
-    let words = go::words(line)?;
+    let words = go::split_words(line)?;
     let Some((command, rest)) = words.split_first() else {
         return Err(format!("Invalid command: {line} (watch and progress supported)"));
     };
@@ -170,15 +174,17 @@ fn parse_line(line: &str, env: &EnvRange) -> Result<Input, String> {
             Err(format!("Invalid command {line} (command type or key is not provided)"))
         }
         b"watch" => {
-            let separator_last = rest.last().is_some_and(|word| word == b"--");
+            let trailing_separator = rest.last().is_some_and(|word| word == b"--");
             let words = rest.iter().cloned().map(OsString::from_vec);
             let Ok(parsed) = args::parse_line::<WatchLine>(words) else {
-                return Ok(Input::End(Exit::args(format!("Invalid command {line} (bad flags)"))));
+                return Ok(Input::End(Exit::bad_args(format!(
+                    "Invalid command {line} (bad flags)"
+                ))));
             };
-            let watched = watched(parsed.watch, env, separator_last);
-            watched
+            let watch = build_watch(parsed.watch, env, trailing_separator);
+            watch
                 .map(Input::Watch)
-                .map_err(|why| format!("Invalid command {line} ({})", why.message))
+                .map_err(|exit| format!("Invalid command {line} ({})", exit.message))
         }
         _ => Err(format!("Invalid command {line} (only support watch)")),
     }
@@ -188,21 +194,21 @@ fn parse_line(line: &str, env: &EnvRange) -> Result<Input, String> {
 struct Stream<'a> {
     session: &'a Session,
     /// A watch's id on the wire is its index plus one, so that ids survive a new stream.
-    watches: Vec<Watched>,
+    watches: Vec<Watch>,
     /// Watches whose creation the server has not answered yet, in order.
     pending: VecDeque<usize>,
     interactive: bool,
 }
 
 /// Why one stream ended.
-enum Ended {
+enum StreamEnd {
     /// Open another.
-    Broken(String),
+    Reconnect(String),
     /// Stop.
     Exit(Exit),
 }
 
-impl From<Exit> for Ended {
+impl From<Exit> for StreamEnd {
     fn from(exit: Exit) -> Self {
         Self::Exit(exit)
     }
@@ -212,101 +218,101 @@ impl Stream<'_> {
     /// Watches until something ends it; there is no good end.
     async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> Result<(), Exit> {
         loop {
-            match self.one_stream(&mut inputs).await {
-                Ended::Exit(exit) => return Err(exit),
-                Ended::Broken(why) => {
-                    self.session.client.give_up(why);
-                    sleep(REOPEN_PAUSE).await;
+            match self.run_stream(&mut inputs).await {
+                StreamEnd::Exit(exit) => return Err(exit),
+                StreamEnd::Reconnect(reason) => {
+                    self.session.client.fail_over(reason);
+                    sleep(RECONNECT_BACKOFF).await;
                 }
             }
         }
     }
 
     /// Opens a stream, creates all watches on it and prints until it ends.
-    async fn one_stream(&mut self, inputs: &mut mpsc::Receiver<Input>) -> Ended {
+    async fn run_stream(&mut self, inputs: &mut mpsc::Receiver<Input>) -> StreamEnd {
         let connection = match self.session.client.dial().await {
             Ok(connection) => connection,
             // It waits for a server for as long as it takes.
-            Err(exit) if exit == Exit::deadline() => return Ended::Broken(exit.message),
-            Err(exit) => return Ended::Exit(Exit { code: BAD_CONNECTION, ..exit }),
+            Err(exit) if exit == Exit::deadline() => return StreamEnd::Reconnect(exit.message),
+            Err(exit) => return StreamEnd::Exit(Exit { code: BAD_CONNECTION, ..exit }),
         };
-        let (requests, receiver) = mpsc::channel(WAITING_MAX);
+        let (requests, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let outgoing = futures::stream::unfold(receiver, async |mut receiver| {
             receiver.recv().await.map(|request| (request, receiver))
         });
         let mut request = Request::new(outgoing);
         request.metadata_mut().insert("hasleader", "true".parse().expect("plain ASCII"));
         self.pending.clear();
-        let all = (0..self.watches.len()).filter(|at| !self.watches[*at].ended);
-        for at in all.collect::<Vec<_>>() {
-            if let Err(ended) = self.create(at, &requests).await {
-                return ended;
+        let active = (0..self.watches.len()).filter(|index| !self.watches[*index].canceled);
+        for index in active.collect::<Vec<_>>() {
+            if let Err(end) = self.create(index, &requests).await {
+                return end;
             }
         }
         let mut client = WatchClient::new(connection).max_decoding_message_size(usize::MAX);
         // A server says nothing before its first message, so input has to be taken meanwhile.
         let opening = client.watch(request);
         tokio::pin!(opening);
-        let mut answers = loop {
+        let mut responses = loop {
             let step = tokio::select! {
                 opened = &mut opening => match opened {
-                    Ok(answers) => break answers.into_inner(),
-                    Err(status) => Err(Self::broken(&status)),
+                    Ok(responses) => break responses.into_inner(),
+                    Err(status) => Err(Self::classify_error(&status)),
                 },
                 input = inputs.recv(), if self.interactive => {
-                    self.input(input, &requests).await
+                    self.handle_input(input, &requests).await
                 }
             };
-            if let Err(ended) = step {
-                return ended;
+            if let Err(end) = step {
+                return end;
             }
         };
         loop {
             let step = tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answer)) => self.handle(&answer).await,
-                    Ok(None) => Err(Ended::Broken("the server ended the stream".to_owned())),
-                    Err(status) => Err(Self::broken(&status)),
+                response = responses.message() => match response {
+                    Ok(Some(response)) => self.handle_response(&response).await,
+                    Ok(None) => Err(StreamEnd::Reconnect("the server ended the stream".to_owned())),
+                    Err(status) => Err(Self::classify_error(&status)),
                 },
                 input = inputs.recv(), if self.interactive => {
-                    self.input(input, &requests).await
+                    self.handle_input(input, &requests).await
                 }
             };
-            if let Err(ended) = step {
-                return ended;
+            if let Err(end) = step {
+                return end;
             }
         }
     }
 
     /// Whether a failed stream is worth another.
-    fn broken(status: &Status) -> Ended {
+    fn classify_error(status: &Status) -> StreamEnd {
         let text = status_text(status);
-        if is_lost(status) && text != "etcdserver: no leader" {
-            return Ended::Broken(text);
+        if is_unavailable(status) && text != "etcdserver: no leader" {
+            return StreamEnd::Reconnect(text);
         }
         eprintln!("watch was canceled ({text})");
-        Ended::Exit(Exit::new(INTERRUPTED, "watch is canceled by the server"))
+        StreamEnd::Exit(Exit::new(INTERRUPTED, "watch is canceled by the server"))
     }
 
     async fn create(
         &mut self,
-        at: usize,
+        index: usize,
         requests: &mpsc::Sender<WatchRequest>,
-    ) -> Result<(), Ended> {
-        let mut create = self.watches[at].create.clone();
-        create.watch_id = i64::try_from(at + 1).unwrap_or_default();
-        self.pending.push_back(at);
+    ) -> Result<(), StreamEnd> {
+        let mut create = self.watches[index].create.clone();
+        create.watch_id = i64::try_from(index + 1).unwrap_or_default();
+        self.pending.push_back(index);
         send(requests, RequestUnion::CreateRequest(create)).await
     }
 
-    async fn input(
+    async fn handle_input(
         &mut self,
         input: Option<Input>,
         requests: &mpsc::Sender<WatchRequest>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), StreamEnd> {
         match input {
-            Some(Input::Watch(watched)) => {
-                self.watches.push(watched);
+            Some(Input::Watch(watch)) => {
+                self.watches.push(watch);
                 self.create(self.watches.len() - 1, requests).await
             }
             Some(Input::Progress) => {
@@ -318,48 +324,52 @@ impl Stream<'_> {
     }
 
     /// Prints one message of the server and remembers how far it got.
-    async fn handle(&mut self, answer: &WatchResponse) -> Result<(), Ended> {
-        let created = if answer.created { self.pending.pop_front() } else { None };
-        let at = usize::try_from(answer.watch_id).ok().and_then(|id| id.checked_sub(1));
-        let at = created.or(at).filter(|at| *at < self.watches.len());
-        if answer.canceled {
-            return self.canceled(at, answer);
+    async fn handle_response(&mut self, response: &WatchResponse) -> Result<(), StreamEnd> {
+        let created = if response.created { self.pending.pop_front() } else { None };
+        let index = usize::try_from(response.watch_id).ok().and_then(|id| id.checked_sub(1));
+        let index = created.or(index).filter(|index| *index < self.watches.len());
+        if response.canceled {
+            return self.handle_cancel(index, response);
         }
-        let revision = answer.header.as_ref().map(|header| header.revision).unwrap_or_default();
-        if answer.created {
-            if let Some(at) = at
-                && self.watches[at].create.start_revision == 0
+        let revision = response.header.as_ref().map(|header| header.revision).unwrap_or_default();
+        if response.created {
+            if let Some(index) = index
+                && self.watches[index].create.start_revision == 0
             {
-                self.watches[at].create.start_revision = revision + 1;
+                self.watches[index].create.start_revision = revision + 1;
             }
             return Ok(());
         }
-        if answer.events.is_empty() {
+        if response.events.is_empty() {
             // Without an id it is progress of every watch on the stream.
-            let active = self.watches.iter().filter(|watch| !watch.ended).count();
-            for _ in 0..if at.is_some() { 1 } else { active } {
+            let active = self.watches.iter().filter(|watch| !watch.canceled).count();
+            for _ in 0..if index.is_some() { 1 } else { active } {
                 super::write(format!("progress notify: {revision}\n").as_bytes())?;
-                self.session.show(&Answer::Watch(answer))?;
+                self.session.print(&Output::Watch(response))?;
             }
             return Ok(());
         }
-        self.session.show(&Answer::Watch(answer))?;
-        let Some(at) = at else { return Ok(()) };
-        for event in &answer.events {
-            run_command(&self.watches[at].exec, revision, event).await?;
+        self.session.print(&Output::Watch(response))?;
+        let Some(index) = index else { return Ok(()) };
+        for event in &response.events {
+            run_command(&self.watches[index].exec, revision, event).await?;
         }
-        let seen = answer.events.last().and_then(|event| event.kv.as_ref());
-        if let Some(pair) = seen {
-            self.watches[at].create.start_revision = pair.mod_revision + 1;
+        let last_kv = response.events.last().and_then(|event| event.kv.as_ref());
+        if let Some(pair) = last_kv {
+            self.watches[index].create.start_revision = pair.mod_revision + 1;
         }
         Ok(())
     }
 
-    fn canceled(&mut self, at: Option<usize>, answer: &WatchResponse) -> Result<(), Ended> {
-        eprintln!("watch was canceled ({})", cancel_text(answer));
-        self.session.show(&Answer::Watch(answer))?;
-        if let Some(at) = at {
-            self.watches[at].ended = true;
+    fn handle_cancel(
+        &mut self,
+        index: Option<usize>,
+        response: &WatchResponse,
+    ) -> Result<(), StreamEnd> {
+        eprintln!("watch was canceled ({})", cancel_text(response));
+        self.session.print(&Output::Watch(response))?;
+        if let Some(index) = index {
+            self.watches[index].canceled = true;
         }
         if self.interactive {
             return Ok(());
@@ -368,26 +378,26 @@ impl Stream<'_> {
     }
 }
 
-async fn send(requests: &mpsc::Sender<WatchRequest>, union: RequestUnion) -> Result<(), Ended> {
+async fn send(requests: &mpsc::Sender<WatchRequest>, union: RequestUnion) -> Result<(), StreamEnd> {
     requests
         .send(WatchRequest { request_union: Some(union) })
         .await
-        .map_err(|_| Ended::Broken("the stream takes no more requests".to_owned()))
+        .map_err(|_| StreamEnd::Reconnect("the stream takes no more requests".to_owned()))
 }
 
 /// Why the server ended a watch.
-fn cancel_text(answer: &WatchResponse) -> &str {
-    if answer.compact_revision != 0 {
+fn cancel_text(response: &WatchResponse) -> &str {
+    if response.compact_revision != 0 {
         return "etcdserver: mvcc: required revision has been compacted";
     }
-    match answer.cancel_reason.as_str() {
+    match response.cancel_reason.as_str() {
         "" => "etcdserver: mvcc: required revision is a future revision",
         reason => reason,
     }
 }
 
 /// Runs the command of a watch for one event and waits for it.
-async fn run_command(exec: &[OsString], revision: i64, event: &Event) -> Result<(), Ended> {
+async fn run_command(exec: &[OsString], revision: i64, event: &Event) -> Result<(), StreamEnd> {
     let Some((program, args)) = exec.split_first() else { return Ok(()) };
     let (key, value): (Bytes, Bytes) =
         event.kv.as_ref().map(|pair| (pair.key.clone(), pair.value.clone())).unwrap_or_default();
@@ -401,14 +411,14 @@ async fn run_command(exec: &[OsString], revision: i64, event: &Event) -> Result<
         .env("ETCD_WATCH_VALUE", go::quote(&value));
     // Elsewhere, so that the connection's pings are answered while it runs.
     let status = tokio::task::spawn_blocking(move || command.status()).await;
-    let why = match status {
+    let reason = match status {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(Ok(status)) => exit_text(status),
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
     let words: Vec<String> = exec.iter().map(|word| go::quote(word.as_encoded_bytes())).collect();
-    eprintln!("command [{}] error ({why})", words.join(" "));
+    eprintln!("command [{}] error ({reason})", words.join(" "));
     Err(Exit::silent(FAILED).into())
 }
 
@@ -420,28 +430,28 @@ fn exit_text(status: ExitStatus) -> String {
 mod tests {
     use super::*;
 
-    fn parse(args: &[&str], env: &EnvRange) -> Result<Watched, String> {
+    fn parse(args: &[&str], env: &EnvRange) -> Result<Watch, String> {
         let args: Vec<OsString> = args.iter().map(OsString::from).collect();
-        let separator_last = args.last().is_some_and(|arg| arg == "--");
+        let trailing_separator = args.last().is_some_and(|arg| arg == "--");
         let line = WatchLine::try_parse_from(args).unwrap();
-        watched(line.watch, env, separator_last).map_err(|exit| exit.message)
+        build_watch(line.watch, env, trailing_separator).map_err(|exit| exit.message)
     }
 
     #[test]
     fn keys_come_from_arguments_or_environment() {
-        let none = EnvRange::default();
+        let no_env = EnvRange::default();
         let env = EnvRange { key: "w".into(), end: "x".into() };
-        let watch = parse(&["a", "--rev=3", "--", "echo", "hi"], &none).unwrap();
+        let watch = parse(&["a", "--rev=3", "--", "echo", "hi"], &no_env).unwrap();
         assert_eq!((&watch.create.key[..], watch.create.start_revision), (&b"a"[..], 3));
         assert_eq!(watch.exec, ["echo", "hi"]);
         let watch = parse(&["--", "echo"], &env).unwrap();
         assert_eq!((&watch.create.key[..], &watch.create.range_end[..]), (&b"w"[..], &b"x"[..]));
         let cases: [(&[&str], &EnvRange, &str); 5] = [
-            (&[], &none, "bad number of arguments"),
-            (&["a", "b", "c"], &none, "bad number of arguments"),
-            (&["--"], &none, "bad number of arguments (found separator --, but no commands)"),
+            (&[], &no_env, "bad number of arguments"),
+            (&["a", "b", "c"], &no_env, "bad number of arguments"),
+            (&["--"], &no_env, "bad number of arguments (found separator --, but no commands)"),
             (&["a"], &env, "bad number of arguments (found conflicting environment key)"),
-            (&["a", "b", "--prefix"], &none, "`range_end` and `--prefix` are mutually exclusive"),
+            (&["a", "b", "--prefix"], &no_env, "`range_end` and `--prefix` are mutually exclusive"),
         ];
         for (args, env, want) in cases {
             assert_eq!(parse(args, env).unwrap_err(), want, "{args:?}");
@@ -449,10 +459,10 @@ mod tests {
     }
 
     #[test]
-    fn interactive_lines_are_read_or_complained_about() {
-        let none = EnvRange::default();
-        assert!(matches!(parse_line("progress", &none), Ok(Input::Progress)));
-        let Ok(Input::Watch(watch)) = parse_line("watch 'a b' --prefix=true", &none) else {
+    fn parses_interactive_lines() {
+        let no_env = EnvRange::default();
+        assert!(matches!(parse_line("progress", &no_env), Ok(Input::Progress)));
+        let Ok(Input::Watch(watch)) = parse_line("watch 'a b' --prefix=true", &no_env) else {
             panic!("no watch")
         };
         assert_eq!(
@@ -464,31 +474,31 @@ mod tests {
             ("watch", "Invalid command watch (command type or key is not provided)"),
             ("foo", "Invalid command foo (only support watch)"),
         ] {
-            assert_eq!(parse_line(line, &none).err().as_deref(), Some(want), "{line}");
+            assert_eq!(parse_line(line, &no_env).err().as_deref(), Some(want), "{line}");
         }
     }
 
     #[test]
-    fn a_cancellation_names_its_cause() {
-        let answer = |compact_revision, reason: &str| WatchResponse {
+    fn reports_cancel_reason() {
+        let response = |compact_revision, reason: &str| WatchResponse {
             canceled: true,
             compact_revision,
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         };
         let cases = [
-            (answer(2, ""), "etcdserver: mvcc: required revision has been compacted"),
-            (answer(0, "mvcc: watcher range is empty"), "mvcc: watcher range is empty"),
+            (response(2, ""), "etcdserver: mvcc: required revision has been compacted"),
+            (response(0, "mvcc: watcher range is empty"), "mvcc: watcher range is empty"),
             (
-                answer(
+                response(
                     0,
                     "rpc error: code = PermissionDenied desc = etcdserver: permission denied",
                 ),
                 "rpc error: code = PermissionDenied desc = etcdserver: permission denied",
             ),
         ];
-        for (answer, want) in cases {
-            assert_eq!(cancel_text(&answer), want);
+        for (response, want) in cases {
+            assert_eq!(cancel_text(&response), want);
         }
     }
 }

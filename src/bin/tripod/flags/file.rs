@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::{
-    FlagError, Kind, Layer, Notice, Treatment, all_flags, check, check_spellings, find, gates,
+    Action, FlagError, Kind, Layer, Notice, all_flags, check, check_alias_conflicts, find, gates,
     hint, insert,
 };
 
@@ -11,9 +11,9 @@ use super::{
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Keys that only files have, with what they mean here.
-const OLD_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-server-options"];
+const REMOVED_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-server-options"];
 /// A key that files spell in another way than its flag.
-const CATCH_UP: [&str; 2] =
+const CATCH_UP_ALIASES: [&str; 2] =
     ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
 /// Sections of files that the configuration has in the same shape.
 const SECTIONS: [&str; 4] =
@@ -24,48 +24,49 @@ pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagE
     let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
     let bytes = std::fs::metadata(path).map_err(io)?.len();
     if bytes > FILE_BYTES_MAX {
-        let why = format!("it has {bytes} bytes, more than {FILE_BYTES_MAX}");
-        return Err(FlagError::File { path: path.to_owned(), why });
+        let reason = format!("it has {bytes} bytes, more than {FILE_BYTES_MAX}");
+        return Err(FlagError::File { path: path.to_owned(), reason });
     }
     let text = std::fs::read_to_string(path).map_err(io)?;
-    layer_of(&text, path, notices)
+    parse_layer(&text, path, notices)
 }
 
 /// Turns the text of a file into a layer.
-pub(super) fn layer_of(
+pub(super) fn parse_layer(
     text: &str,
     path: &str,
     notices: &mut Vec<Notice>,
 ) -> Result<Layer, FlagError> {
-    let wrong = |why: String| FlagError::File { path: path.to_owned(), why };
-    let read: Option<Map<String, Value>> =
-        serde_saphyr::from_str(text).map_err(|error| wrong(error.to_string()))?;
-    let read = read.unwrap_or_default().into_iter();
-    let given: Vec<_> =
-        read.filter_map(|(key, value)| Some((key, without_unset(value)?))).collect();
-    let texts: Vec<_> = given.iter().map(|(key, value)| (key.as_str(), text_of(value))).collect();
-    check_spellings(texts.iter().map(|(key, value)| (*key, value.as_str())))?;
+    let invalid = |reason: String| FlagError::File { path: path.to_owned(), reason };
+    let parsed: Option<Map<String, Value>> =
+        serde_saphyr::from_str(text).map_err(|error| invalid(error.to_string()))?;
+    let parsed = parsed.unwrap_or_default().into_iter();
+    let entries: Vec<_> =
+        parsed.filter_map(|(key, value)| Some((key, without_unset(value)?))).collect();
+    let values: Vec<_> =
+        entries.iter().map(|(key, value)| (key.as_str(), to_flag_value(value))).collect();
+    check_alias_conflicts(values.iter().map(|(key, value)| (*key, value.as_str())))?;
     let mut layer = Layer::new();
-    for (key, value) in given {
-        match treatment(&key) {
-            Some(Treatment::Set("feature-gates")) => {
-                gates::parse(&text_of(&value), &mut layer, notices).map_err(wrong)?;
+    for (key, value) in entries {
+        match action_for_key(&key) {
+            Some(Action::Set("feature-gates")) => {
+                gates::parse(&to_flag_value(&value), &mut layer, notices).map_err(invalid)?;
             }
             // Older names of a setting mean the same as in a flag.
-            Some(Treatment::Set(target)) => {
-                let value = in_shape(&key, value);
+            Some(Action::Set(target)) => {
+                let value = coerce(&key, value);
                 let mut single = Layer::new();
                 insert(&mut single, target, value.clone());
-                check(single).map_err(|why| wrong(format!("{key}: {why}")))?;
-                merge(&mut layer, target, value).map_err(wrong)?;
+                check(single).map_err(|reason| invalid(format!("{key}: {reason}")))?;
+                merge(&mut layer, target, value).map_err(invalid)?;
             }
-            Some(Treatment::Noted(why)) => {
-                notices.push(Notice(format!("{key} in {path} has no effect: {why}")));
+            Some(Action::Ignored(reason)) => {
+                notices.push(Notice(format!("{key} in {path} has no effect: {reason}")));
             }
-            Some(Treatment::Refused { harmless, why }) => {
-                if !harmless.contains(&text_of(&value).as_str()) {
+            Some(Action::Unsupported { allowed: harmless, reason }) => {
+                if !harmless.contains(&to_flag_value(&value).as_str()) {
                     let origin = format!("{key} in {path}");
-                    return Err(FlagError::Refused { origin, why: why.to_owned() });
+                    return Err(FlagError::Unsupported { origin, reason: reason.to_owned() });
                 }
             }
             None => {
@@ -99,20 +100,20 @@ fn merge(layer: &mut Layer, target: &str, value: Value) -> Result<(), String> {
 }
 
 /// What happens to a top-level key.
-fn treatment(key: &str) -> Option<Treatment> {
+fn action_for_key(key: &str) -> Option<Action> {
     if let Some(section) = SECTIONS.iter().find(|section| **section == key) {
-        return Some(Treatment::Set(section));
+        return Some(Action::Set(section));
     }
-    if OLD_KEYS.contains(&key) {
-        return Some(Treatment::Noted("this setting is gone since etcd 3.5"));
+    if REMOVED_KEYS.contains(&key) {
+        return Some(Action::Ignored("this setting is gone since etcd 3.5"));
     }
     if key == "discovery-config" {
-        let why = "discovery services are not asked: name all members in initial-cluster";
-        return Some(Treatment::Noted(why));
+        let reason = "discovery services are not asked: name all members in initial-cluster";
+        return Some(Action::Ignored(reason));
     }
-    let key = if key == CATCH_UP[0] { CATCH_UP[1] } else { key };
+    let key = if key == CATCH_UP_ALIASES[0] { CATCH_UP_ALIASES[1] } else { key };
     let flag = all_flags().find(|flag| flag.names.contains(&key))?;
-    Some(flag.treatment)
+    Some(flag.action)
 }
 
 /// Drops nulls and empty texts: in etcd's file both leave the default.
@@ -128,23 +129,23 @@ fn without_unset(value: Value) -> Option<Value> {
 }
 
 /// A list may be written as one text with commas, a number where a text is meant.
-fn in_shape(key: &str, value: Value) -> Value {
-    const LISTS: [&str; 2] = ["allowed-cn", "allowed-hostname"];
+fn coerce(key: &str, value: Value) -> Value {
+    const LIST_KEYS: [&str; 2] = ["allowed-cn", "allowed-hostname"];
     let kind = find(key).map(|(flag, _)| flag.kind);
     match value {
-        Value::String(text) if kind == Some(Kind::List) || LISTS.contains(&key) => {
+        Value::String(text) if kind == Some(Kind::List) || LIST_KEYS.contains(&key) => {
             text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(Value::from).collect()
         }
         Value::Number(number) if kind == Some(Kind::Str) => Value::String(number.to_string()),
         Value::Object(map) => Value::Object(
-            map.into_iter().map(|(key, value)| (key.clone(), in_shape(&key, value))).collect(),
+            map.into_iter().map(|(key, value)| (key.clone(), coerce(&key, value))).collect(),
         ),
         other => other,
     }
 }
 
 /// A scalar as a flag would write it.
-fn text_of(value: &Value) -> String {
+fn to_flag_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -156,17 +157,17 @@ mod tests {
     use serde_json::json;
 
     use super::{
-        super::{Flag, Setting, layer_of as flag_layer, value},
+        super::{Flag, Setting, build_layer as flag_layer, value},
         *,
     };
 
     fn file_layer(file: &Value) -> Layer {
-        layer_of(&file.to_string(), "test.yaml", &mut Vec::new()).unwrap()
+        parse_layer(&file.to_string(), "test.yaml", &mut Vec::new()).unwrap()
     }
 
     /// Returns a valid command-line value for `flag`.
     fn sample(flag: &Flag) -> &'static str {
-        if let Treatment::Refused { harmless, .. } = flag.treatment {
+        if let Action::Unsupported { allowed: harmless, .. } = flag.action {
             return harmless.first().copied().unwrap_or_default();
         }
         match (flag.names[0], flag.kind) {

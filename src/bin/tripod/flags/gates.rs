@@ -9,26 +9,26 @@ enum Gate {
     /// This setting.
     Key(&'static str),
     /// Nothing here, for this reason.
-    Nothing(&'static str),
+    Ignored(&'static str),
 }
 
 /// Gates of etcd 3.6, and the flags that they replace. Source: etcd `server/features`.
 #[rustfmt::skip]
 const GATES: [(&str, &str, Gate); 10] = [
-    ("AllAlpha", "", Gate::Nothing("name single gates")),
-    ("AllBeta", "", Gate::Nothing("name single gates")),
+    ("AllAlpha", "", Gate::Ignored("set gates individually")),
+    ("AllBeta", "", Gate::Ignored("set gates individually")),
     ("CompactHashCheck", "experimental-compact-hash-check-enabled", Gate::Key("compact-hash-check")),
-    ("DistributedTracing", "experimental-enable-distributed-tracing", Gate::Nothing("spans are not exported")),
+    ("DistributedTracing", "experimental-enable-distributed-tracing", Gate::Ignored("spans are not exported")),
     ("InitialCorruptCheck", "experimental-initial-corrupt-check", Gate::Key("initial-corrupt-check")),
     ("LeaseCheckpoint", "experimental-enable-lease-checkpoint", Gate::Key("lease-checkpoint")),
-    ("LeaseCheckpointPersist", "experimental-enable-lease-checkpoint-persist", Gate::Nothing("checkpoints are always persisted")),
-    ("SetMemberLocalAddr", "", Gate::Nothing("the system chooses the local address of peer connections")),
-    ("StopGRPCServiceOnDefrag", "experimental-stop-grpc-service-on-defrag", Gate::Nothing("the store needs no defragmentation")),
-    ("TxnModeWriteWithSharedBuffer", "experimental-txn-mode-write-with-shared-buffer", Gate::Nothing("there is no bbolt buffer here")),
+    ("LeaseCheckpointPersist", "experimental-enable-lease-checkpoint-persist", Gate::Ignored("checkpoints are always persisted")),
+    ("SetMemberLocalAddr", "", Gate::Ignored("the system chooses the local address of peer connections")),
+    ("StopGRPCServiceOnDefrag", "experimental-stop-grpc-service-on-defrag", Gate::Ignored("the store needs no defragmentation")),
+    ("TxnModeWriteWithSharedBuffer", "experimental-txn-mode-write-with-shared-buffer", Gate::Ignored("Tripod does not use bbolt")),
 ];
 
 /// Whether `gates` names the one that took the place of `flag`.
-pub(super) fn replace(gates: &str, flag: &str) -> bool {
+pub(super) fn supersedes(gates: &str, flag: &str) -> bool {
     let gate = GATES.iter().find(|(_, old, _)| *old == flag).map(|(gate, ..)| *gate);
     gates.split([',', '=']).any(|name| Some(name.trim()) == gate)
 }
@@ -40,18 +40,18 @@ pub(super) fn parse(
     notices: &mut Vec<Notice>,
 ) -> Result<(), String> {
     for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-        let (name, on) = item
+        let (name, enabled) = item
             .split_once('=')
             .ok_or_else(|| format!("missing bool value for feature gate {item}"))?;
-        let on = value::parse_bool(on.trim())
-            .ok_or_else(|| format!("invalid value of {item}, wants true or false"))?;
+        let enabled = value::parse_bool(enabled.trim())
+            .ok_or_else(|| format!("invalid value of {item}, expected true or false"))?;
         let Some((_, _, gate)) = GATES.iter().find(|(known, ..)| *known == name.trim()) else {
             return Err(format!("unrecognized feature gate: {name}"));
         };
         match gate {
-            Gate::Key(key) => insert(layer, key, Value::Bool(on)),
-            Gate::Nothing(why) => {
-                notices.push(Notice(format!("feature gate {name} has no effect: {why}")));
+            Gate::Key(key) => insert(layer, key, Value::Bool(enabled)),
+            Gate::Ignored(reason) => {
+                notices.push(Notice(format!("feature gate {name} has no effect: {reason}")));
             }
         }
     }

@@ -2,30 +2,32 @@
 
 use std::fmt::Write as _;
 
-use super::{Treatment, table};
+use super::{Action, table};
 
 /// The whole help text. `program` is how the reader calls it.
-pub(crate) fn usage(program: &str) -> String {
+pub(crate) fn usage(bin_name: &str) -> String {
     let mut text = format!(
-        "Usage:\n\n  {program} [flags]\n    Start a member.\n\n  {program} --version\n    \
-         Show the version.\n\n  {program} -h | --help\n    Show this text.\n\n  \
-         {program} --config-file PATH\n    Read the configuration from a file; flags and \
-         environment are ignored then.\n\nEvery flag is also read from the environment as ETCD_ \
-         and its name in upper case\nwith underscores; the command line wins.\n"
+        "Usage:\n\n  {bin_name} [flags]\n    Start a member.\n\n  {bin_name} --version\n    \
+         Show the version.\n\n  {bin_name} -h | --help\n    Show this help.\n\n  \
+         {bin_name} --config-file PATH\n    Read the configuration from a file; flags and \
+         environment variables are ignored.\n\nEach flag can also be set in the environment, \
+         e.g. ETCD_DATA_DIR for --data-dir.\nCommand-line flags take precedence.\n"
     );
     for group in &table::GROUPS {
         let _ = write!(text, "\n{}:\n", group.title);
         for flag in group.flags {
-            let [name, old @ ..] = flag.names else { continue };
-            let _ = match flag.treatment {
-                Treatment::Set(_) => {
+            let [name, aliases @ ..] = flag.names else { continue };
+            let _ = match flag.action {
+                Action::Set(_) => {
                     writeln!(text, "  --{name} '{}'\n    {}", flag.default, flag.help)
                 }
-                Treatment::Noted(why) => writeln!(text, "  --{name}\n    No effect: {why}."),
-                Treatment::Refused { why, .. } => writeln!(text, "  --{name}\n    Refused: {why}."),
+                Action::Ignored(reason) => writeln!(text, "  --{name}\n    No effect: {reason}."),
+                Action::Unsupported { reason, .. } => {
+                    writeln!(text, "  --{name}\n    Not supported: {reason}.")
+                }
             };
-            if !old.is_empty() {
-                let _ = writeln!(text, "    Also: --{}", old.join(", --"));
+            if !aliases.is_empty() {
+                let _ = writeln!(text, "    Aliases: --{}", aliases.join(", --"));
             }
         }
     }

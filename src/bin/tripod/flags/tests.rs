@@ -14,7 +14,7 @@ fn parse(
     args: &[String],
     env: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Parsed, FlagError> {
-    parse_on(args, env, || None)
+    parse_with_host(args, env, || None)
 }
 
 fn parse_with(args: &[&str], env: &[(&str, &str)]) -> Result<(Config, Vec<String>), String> {
@@ -33,7 +33,7 @@ fn config(args: &[&str]) -> Config {
 }
 
 #[test]
-fn no_flags_give_etcds_defaults() {
+fn defaults_match_etcd() {
     let config = config(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
     assert_eq!(config.initial_cluster.to_string(), "default=http://localhost:2380");
@@ -43,7 +43,7 @@ fn no_flags_give_etcds_defaults() {
 }
 
 #[test]
-fn only_the_name_changes_directory_and_initial_cluster() {
+fn name_determines_data_dir_and_initial_cluster() {
     let config = config(&["--name=abc"]);
     assert_eq!(config.data_dir.to_str(), Some("abc.etcd"));
     assert_eq!(config.initial_cluster.to_string(), "abc=http://localhost:2380");
@@ -51,7 +51,7 @@ fn only_the_name_changes_directory_and_initial_cluster() {
 
 /// Source: etcd 3.5.1 with `--listen-peer-urls=http://0.0.0.0:PORT` and nothing else.
 #[test]
-fn a_member_that_listens_everywhere_advertises_the_hosts_address() {
+fn wildcard_listener_advertises_host_address() {
     let host = || Some(std::net::IpAddr::from([10, 1, 2, 3]));
     let cases = [
         ("http://0.0.0.0:2381", "", "http://10.1.2.3:2381"),
@@ -63,14 +63,16 @@ fn a_member_that_listens_everywhere_advertises_the_hosts_address() {
         if !advertise.is_empty() {
             args.push(format!("--initial-advertise-peer-urls={advertise}"));
         }
-        let Parsed::Run(config, _) = parse_on(&args, [], host).unwrap() else { panic!("a start") };
+        let Parsed::Run(config, _) = parse_with_host(&args, [], host).unwrap() else {
+            panic!("a start")
+        };
         assert_eq!(config.initial_advertise_peer_urls.to_string(), want, "{listen}");
         assert_eq!(config.initial_cluster.to_string(), format!("default={want}"), "{listen}");
     }
 }
 
 #[test]
-fn gos_flag_forms_are_all_read() {
+fn accepts_go_flag_syntax() {
     for args in [
         &["--election-timeout", "2000", "--pre-vote=false"][..],
         &["-election-timeout=2000", "-pre-vote=0"],
@@ -87,7 +89,7 @@ fn gos_flag_forms_are_all_read() {
 }
 
 #[test]
-fn the_command_line_beats_the_environment_and_says_so() {
+fn flags_override_environment_with_warning() {
     let env = [("ETCD_NAME", "env"), ("ETCD_MAX_TXN_OPS", "7"), ("ETCD_BOGUS", "1"), ("PATH", "x")];
     let (config, notices) = parse_with(&["--name=flag"], &env).unwrap();
     assert_eq!((config.name.as_str(), config.max_txn_ops), ("flag", 7));
@@ -162,7 +164,7 @@ cipher-suites: []
 ";
 
 #[test]
-fn a_file_replaces_flags_and_environment() {
+fn config_file_overrides_flags_and_environment() {
     let (_file, flag) = file(SAMPLE);
     let (config, notices) =
         parse_with(&["--name=flag", &flag], &[("ETCD_MAX_TXN_OPS", "7")]).unwrap();
@@ -183,7 +185,7 @@ fn a_file_replaces_flags_and_environment() {
 }
 
 #[test]
-fn wrong_files_are_refused_with_the_key() {
+fn rejects_invalid_config_files() {
     let cases = [
         ("nmae: x", "unknown setting \"nmae\"", "(did you mean name?)"),
         ("heartbeat-interval: soon", "heartbeat-interval:", "expected u64"),
@@ -191,7 +193,7 @@ fn wrong_files_are_refused_with_the_key() {
         ("peer-transport-security: {cert: x}", "peer-transport-security:", "unknown field `cert`"),
         ("election-timeout: 200", "--election-timeout[200ms]", ""),
         ("- a\n- b", "is no configuration", ""),
-        ("name: a\nname: b", "is no configuration", ""),
+        ("name: a\nname: b", "invalid configuration", ""),
         ("max-learners: 2\nexperimental-max-learners: 3", "are the same setting", ""),
     ];
     for (text, first, second) in cases {
@@ -205,7 +207,7 @@ fn wrong_files_are_refused_with_the_key() {
 
 /// Where etcd has the error, its text.
 #[test]
-fn wrong_command_lines_are_refused_with_a_sentence() {
+fn rejects_invalid_command_lines() {
     let cases: &[(&[&str], &str)] = &[
         (&["--bogus"], "flag provided but not defined: -bogus"),
         (&["--datadir=x"], "flag provided but not defined: -datadir (did you mean data-dir?)"),
@@ -286,7 +288,7 @@ fn wrong_command_lines_are_refused_with_a_sentence() {
         ),
         (
             &["--max-learners=2", "--experimental-max-learners=3"],
-            "--max-learners and --experimental-max-learners are the same setting; give one of them",
+            "--max-learners and --experimental-max-learners are the same setting; specify only one",
         ),
         (
             &[
@@ -294,7 +296,7 @@ fn wrong_command_lines_are_refused_with_a_sentence() {
                 "--experimental-warning-unary-request-duration=1s",
             ],
             "--warning-unary-request-duration and --experimental-warning-unary-request-duration are \
-             the same setting; give one of them",
+             the same setting; specify only one",
         ),
         (
             &[
@@ -302,7 +304,7 @@ fn wrong_command_lines_are_refused_with_a_sentence() {
                 "--feature-gates=InitialCorruptCheck=true",
             ],
             "--experimental-initial-corrupt-check and --feature-gates are the same setting; \
-             give one of them",
+             specify only one",
         ),
         (
             &["--logger=capnslog"],
@@ -317,9 +319,9 @@ fn wrong_command_lines_are_refused_with_a_sentence() {
 }
 
 #[test]
-fn refused_settings_say_why_and_what_instead() {
+fn errors_explain_unsupported_settings() {
     let cases: &[(&str, &str)] = &[
-        ("--proxy=on", "members' own URLs"),
+        ("--proxy=on", "member URLs"),
         ("--experimental-enable-v2v3=/v2", "--enable-v2"),
         ("--cert-file=a.pem", "must both be present[key: , cert: a.pem]"),
         ("--peer-key-file=a.pem", "must both be present[key: a.pem, cert: ]"),
@@ -332,21 +334,21 @@ fn refused_settings_say_why_and_what_instead() {
             "--listen-peer-urls=https://127.0.0.1:1",
             "cannot listen on TLS for https://127.0.0.1:1: KeyFile and CertFile are not presented",
         ),
-        ("--listen-client-urls=unixs:///run/x", "socket files are served without TLS"),
+        ("--listen-client-urls=unixs:///run/x", "TLS is not supported on Unix sockets"),
         ("--listen-client-urls=unix://", "expected IP in URL for binding (unix://)"),
     ];
     for (arg, want) in cases {
         let error = parse_with(&[arg], &[]).unwrap_err();
         assert!(error.contains(want), "{arg}: {error}");
     }
-    for harmless in ["--proxy=off", "--auto-tls", "--logger=zap"] {
-        let (_, notices) = parse_with(&[harmless], &[]).unwrap();
-        assert!(notices.is_empty(), "{harmless}: {notices:?}");
+    for allowed in ["--proxy=off", "--auto-tls", "--logger=zap"] {
+        let (_, notices) = parse_with(&[allowed], &[]).unwrap();
+        assert!(notices.is_empty(), "{allowed}: {notices:?}");
     }
 }
 
 #[test]
-fn certificate_settings_that_contradict_each_other_are_refused() {
+fn rejects_conflicting_tls_settings() {
     let secure =
         ["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://a:1"];
     let pair = ["--cert-file=a.pem", "--key-file=b.pem"];
@@ -377,21 +379,21 @@ fn certificate_settings_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_sentence_is_said_once() {
+fn error_chain_has_no_duplicate_message() {
     let error = parse(&strings(&["--heartbeat-interval=0"]), []).unwrap_err();
     let printed = format!("{:#}", anyhow::Error::from(error));
     assert_eq!(printed, "--heartbeat-interval must be >0 (set to 0ms)");
 }
 
 #[test]
-fn settings_without_meaning_are_noted_once_with_the_reason() {
+fn ignored_flags_warn_once() {
     let (_, notices) = parse_with(&["--backend-batch-limit=5", "--max-wals=3"], &[]).unwrap();
     assert_eq!(notices.len(), 2);
     assert!(notices[0].starts_with("--backend-batch-limit has no effect: "), "{notices:?}");
 }
 
 #[test]
-fn typed_settings_reach_their_fields() {
+fn flags_set_typed_fields() {
     let config = config(&[
         "--metrics=extensive",
         "--log-outputs=stdout,/tmp/x",
@@ -416,7 +418,7 @@ fn typed_settings_reach_their_fields() {
 
 /// What etcd's end-to-end framework passes to every member.
 #[test]
-fn the_flags_of_etcds_test_framework_start_a_member() {
+fn accepts_etcd_e2e_flags() {
     let config = config(&[
         "--name=test-0",
         "--listen-client-urls=http://localhost:20000",
@@ -433,14 +435,14 @@ fn the_flags_of_etcds_test_framework_start_a_member() {
 }
 
 #[test]
-fn no_name_stands_in_the_table_twice_and_defaults_in_help_are_true() {
+fn names_are_unique_and_help_defaults_are_correct() {
     let mut seen = std::collections::BTreeSet::new();
     let default = serde_json::to_value(Config::default()).unwrap();
     for flag in all_flags() {
         for name in flag.names {
             assert!(seen.insert(*name), "{name} stands twice");
         }
-        let Treatment::Set(key) = flag.treatment else { continue };
+        let Action::Set(key) = flag.action else { continue };
         if key == "feature-gates" || flag.default.contains('$') || flag.default.is_empty() {
             continue;
         }
@@ -458,24 +460,24 @@ fn no_name_stands_in_the_table_twice_and_defaults_in_help_are_true() {
 /// Every flag `etcd --help` of 3.5.1 lists, those that 3.5.x and 3.6 added, and our own have a row that
 /// says what becomes of them, and no flag is without one.
 #[test]
-fn every_flag_of_etcd_does_what_its_row_says() {
+fn flag_table_matches_expected_list() {
     let mut rows = std::collections::BTreeMap::new();
     for line in include_str!("etcd_flags.txt").lines().filter(|line| !line.starts_with('#')) {
-        let (name, verdict) = line.split_once(' ').expect(line);
-        assert_eq!(rows.insert(name, verdict), None, "{name} has two rows");
+        let (name, expected) = line.split_once(' ').expect(line);
+        assert_eq!(rows.insert(name, expected), None, "{name} has two rows");
     }
-    for (name, verdict) in &rows {
+    for (name, expected) in &rows {
         let (flag, _) = find(name).unwrap_or_else(|| panic!("--{name} is not in the table"));
-        let does = match flag.treatment {
-            Treatment::Set(key) => format!("set {key}"),
-            Treatment::Noted(_) => "noted".to_owned(),
-            Treatment::Refused { .. } => "refused".to_owned(),
+        let actual = match flag.action {
+            Action::Set(key) => format!("set {key}"),
+            Action::Ignored(_) => "noted".to_owned(),
+            Action::Unsupported { .. } => "refused".to_owned(),
         };
-        assert_eq!(does, *verdict, "--{name}");
-        if let Treatment::Refused { why, .. } = flag.treatment {
-            let refused = parse_with(&[&format!("--{name}=x")], &[]);
-            let said = refused.expect_err(name);
-            assert!(flag.kind == Kind::Bool || said.contains(why), "--{name}: {said}");
+        assert_eq!(actual, *expected, "--{name}");
+        if let Action::Unsupported { reason, .. } = flag.action {
+            let result = parse_with(&[&format!("--{name}=x")], &[]);
+            let message = result.expect_err(name);
+            assert!(flag.kind == Kind::Bool || message.contains(reason), "--{name}: {message}");
         }
     }
     for name in all_flags().flat_map(|flag| flag.names) {
@@ -486,13 +488,13 @@ fn every_flag_of_etcd_does_what_its_row_says() {
 }
 
 #[test]
-fn help_and_version_win_over_everything_else() {
+fn help_and_version_take_precedence() {
     assert!(matches!(parse(&strings(&["-h"]), []), Ok(Parsed::Help)));
     assert!(matches!(parse(&strings(&["--name=x", "--version"]), []), Ok(Parsed::Version)));
 }
 
 /// Texts that are no sensible number, count or time.
-const ODD: [&str; 16] = [
+const MALFORMED: [&str; 16] = [
     "",
     " ",
     "-0",
@@ -514,20 +516,20 @@ const ODD: [&str; 16] = [
 /// GHSA-pm3m and GHSA-9gp7: negative numbers in the configuration made etcd loop or crash. Of all
 /// flags one may be below zero, the quota, where it says that there is none.
 #[test]
-fn no_number_or_time_below_zero_is_taken() {
+fn rejects_negative_numbers_and_durations() {
     for flag in all_flags() {
         let negatives: &[&str] = match flag.kind {
             Kind::Uint | Kind::Uint32 | Kind::Int => &["-1", "-9223372036854775808", "-0x1"],
             Kind::Dur => &["-1s", "-1ns", "-2562047h47m16.854775807s"],
             _ => continue,
         };
-        let is_dropped = !matches!(flag.treatment, Treatment::Set(_));
+        let is_ignored = !matches!(flag.action, Action::Set(_));
         for name in flag.names {
             for text in negatives {
                 let parsed = parse_with(&[&format!("--{name}={text}")], &[]);
                 if *name == "quota-backend-bytes" {
                     assert_eq!(parsed.unwrap().0.quota_bytes(), None, "{text}");
-                } else if !(is_dropped && flag.kind == Kind::Int) {
+                } else if !(is_ignored && flag.kind == Kind::Int) {
                     parsed.expect_err(&format!("--{name}={text}"));
                 }
             }
@@ -544,8 +546,8 @@ fn no_number_or_time_below_zero_is_taken() {
             parse_with(&flags, &[])
         };
         assert_eq!(retention("0").unwrap().0.auto_compaction(), Ok(None), "{mode}");
-        for refused in ["-1", "-1h", "-1s", "99999999999999999999", "9223372036854775807h"] {
-            assert!(retention(refused).is_err(), "{mode} {refused}");
+        for rejected in ["-1", "-1h", "-1s", "99999999999999999999", "9223372036854775807h"] {
+            assert!(retention(rejected).is_err(), "{mode} {rejected}");
         }
     }
 }
@@ -553,20 +555,20 @@ fn no_number_or_time_below_zero_is_taken() {
 /// Whatever a flag, a variable or a file says is refused with a sentence or makes a configuration
 /// that passes its checks; nothing of it panics.
 #[test]
-fn odd_values_are_refused_or_sound_wherever_they_stand() {
+fn malformed_values_never_panic() {
     for flag in all_flags() {
-        for text in ODD.iter().chain(&["-1", "0", "1", "4294967295", "9223372036854775807"]) {
+        for text in MALFORMED.iter().chain(&["-1", "0", "1", "4294967295", "9223372036854775807"]) {
             let name = flag.names[0];
             let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
             let by_flag = parse_with(&[&format!("--{name}={text}")], &[]);
             let by_variable = parse_with(&[], &[(&variable, text)]);
-            let mut found = vec![by_flag, by_variable];
-            if let Treatment::Set(key) = flag.treatment {
+            let mut results = vec![by_flag, by_variable];
+            if let Action::Set(key) = flag.action {
                 let quoted = serde_json::to_string(text).unwrap();
                 let (_file, flag) = file(&format!("{key}: {quoted}"));
-                found.push(parse_with(&[&flag], &[]));
+                results.push(parse_with(&[&flag], &[]));
             }
-            for parsed in found {
+            for parsed in results {
                 match parsed {
                     Ok((config, _)) => config.validate().unwrap(),
                     Err(error) => assert!(!error.is_empty(), "--{name}={text:?}"),
@@ -578,7 +580,7 @@ fn odd_values_are_refused_or_sound_wherever_they_stand() {
 
 /// GHSA-5x4g: etcd takes any cipher suite that its library knows, weak ones too.
 #[test]
-fn no_setting_makes_tls_weaker_than_its_default() {
+fn rejects_weak_tls_settings() {
     for (setting, want) in [
         ("--cipher-suites=TLS_RSA_WITH_RC4_128_SHA", "is weak"),
         ("--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384", "is weak"),

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_follow_go() {
+    fn parses_numbers_like_go() {
         let cases: [(Kind, &str, Result<Value, &str>); 11] = [
             (Kind::Uint, "100", Ok(100.into())),
             (Kind::Uint, "0x10", Ok(16.into())),

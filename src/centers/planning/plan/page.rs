@@ -10,28 +10,30 @@ const PAGE: &str = include_str!("page.html");
 impl Plan {
     /// The page, as HTML.
     #[must_use]
-    pub fn page(&self, manifest: &Manifest) -> String {
+    pub fn to_html(&self, manifest: &Manifest) -> String {
         let centers: Vec<&Center> = manifest.centers().collect();
         let site = |name: &str| {
-            let own =
-                centers.iter().filter(|center| center.site == name).map(|center| center_of(center));
-            json!({ "name": name, "centers": own.collect::<Vec<_>>() })
+            let in_site = centers
+                .iter()
+                .filter(|center| center.site == name)
+                .map(|center| center_json(center));
+            json!({ "name": name, "centers": in_site.collect::<Vec<_>>() })
         };
         let mut links = Vec::new();
-        for (at, a) in centers.iter().enumerate() {
-            for b in &centers[at + 1..] {
-                let way = text::time(manifest.round_trip_ms(a, b));
+        for (index, a) in centers.iter().enumerate() {
+            for b in &centers[index + 1..] {
+                let rtt = text::format_ms(manifest.round_trip_ms(a, b));
                 let (a, b) = (&a.name, &b.name);
-                links.push(json!({ "name": format!("link {a} - {b}"), "text": format!("{a} \u{2013} {b}: {way}") }));
+                links.push(json!({ "name": format!("link {a} - {b}"), "text": format!("{a} \u{2013} {b}: {rtt}") }));
             }
         }
         let rows: Vec<Value> =
-            self.rows.iter().map(|row| of_outcome(&row.name(), &row.outcome)).collect();
+            self.rows.iter().map(|row| outcome_json(&row.name(), &row.outcome)).collect();
         let plan = json!({
             "cluster": self.cluster,
             "sites": manifest.sites().into_iter().map(site).collect::<Vec<_>>(),
             "links": links,
-            "usual": of_outcome("", &self.usual),
+            "usual": outcome_json("", &self.baseline),
             "rows": rows,
             "siteWrites": self.site_writes,
         });
@@ -40,7 +42,7 @@ impl Plan {
     }
 }
 
-fn center_of(center: &Center) -> Value {
+fn center_json(center: &Center) -> Value {
     let members = center
         .members
         .iter()
@@ -49,19 +51,22 @@ fn center_of(center: &Center) -> Value {
 }
 
 /// The words of the table, so that both say the same.
-fn of_outcome(name: &str, outcome: &Outcome) -> Value {
+fn outcome_json(name: &str, outcome: &Outcome) -> Value {
     let cells = text::cells(name, outcome);
     let named: Vec<(String, String)> = text::HEADINGS
         .iter()
         .zip(cells)
         .skip(1)
-        .map(|(heading, cell)| (sentence(heading), cell))
+        .map(|(heading, cell)| (sentence_case(heading), cell))
         .collect();
     json!({ "name": name, "member": outcome.leader.as_ref().map(|leader| &leader.member), "cells": named })
 }
 
 /// `NO WRITES FOR` as `No writes for`.
-fn sentence(heading: &str) -> String {
+fn sentence_case(heading: &str) -> String {
+    if matches!(heading, "RTO" | "RPO") {
+        return heading.to_owned();
+    }
     let (first, rest) = heading.split_at(1);
     first.to_owned() + &rest.to_lowercase()
 }
@@ -72,9 +77,9 @@ mod tests {
     use crate::centers::planning::manifest::tests::CITY;
 
     #[test]
-    fn the_page_holds_every_fault_and_needs_nothing_from_outside() {
+    fn page_lists_all_faults_and_is_self_contained() {
         let manifest = Manifest::parse(CITY).unwrap();
-        let page = Plan::of(&manifest).page(&manifest);
+        let page = Plan::new(&manifest).to_html(&manifest);
         let data = page.split_once("id=\"plan\">").unwrap().1.split_once("</script>").unwrap().0;
         let data: Value = serde_json::from_str(data).unwrap();
         let rows = data["rows"].as_array().unwrap();
@@ -82,9 +87,9 @@ mod tests {
         assert_eq!(row["member"], Value::Null);
         assert_eq!(data["usual"]["member"], "p1");
         assert_eq!(data["sites"][0]["centers"][1]["members"][0]["name"], "d1");
-        assert_eq!(data["usual"]["cells"][1][0], "Write");
-        for outside in ["http://", "https://", "src=", "@import", "url("] {
-            assert!(!page.contains(outside), "{outside}");
+        assert_eq!(data["usual"]["cells"][1][0], "Write latency");
+        for external in ["http://", "https://", "src=", "@import", "url("] {
+            assert!(!page.contains(external), "{external}");
         }
     }
 }

@@ -3,37 +3,39 @@
 use super::*;
 
 #[test]
-fn health_names_the_first_thing_that_is_wrong() {
+fn health_reports_first_failure() {
     run(async {
         use pb::AlarmType::{Corrupt, Nospace};
-        let alarmed = || Node { alarms: vec![Nospace, Corrupt], ..Node::default() };
-        let lonely = || Node { leader: false, ..Node::default() };
-        let slow = || Node {
+        let alarmed = || FakeHealth { alarms: vec![Nospace, Corrupt], ..FakeHealth::default() };
+        let leaderless = || FakeHealth { leader: false, ..FakeHealth::default() };
+        let slow = || FakeHealth {
             reads: Err(Status::new(Code::Unavailable, "etcdserver: request timed out")),
-            ..Node::default()
+            ..FakeHealth::default()
         };
         let cases = [
-            (Node::default(), "", None),
+            (FakeHealth::default(), "", None),
             (alarmed(), "", Some("ALARM NOSPACE")),
             (alarmed(), "?exclude=NOSPACE", Some("ALARM CORRUPT")),
             (alarmed(), "?exclude=NOSPACE&exclude=CORRUPT", None),
             (alarmed(), "?exclude=nospace", Some("ALARM NOSPACE")),
             (alarmed(), "?exclude=", Some("ALARM NOSPACE")),
-            (lonely(), "", Some("RAFT NO LEADER")),
-            (lonely(), "?serializable=true", None),
-            (lonely(), "?serializable=1", Some("RAFT NO LEADER")),
+            (leaderless(), "", Some("RAFT NO LEADER")),
+            (leaderless(), "?serializable=true", None),
+            (leaderless(), "?serializable=1", Some("RAFT NO LEADER")),
             (slow(), "", Some("RANGE ERROR:etcdserver: request timed out")),
             (slow(), "?serializable=true", None),
         ];
-        for (node, query, reason) in cases {
-            let fixture = Fixture::with_node(node);
+        for (health, query, reason) in cases {
+            let fixture = Fixture::with_health(health);
             let path = format!("/health{query}");
             let response = fixture.send(request("GET", &path, full(""))).await;
             let content_type = header(&response, "content-type");
             assert_eq!(content_type, Some("text/plain; charset=utf-8"));
             let want = match reason {
                 None => (200, "{\"health\":\"true\",\"reason\":\"\"}".to_owned()),
-                Some(why) => (503, format!("{{\"health\":\"false\",\"reason\":\"{why}\"}}\n")),
+                Some(reason) => {
+                    (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
+                }
             };
             assert_eq!((response.status().as_u16(), text(response).await), want, "{query}");
         }
@@ -43,20 +45,21 @@ fn health_names_the_first_thing_that_is_wrong() {
 #[test]
 fn probes_run_their_checks() {
     run(async {
-        let learner = || Node { learner: true, ..Node::default() };
-        let corrupt = || Node { alarms: vec![pb::AlarmType::Corrupt], ..Node::default() };
-        let slow = || Node {
+        let learner = || FakeHealth { learner: true, ..FakeHealth::default() };
+        let corrupt =
+            || FakeHealth { alarms: vec![pb::AlarmType::Corrupt], ..FakeHealth::default() };
+        let slow = || FakeHealth {
             reads: Err(Status::new(Code::Unavailable, "etcdserver: request timed out")),
-            ..Node::default()
+            ..FakeHealth::default()
         };
         let all = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
         let cases = [
-            (Node::default(), "/livez", 200, "ok\n"),
-            (Node::default(), "/livez?verbose", 200, "[+]serializable_read ok\nok\n"),
-            (Node::default(), "/readyz", 200, "ok\n"),
-            (Node::default(), "/readyz?verbose", 200, all),
-            (Node::default(), "/readyz/non_learner", 200, "ok\n"),
-            (Node::default(), "/livez/non_learner", 404, "404 page not found\n"),
+            (FakeHealth::default(), "/livez", 200, "ok\n"),
+            (FakeHealth::default(), "/livez?verbose", 200, "[+]serializable_read ok\nok\n"),
+            (FakeHealth::default(), "/readyz", 200, "ok\n"),
+            (FakeHealth::default(), "/readyz?verbose", 200, all),
+            (FakeHealth::default(), "/readyz/non_learner", 200, "ok\n"),
+            (FakeHealth::default(), "/livez/non_learner", 404, "404 page not found\n"),
             (slow(), "/livez", 200, "ok\n"),
             (slow(), "/readyz?exclude=linearizable_read", 200, "ok\n"),
             (
@@ -78,15 +81,15 @@ fn probes_run_their_checks() {
                 "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\n",
             ),
         ];
-        for (node, path, status, body) in cases {
-            let got = Fixture::with_node(node).call("GET", path, "").await;
+        for (health, path, status, body) in cases {
+            let got = Fixture::with_health(health).call("GET", path, "").await;
             assert_eq!(got, (status, body.to_owned()), "{path}");
         }
     });
 }
 
 #[test]
-fn version_names_server_and_cluster() {
+fn reports_server_and_cluster_version() {
     run(async {
         let fixture = Fixture::new();
         let response = fixture.send(request(Method::GET.as_str(), "/version", full(""))).await;

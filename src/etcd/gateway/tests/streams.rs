@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_watch_answers_nothing_before_its_first_message_and_stays_open() {
+fn watch_responds_on_first_message_and_stays_open() {
     run(async {
         let fixture = Fixture::new();
         let (sender, body) = open_body();
@@ -14,45 +14,45 @@ fn a_watch_answers_nothing_before_its_first_message_and_stays_open() {
             tokio::task::yield_now().await;
         }
         sender.send(r#"{"create_request":{}}{"create"#.into()).unwrap();
-        let response = tokio::time::timeout(PATIENCE, call).await.unwrap();
+        let response = tokio::time::timeout(TEST_TIMEOUT, call).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(header(&response, "grpc-metadata-content-type"), Some("application/grpc"));
         let mut body = response.into_body();
         assert_eq!(body.size_hint().exact(), None, "chunked");
         let line = "{\"result\":{\"watch_id\":\"2\"}}\n";
-        assert_eq!(piece(&mut body).await.as_deref(), Some(line));
+        assert_eq!(read_chunk(&mut body).await.as_deref(), Some(line));
         sender.send("_request\":{\"key\":\"YQ==\"}}x".into()).unwrap();
         let line = "{\"result\":{\"watch_id\":\"5\"}}\n";
-        assert_eq!(piece(&mut body).await.as_deref(), Some(line));
+        assert_eq!(read_chunk(&mut body).await.as_deref(), Some(line));
         // Rubbish closes only the request side, as the end of the body does.
         drop(sender);
         for _ in 0..20 {
             tokio::task::yield_now().await;
             assert!(futures::poll!(body.frame()).is_pending(), "the watch stays");
         }
-        assert_eq!(Rc::weak_count(&fixture.script.running), 1);
+        assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 1);
         drop(body);
-        fixture.until_idle().await;
+        fixture.wait_until_idle().await;
     });
 }
 
 #[test]
-fn a_client_that_leaves_before_the_first_message_ends_the_call() {
+fn disconnect_before_first_message_cancels_call() {
     run(async {
         let fixture = Fixture::new();
         let call = request("POST", "/v3/watch", full(""));
         let mut call = fixture.gateway.handle(call, CallContext::default());
-        while Rc::weak_count(&fixture.script.running) == 0 {
+        while Rc::weak_count(&fixture.fake.in_flight) == 0 {
             assert!(futures::poll!(&mut call).is_pending());
             tokio::task::yield_now().await;
         }
         drop(call);
-        fixture.until_idle().await;
+        fixture.wait_until_idle().await;
     });
 }
 
 #[test]
-fn a_keep_alive_ends_after_the_last_request() {
+fn keep_alive_ends_after_last_request() {
     run(async {
         let fixture = Fixture::new();
         let lines = |ids: &[u8]| {
@@ -73,56 +73,56 @@ fn a_keep_alive_ends_after_the_last_request() {
         let many: String = (0..200).map(|_| "{\"ID\":5}").collect();
         let (_, body) = fixture.call("POST", "/v3/lease/keepalive", &many).await;
         assert_eq!(body, lines(&[5; 200]), "more than the channels hold");
-        fixture.until_idle().await;
+        fixture.wait_until_idle().await;
     });
 }
 
 /// Clients that read chunk by chunk take each for one document: etcd3gw, lua-resty-etcd.
 #[test]
-fn messages_that_are_ready_together_are_pieces_of_their_own() {
+fn sends_each_message_in_its_own_chunk() {
     run(async {
         let fixture = Fixture::new();
-        fixture.script.fails_later.set(true);
-        *fixture.script.failure.borrow_mut() = Some(Status::new(Code::Unavailable, "gone"));
+        fixture.fake.fails_later.set(true);
+        *fixture.fake.failure.borrow_mut() = Some(Status::new(Code::Unavailable, "gone"));
         for (path, request, want) in
             [("/v3/maintenance/snapshot", "{}", 2), ("/v3/lease/keepalive", r#"{"ID":1}"#, 2)]
         {
             let mut body =
                 fixture.send(self::request("POST", path, full(request))).await.into_body();
             // All that the call has to say is there before the first piece is taken.
-            fixture.until_idle().await;
-            let mut pieces = Vec::new();
-            while let Some(piece) = piece(&mut body).await {
-                pieces.push(piece);
+            fixture.wait_until_idle().await;
+            let mut chunks = Vec::new();
+            while let Some(chunk) = read_chunk(&mut body).await {
+                chunks.push(chunk);
             }
-            assert_eq!(pieces.len(), want, "{path}: {pieces:?}");
-            assert!(pieces.iter().all(|piece| piece.trim().lines().count() == 1), "{pieces:?}");
+            assert_eq!(chunks.len(), want, "{path}: {chunks:?}");
+            assert!(chunks.iter().all(|chunk| chunk.trim().lines().count() == 1), "{chunks:?}");
         }
     });
 }
 
 #[test]
-fn a_malformed_first_request_of_a_stream_is_code_2() {
+fn malformed_first_request_fails_with_code_2() {
     run(async {
         let fixture = Fixture::new();
         for body in ["{", "[]", "x", "[{\"ID\":1}]", r#"{"create_request":{"key":"!"}}"#] {
-            let (status, answer) = fixture.call("POST", "/v3/watch", body).await;
+            let (status, response) = fixture.call("POST", "/v3/watch", body).await;
             assert_eq!(status, 500, "{body}");
-            assert!(answer.contains(r#","code":2,"message":""#), "{answer}");
+            assert!(response.contains(r#","code":2,"message":""#), "{response}");
         }
-        let (status, answer) = fixture.call("POST", "/v3/maintenance/snapshot", "{").await;
+        let (status, response) = fixture.call("POST", "/v3/maintenance/snapshot", "{").await;
         assert_eq!(status, 400);
-        assert!(answer.contains(r#","code":3,"message":""#), "{answer}");
-        assert_eq!(Rc::weak_count(&fixture.script.running), 0);
+        assert!(response.contains(r#","code":3,"message":""#), "{response}");
+        assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 0);
     });
 }
 
 #[test]
-fn a_stream_tells_its_failure_in_its_own_shape() {
+fn stream_errors_use_stream_format() {
     run(async {
         let fixture = Fixture::new();
         let failure = Status::new(Code::Unknown, "auth: user name is empty");
-        *fixture.script.failure.borrow_mut() = Some(failure);
+        *fixture.fake.failure.borrow_mut() = Some(failure);
         let response = fixture.send(request("POST", "/v3/maintenance/snapshot", full("{}"))).await;
         assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(header(&response, "content-type"), Some("application/json"));
@@ -132,7 +132,7 @@ fn a_stream_tells_its_failure_in_its_own_shape() {
             text(response).await,
             r#"{"error":{"grpc_code":2,"http_code":500,"message":"auth: user name is empty","http_status":"Internal Server Error"}}"#
         );
-        fixture.script.fails_later.set(true);
+        fixture.fake.fails_later.set(true);
         let (status, body) = fixture.call("POST", "/v3/lease/keepalive", r#"{"ID":1}"#).await;
         assert_eq!(status, 200, "the first message decided");
         assert_eq!(
@@ -143,7 +143,7 @@ fn a_stream_tells_its_failure_in_its_own_shape() {
 }
 
 #[test]
-fn a_snapshot_is_a_line_for_each_blob() {
+fn snapshot_sends_one_line_per_blob() {
     run(async {
         let fixture = Fixture::new();
         let got = fixture.call("POST", "/v3/maintenance/snapshot", "").await;

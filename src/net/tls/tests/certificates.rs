@@ -3,151 +3,152 @@
 use super::*;
 
 #[tokio::test]
-async fn a_listener_accepts_only_current_client_certificates_of_its_authority() {
+async fn accepts_only_valid_client_certificates_from_ca() {
     let pki = Pki::new();
     let other = Pki::new();
     let name = "case";
-    let issued = |subject: &Subject| Some(pki.authority.issue(subject).unwrap());
+    let issued = |subject: &Subject| Some(pki.ca.issue(subject).unwrap());
     let base = subject("alice");
-    let self_made = {
+    let self_signed_pair = {
         let dir = pki.dir.path().join("self");
         let (cert, key) = self_signed(&dir, &base.hosts, 1, now()).unwrap();
-        Issued {
+        CertKeyPair {
             cert_pem: fs::read_to_string(cert).unwrap(),
             key_pem: fs::read_to_string(key).unwrap(),
         }
     };
     // A good leaf with so many certificates behind it that no server should swallow them.
     let huge = {
-        let leaf = pki.authority.issue(&base).unwrap();
-        let filler = other.authority.files().cert_pem.repeat(400);
-        Issued { cert_pem: format!("{}{filler}", leaf.cert_pem), key_pem: leaf.key_pem }
+        let leaf = pki.ca.issue(&base).unwrap();
+        let filler = other.ca.key_pair().cert_pem.repeat(400);
+        CertKeyPair { cert_pem: format!("{}{filler}", leaf.cert_pem), key_pem: leaf.key_pem }
     };
-    let cases: [(&str, Option<Issued>, bool); 11] = [
+    let cases: [(&str, Option<CertKeyPair>, bool); 11] = [
         ("a certificate as it should be", issued(&base), true),
-        ("for clients alone", issued(&Subject { for_servers: false, ..base.clone() }), true),
+        ("for clients alone", issued(&Subject { server_auth: false, ..base.clone() }), true),
         ("expired", issued(&Subject { not_after: now() - 60, ..base.clone() }), false),
         ("not yet valid", issued(&Subject { not_before: now() + 3600, ..base.clone() }), false),
-        ("of another authority", Some(other.authority.issue(&base).unwrap()), false),
-        ("self-signed", Some(self_made), false),
+        ("of another authority", Some(other.ca.issue(&base).unwrap()), false),
+        ("self-signed", Some(self_signed_pair), false),
         (
             "a server's certificate used by a client (CVE-2018-16886)",
-            issued(&Subject { for_clients: false, ..base.clone() }),
+            issued(&Subject { client_auth: false, ..base.clone() }),
             false,
         ),
-        ("another authority's own", Some(other.authority.files().clone()), false),
+        ("another authority's own", Some(other.ca.key_pair().clone()), false),
         ("no certificate", None, false),
         ("a chain that never ends", Some(huge), false),
         ("no names at all", issued(&Subject { hosts: Vec::new(), ..base.clone() }), true),
     ];
-    let mut server = Server::start(quick(pki.settings(), LIMIT, 8).unwrap()).await;
-    for (what, issued, accepted) in cases {
+    let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
+    for (case, issued, accepted) in cases {
         if let Some(issued) = &issued {
             write(&pki, name, issued);
         }
         let connector = pki.connector(issued.as_ref().map(|_| name));
-        let outcome = server.judge(&connector).await;
-        assert_eq!(outcome.is_ok(), accepted, "{what}: {outcome:?}");
+        let outcome = server.handshake(&connector).await;
+        assert_eq!(outcome.is_ok(), accepted, "{case}: {outcome:?}");
         if accepted {
-            let facts = outcome.unwrap().expect("a verified certificate");
-            assert_eq!(facts.common_name.as_deref(), Some("alice"), "{what}");
+            let info = outcome.unwrap().expect("a verified certificate");
+            assert_eq!(info.common_name.as_deref(), Some("alice"), "{case}");
         }
     }
 }
 
 /// As `openssl req -x509` makes it, and as Go takes it.
 #[tokio::test]
-async fn one_self_signed_file_may_be_authority_server_and_client() {
-    for (not_after, works) in [(now() + DAY_S, true), (now() - 60, false)] {
+async fn accepts_self_signed_ca_as_server_and_client() {
+    for (not_after, is_valid) in [(now() + DAY_S, true), (now() - 60, false)] {
         let pki = Pki::new();
-        let own = Authority::new(&Subject { not_after, ..subject("all in one") }).unwrap();
-        write(&pki, "ca", own.files());
+        let ca =
+            CertificateAuthority::new(&Subject { not_after, ..subject("all in one") }).unwrap();
+        write(&pki, "ca", ca.key_pair());
         let settings =
             Settings { cert_file: pki.path("ca"), key_file: pki.path("ca-key"), ..pki.settings() };
-        let mut server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-        let outcome = server.judge(&pki.connector(Some("ca"))).await;
-        assert_eq!(outcome.is_ok(), works, "{outcome:?}");
+        let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+        let outcome = server.handshake(&pki.connector(Some("ca"))).await;
+        assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
         let socket = server.socket().await;
         let client = pki.connector(Some("ca")).connect(socket, "127.0.0.1").await;
-        assert_eq!(client.is_ok(), works, "the client's view");
+        assert_eq!(client.is_ok(), is_valid, "the client's view");
         let other = pki.connector(Some("ca")).connect(server.socket().await, "127.0.0.2").await;
-        assert!(other.is_err(), "it is not for that host");
+        assert!(other.is_err(), "host mismatch");
     }
 }
 
 /// Who is trusted may not make others trusted.
 #[tokio::test]
-async fn a_trusted_client_signs_for_nobody_else() {
+async fn trusted_leaf_cannot_act_as_ca() {
     let pki = Pki::new();
     // Alice's own certificate, self-signed and no authority, is the whole list.
     let dir = pki.dir.path().join("alice");
     let (cert, key) = self_signed(&dir, &["alice".to_owned()], 1, now()).unwrap();
-    let alice = Issued {
+    let alice = CertKeyPair {
         cert_pem: fs::read_to_string(cert).unwrap(),
         key_pem: fs::read_to_string(key).unwrap(),
     };
     write(&pki, "alice", &alice);
     let settings = Settings { trusted_ca_file: pki.path("alice"), ..pki.settings() };
-    let mut server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-    assert!(server.judge(&pki.connector(Some("alice"))).await.is_ok());
-    let forger = Authority::read(&pki.path("alice"), &pki.path("alice-key")).unwrap();
+    let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+    assert!(server.handshake(&pki.connector(Some("alice"))).await.is_ok());
+    let forger = CertificateAuthority::read(&pki.path("alice"), &pki.path("alice-key")).unwrap();
     write(&pki, "root", &forger.issue(&subject("root")).unwrap());
-    assert!(server.judge(&pki.connector(Some("root"))).await.is_err());
+    assert!(server.handshake(&pki.connector(Some("root"))).await.is_err());
 }
 
 /// Made by `openssl x509 -req -CA v1-ca.pem` without a file of extensions, which OpenSSL 3.0 writes as
 /// version 1.
 #[tokio::test]
-async fn a_certificate_of_version_1_opens_a_connection() {
+async fn accepts_x509_v1_client_certificate() {
     let (pki, other) = (Pki::new(), Pki::new());
-    let old = Issued {
+    let v1 = CertKeyPair {
         cert_pem: include_str!("../testdata/v1.pem").to_owned(),
         key_pem: include_str!("../testdata/v1-key.pem").to_owned(),
     };
-    write(&pki, "old", &old);
-    let both = include_str!("../testdata/v1-ca.pem").to_owned() + &pki.authority.files().cert_pem;
+    write(&pki, "old", &v1);
+    let both = include_str!("../testdata/v1-ca.pem").to_owned() + &pki.ca.key_pair().cert_pem;
     replace(&pki.path("both"), both.as_bytes());
     for tls13 in [false, true] {
         let versions = Versions { tls12: !tls13, tls13 };
         let settings = Settings { trusted_ca_file: pki.path("both"), versions, ..pki.settings() };
-        let mut server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-        let facts = server.judge(&pki.connector(Some("old"))).await.unwrap().unwrap();
-        assert_eq!((facts.common_name.as_deref(), facts.for_clients), (Some("old client"), false));
+        let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+        let info = server.handshake(&pki.connector(Some("old"))).await.unwrap().unwrap();
+        assert_eq!((info.common_name.as_deref(), info.client_auth), (Some("old client"), false));
         // The certificate with another one's key.
-        let stolen = other.authority.issue(&subject("x")).unwrap();
-        write(&pki, "stolen", &Issued { cert_pem: old.cert_pem.clone(), ..stolen });
-        assert!(server.judge(&pki.connector(Some("stolen"))).await.is_err());
+        let stolen = other.ca.issue(&subject("x")).unwrap();
+        write(&pki, "stolen", &CertKeyPair { cert_pem: v1.cert_pem.clone(), ..stolen });
+        assert!(server.handshake(&pki.connector(Some("stolen"))).await.is_err());
     }
-    let mut server = Server::start(quick(pki.settings(), LIMIT, 8).unwrap()).await;
-    assert!(server.judge(&pki.connector(Some("old"))).await.is_err(), "nobody here signed it");
+    let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
+    assert!(server.handshake(&pki.connector(Some("old"))).await.is_err(), "nobody here signed it");
 }
 
 #[tokio::test]
-async fn a_certificate_that_names_no_use_may_be_a_clients_and_a_servers_may_not() {
+async fn checks_extended_key_usage_only_if_present() {
     let pki = Pki::new();
-    let bare = Subject { for_servers: false, for_clients: false, ..subject("root") };
-    pki.issue("bare", &bare);
-    let mut server = Server::start(quick(pki.settings(), LIMIT, 8).unwrap()).await;
+    let no_usage = Subject { server_auth: false, client_auth: false, ..subject("root") };
+    pki.issue("bare", &no_usage);
+    let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
     // As in Go, a certificate without a list of uses may connect.
-    let facts = server.judge(&pki.connector(Some("bare"))).await.unwrap().unwrap();
-    assert_eq!(facts.common_name.as_deref(), Some("root"));
+    let info = server.handshake(&pki.connector(Some("bare"))).await.unwrap().unwrap();
+    assert_eq!(info.common_name.as_deref(), Some("root"));
     // etcd's gateway once took its own server certificate for a user (CVE-2018-16886).
-    pki.issue("of-server", &Subject { for_servers: true, for_clients: false, ..subject("root") });
-    assert!(server.judge(&pki.connector(Some("of-server"))).await.is_err());
+    pki.issue("of-server", &Subject { server_auth: true, client_auth: false, ..subject("root") });
+    assert!(server.handshake(&pki.connector(Some("of-server"))).await.is_err());
 }
 
 #[tokio::test]
-async fn without_an_authority_nobody_is_asked_and_nobody_is_known() {
+async fn ignores_client_certificates_without_ca() {
     let pki = Pki::new();
     let settings = Settings { trusted_ca_file: PathBuf::new(), ..pki.settings() };
-    let mut server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-    for shown in [None, Some("client")] {
-        assert_eq!(server.judge(&pki.connector(shown)).await, Ok(None));
+    let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+    for presented in [None, Some("client")] {
+        assert_eq!(server.handshake(&pki.connector(presented)).await, Ok(None));
     }
 }
 
 #[tokio::test]
-async fn allow_lists_narrow_what_the_authority_signed() {
+async fn enforces_name_allowlists() {
     let pki = Pki::new();
     pki.issue("m1", &Subject { hosts: vec!["m1.example".into()], ..subject("member") });
     pki.issue("user", &Subject { hosts: Vec::new(), ..subject("user") });
@@ -159,19 +160,19 @@ async fn allow_lists_narrow_what_the_authority_signed() {
         (list(&[]), list(&["m2.example"]), false, false),
     ];
     for (allowed_cn, allowed_hostname, member, user) in cases {
-        let what = format!("{allowed_cn:?} {allowed_hostname:?}");
+        let case = format!("{allowed_cn:?} {allowed_hostname:?}");
         let settings = Settings { allowed_cn, allowed_hostname, ..pki.settings() };
-        let mut server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-        assert_eq!(server.judge(&pki.connector(Some("m1"))).await.is_ok(), member, "{what}");
-        assert_eq!(server.judge(&pki.connector(Some("user"))).await.is_ok(), user, "{what}");
+        let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+        assert_eq!(server.handshake(&pki.connector(Some("m1"))).await.is_ok(), member, "{case}");
+        assert_eq!(server.handshake(&pki.connector(Some("user"))).await.is_ok(), user, "{case}");
     }
 }
 
 #[tokio::test]
-async fn a_client_believes_only_the_host_it_dialed() {
+async fn client_verifies_server_name_and_issuer() {
     let pki = Pki::new();
     pki.issue("server", &Subject { hosts: vec!["m1.example".into()], ..subject("server") });
-    let server = Server::start(quick(pki.settings(), LIMIT, 8).unwrap()).await;
+    let server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
     let connector = pki.connector(Some("client"));
     let hosts = [("m1.example", true), ("m2.example", false), ("127.0.0.1", false)];
     for (host, want) in hosts {
@@ -179,18 +180,18 @@ async fn a_client_believes_only_the_host_it_dialed() {
         assert_eq!(result.is_ok(), want, "{host}: {:?}", result.err());
     }
     let other = Pki::new();
-    let stranger = other.connector(None).connect(server.socket().await, "m1.example").await;
-    assert!(stranger.is_err(), "signed by an authority the client does not know");
-    let anyone = Connector::new(Settings::default(), Trust::Anyone).unwrap();
+    let untrusted = other.connector(None).connect(server.socket().await, "m1.example").await;
+    assert!(untrusted.is_err(), "signed by an authority the client does not know");
+    let insecure = Connector::new(Settings::default(), Trust::Insecure).unwrap();
     let settings = Settings { trusted_ca_file: PathBuf::new(), ..pki.settings() };
-    let open = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-    assert!(anyone.connect(open.socket().await, "m2.example").await.is_ok(), "auto-tls");
+    let open = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+    assert!(insecure.connect(open.socket().await, "m2.example").await.is_ok(), "auto-tls");
 }
 
 #[test]
-fn files_that_cannot_be_used_are_named_and_keys_never_shown() {
+fn errors_name_the_file_and_omit_keys() {
     let pki = Pki::new();
-    let refusal = |settings: Settings| Acceptor::new(settings).unwrap_err().with_causes();
+    let error_message = |settings: Settings| Acceptor::new(settings).unwrap_err().with_causes();
     let key = fs::read_to_string(pki.path("server-key")).unwrap();
     let secret = key.lines().nth(1).unwrap();
     fs::write(pki.path("garbage"), "nonsense").unwrap();
@@ -222,17 +223,17 @@ fn files_that_cannot_be_used_are_named_and_keys_never_shown() {
             Settings { trusted_ca_file: pki.path("garbage"), ..pki.settings() },
             "no certificate",
         ),
-        ("crl", Settings { crl_file: pki.path("garbage"), ..pki.settings() }, "holds no CRL"),
+        ("crl", Settings { crl_file: pki.path("garbage"), ..pki.settings() }, "no valid CRL"),
     ];
-    for (what, settings, want) in cases {
-        let text = refusal(settings);
-        assert!(text.contains(want) && text.contains(".pem"), "{what}: {text}");
-        assert!(!text.contains(secret), "{what}: a key in a message");
+    for (case, settings, want) in cases {
+        let text = error_message(settings);
+        assert!(text.contains(want) && text.contains(".pem"), "{case}: {text}");
+        assert!(!text.contains(secret), "{case}: a key in a message");
     }
 }
 
 #[tokio::test]
-async fn versions_and_suites_are_as_configured() {
+async fn negotiates_configured_versions_and_suites() {
     use rustls::{CipherSuite, ProtocolVersion};
     let pki = Pki::new();
     let suite = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
@@ -255,16 +256,16 @@ async fn versions_and_suites_are_as_configured() {
         (only13, only12, None),
         (only12, only13, None),
     ];
-    for (of_server, of_client, want) in cases {
+    for (server_versions, client_versions, want) in cases {
         let settings = Settings {
-            versions: of_server,
+            versions: server_versions,
             cipher_suites: vec![suite.to_owned()],
             ..pki.settings()
         };
-        let server = Server::start(quick(settings, LIMIT, 8).unwrap()).await;
-        let connected = client(of_client).connect(server.socket().await, "localhost").await;
+        let server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
+        let connected = client(client_versions).connect(server.socket().await, "localhost").await;
         let got = connected.as_ref().ok().and_then(|stream| stream.get_ref().1.protocol_version());
-        assert_eq!(got, want, "{of_server:?} {of_client:?}");
+        assert_eq!(got, want, "{server_versions:?} {client_versions:?}");
         if want == Some(ProtocolVersion::TLSv1_2) {
             let suite = connected.unwrap().get_ref().1.negotiated_cipher_suite().unwrap();
             let want = CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256;
@@ -275,9 +276,9 @@ async fn versions_and_suites_are_as_configured() {
 
 /// A hello of TLS 1.1 with a suite of its time gets a fatal alert and the end.
 #[tokio::test]
-async fn tls_1_1_is_refused() {
+async fn rejects_tls_1_1() {
     let pki = Pki::new();
-    let mut server = Server::start(quick(pki.settings(), LIMIT, 8).unwrap()).await;
+    let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
     let mut hello = vec![3, 2];
     hello.extend([7; 32]); // random
     hello.push(0); // no session
@@ -288,8 +289,12 @@ async fn tls_1_1_is_refused() {
     record.extend(hello);
     let mut socket = server.socket().await;
     socket.write_all(&record).await.unwrap();
-    let mut answer = Vec::new();
-    tokio::time::timeout(LIMIT, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(answer.first().zip(answer.get(5)), Some((&0x15, &2)), "a fatal alert: {answer:?}");
+    let mut response = Vec::new();
+    tokio::time::timeout(TEST_TIMEOUT, socket.read_to_end(&mut response)).await.unwrap().unwrap();
+    assert_eq!(
+        response.first().zip(response.get(5)),
+        Some((&0x15, &2)),
+        "a fatal alert: {response:?}"
+    );
     assert!(server.outcomes.recv().await.unwrap().is_err());
 }

@@ -7,7 +7,7 @@ use rustls::{ClientConfig, ClientConnection, pki_types::ServerName};
 use super::*;
 
 /// Deadline of these tests.
-const SHORT: Duration = Duration::from_millis(400);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A client by hand, whose bytes can be cut anywhere.
 fn client(pki: &Pki) -> ClientConnection {
@@ -33,15 +33,16 @@ fn output(client: &mut ClientConnection) -> Vec<u8> {
 }
 
 /// Reads until the server closes.
-async fn closed(socket: &mut TcpStream) {
+async fn wait_closed(socket: &mut TcpStream) {
     // An error is an end as well.
     let _ = socket.read_to_end(&mut Vec::new()).await;
 }
 
 #[tokio::test]
-async fn a_hello_cut_at_any_length_ends_by_the_deadline() {
+async fn truncated_client_hello_times_out() {
     let pki = Pki::new();
-    let mut server = Server::start(quick(pki.settings(), SHORT, 4096).unwrap()).await;
+    let mut server =
+        Server::start(test_acceptor(pki.settings(), SHORT_TIMEOUT, 4096).unwrap()).await;
     let hello = output(&mut client(&pki));
     assert!(hello.len() > 100);
     let start = Instant::now();
@@ -52,7 +53,7 @@ async fn a_hello_cut_at_any_length_ends_by_the_deadline() {
         sockets.push(socket);
     }
     for socket in &mut sockets {
-        tokio::time::timeout(LIMIT, closed(socket)).await.expect("closed in time");
+        tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket)).await.expect("closed in time");
     }
     eprintln!("{} cut hellos ended after {:?}", sockets.len(), start.elapsed());
     for _ in 0..hello.len() {
@@ -62,9 +63,10 @@ async fn a_hello_cut_at_any_length_ends_by_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_stops_half_way_ends_by_the_deadline() {
+async fn stalled_second_flight_times_out() {
     let pki = Pki::new();
-    let mut server = Server::start(quick(pki.settings(), SHORT, 4096).unwrap()).await;
+    let mut server =
+        Server::start(test_acceptor(pki.settings(), SHORT_TIMEOUT, 4096).unwrap()).await;
     let mut stalled = 0;
     for part in 0..8 {
         let mut client = client(&pki);
@@ -88,7 +90,7 @@ async fn a_handshake_that_stops_half_way_ends_by_the_deadline() {
         // All but the last byte at most: the whole of it would be a finished handshake.
         let length = (flight.len() - 1) * part / 7;
         socket.write_all(&flight[..length]).await.unwrap();
-        tokio::time::timeout(LIMIT, closed(&mut socket)).await.expect("closed in time");
+        tokio::time::timeout(TEST_TIMEOUT, wait_closed(&mut socket)).await.expect("closed in time");
         let outcome = server.outcomes.recv().await.unwrap();
         assert!(matches!(outcome, Err(HandshakeError::Timeout(_))), "{length}: {outcome:?}");
         stalled += 1;
@@ -97,9 +99,9 @@ async fn a_handshake_that_stops_half_way_ends_by_the_deadline() {
 }
 
 #[tokio::test]
-async fn bytes_that_trickle_do_not_extend_the_deadline() {
+async fn trickled_bytes_do_not_extend_timeout() {
     let pki = Pki::new();
-    let mut server = Server::start(quick(pki.settings(), SHORT, 8).unwrap()).await;
+    let mut server = Server::start(test_acceptor(pki.settings(), SHORT_TIMEOUT, 8).unwrap()).await;
     let hello = output(&mut client(&pki));
     let mut socket = server.socket().await;
     let start = Instant::now();
@@ -108,7 +110,7 @@ async fn bytes_that_trickle_do_not_extend_the_deadline() {
             if socket.write_all(&[*byte]).await.is_err() {
                 return;
             }
-            tokio::time::sleep(SHORT / 40).await;
+            tokio::time::sleep(SHORT_TIMEOUT / 40).await;
         }
     };
     let outcome = tokio::select! {
@@ -116,13 +118,13 @@ async fn bytes_that_trickle_do_not_extend_the_deadline() {
         () = trickle => server.outcomes.recv().await.unwrap(),
     };
     assert!(matches!(outcome, Err(HandshakeError::Timeout(_))), "{outcome:?}");
-    assert!(start.elapsed() >= SHORT);
+    assert!(start.elapsed() >= SHORT_TIMEOUT);
 }
 
 #[tokio::test]
-async fn the_oldest_unfinished_handshake_makes_room_and_an_innocent_gets_in() {
+async fn evicts_stalled_handshakes_for_new_client() {
     let pki = Pki::new();
-    let mut server = Server::start(quick(pki.settings(), LIMIT, 16).unwrap()).await;
+    let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 16).unwrap()).await;
     let mut idle = Vec::new();
     for _ in 0..64 {
         idle.push(server.socket().await);
@@ -135,6 +137,8 @@ async fn the_oldest_unfinished_handshake_makes_room_and_an_innocent_gets_in() {
     let mut stream = connector.connect(server.socket().await, "localhost").await.unwrap();
     assert!(echo(&mut stream).await);
     for socket in idle.iter_mut().take(48) {
-        tokio::time::timeout(LIMIT, closed(socket)).await.expect("the oldest are closed");
+        tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket))
+            .await
+            .expect("the oldest are closed");
     }
 }

@@ -14,10 +14,10 @@
 //!
 //! Source: RFC 9113.
 
-mod guard;
-mod held;
+mod flood;
 mod receive;
 mod send;
+mod slow_reader;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -28,14 +28,14 @@ use std::{
     time::Instant,
 };
 
-use guard::{Flood, Guard};
-use held::Held;
-use receive::{Assembly, Memo};
-pub(super) use stream::{End, NO_TAG, Waiting};
+use flood::{Flood, FloodGuard};
+use receive::{CachedHead, PartialHeaders};
+use slow_reader::SlowReaderDetector;
+pub(super) use stream::{Backlog, End, NO_TAG};
 use stream::{StreamHash, Streams};
 
 use super::{
-    frame::{self, ErrorCode, FrameHead, PREFACE, setting},
+    frame::{self, ErrorCode, FrameHeader, PREFACE, setting},
     head::RequestHead,
     hpack::{Decoder, Encoder, Field},
     limits::Limits,
@@ -52,7 +52,7 @@ const DRAIN_PING: [u8; 8] = *b"drain\0\0\0";
 /// Content of keepalive pings.
 const KEEPALIVE_PING: [u8; 8] = *b"alive\0\0\0";
 /// The largest stream number, in a GOAWAY that refuses nothing yet.
-const STREAM_MAX: u32 = (1 << 31) - 1;
+const STREAM_ID_MAX: u32 = (1 << 31) - 1;
 
 /// Something the client did that the owner must act on.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ pub(super) enum Event<'i> {
     /// bytes back with [`Core::release`] once they are taken.
     Data { stream: u32, tag: u32, bytes: &'i [u8], end: bool },
     /// The stream is gone; nothing more can be sent on it.
-    Gone { tag: u32 },
+    Reset { tag: u32 },
 }
 
 /// What [`Core::next`] found.
@@ -71,16 +71,16 @@ pub(super) enum Event<'i> {
 pub(super) enum Step<'i> {
     Event(Event<'i>),
     /// More bytes are needed; the rest of the input must come again with them.
-    Starved,
+    Incomplete,
     /// The connection is over: write the output and close.
     Closed,
 }
 
 /// A connection error: the code and text of the GOAWAY.
 #[derive(Debug, PartialEq, Eq)]
-struct Violation(ErrorCode, &'static str);
+struct ConnectionError(ErrorCode, &'static str);
 
-impl From<Flood> for Violation {
+impl From<Flood> for ConnectionError {
     fn from(Flood(text): Flood) -> Self {
         Self(ErrorCode::EnhanceYourCalm, text)
     }
@@ -89,7 +89,7 @@ impl From<Flood> for Violation {
 /// How far a graceful end has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
-    No,
+    NotStarted,
     /// A GOAWAY that refuses nothing is out, followed by a ping.
     Announced,
     /// Streams above the last one are refused.
@@ -99,43 +99,43 @@ enum Drain {
 /// One connection's protocol state.
 pub(super) struct Core {
     limits: Rc<Limits>,
-    preface_left: &'static [u8],
+    preface_remaining: &'static [u8],
     settings_seen: bool,
     closed: bool,
     drain: Drain,
     decoder: Decoder,
     encoder: Encoder,
     fields: Vec<Rc<Field>>,
-    memos: [Option<Memo>; 4],
-    next_memo: usize,
+    head_cache: [Option<CachedHead>; 4],
+    next_cache_slot: usize,
     /// The dynamic table's generation before the latest block.
     generation_before: u64,
-    assembly: Option<Assembly>,
+    partial_headers: Option<PartialHeaders>,
     streams: Streams,
     last_stream: u32,
     recently_closed: VecDeque<u32>,
-    guard: Guard,
+    guard: FloodGuard,
     receive_window: i64,
-    owed: u32,
+    pending_credit: u32,
     send_window: i64,
     /// Window of new streams, by the client's settings.
     stream_send_window: i64,
     frame_bytes_max: usize,
     send_queue: VecDeque<u32>,
     /// Whole answers not yet moved to the output.
-    waiting: Waiting,
+    backlog: Backlog,
     /// Bytes of all streams not yet moved to the output.
     queued_bytes: usize,
-    /// See [`Core::set_pressed`].
-    pressed: bool,
+    /// See [`Core::set_memory_pressure`].
+    under_pressure: bool,
     /// Tags of streams with room again.
-    roomy: Vec<u32>,
+    writable: Vec<u32>,
     out: Vec<u8>,
     out_sent: usize,
     /// The frame that further messages may join.
-    growing: Option<send::Growing>,
+    open_data_frame: Option<send::OpenDataFrame>,
     pongs: u32,
-    held: Held,
+    slow_reader: SlowReaderDetector,
 }
 
 impl Core {
@@ -152,40 +152,40 @@ impl Core {
         ];
         frame::put_settings(&mut out, &settings);
         let window = i64::from(limits.connection_window_bytes).max(frame::WINDOW_DEFAULT);
-        if let Ok(more @ 1..) = u32::try_from(window - frame::WINDOW_DEFAULT) {
-            frame::put_window_update(&mut out, 0, more);
+        if let Ok(increment @ 1..) = u32::try_from(window - frame::WINDOW_DEFAULT) {
+            frame::put_window_update(&mut out, 0, increment);
         }
         Self {
-            preface_left: PREFACE,
+            preface_remaining: PREFACE,
             settings_seen: false,
             closed: false,
-            drain: Drain::No,
+            drain: Drain::NotStarted,
             decoder: Decoder::new(),
             encoder: Encoder::new(),
             fields: Vec::new(),
-            memos: [const { None }; 4],
-            next_memo: 0,
+            head_cache: [const { None }; 4],
+            next_cache_slot: 0,
             generation_before: 0,
-            assembly: None,
+            partial_headers: None,
             streams: HashMap::with_hasher(StreamHash::new()),
             last_stream: 0,
             recently_closed: VecDeque::new(),
-            guard: Guard::new(&limits, now),
+            guard: FloodGuard::new(&limits, now),
             receive_window: window,
-            owed: 0,
+            pending_credit: 0,
             send_window: frame::WINDOW_DEFAULT,
             stream_send_window: frame::WINDOW_DEFAULT,
             frame_bytes_max: frame::FRAME_BYTES_DEFAULT,
             send_queue: VecDeque::new(),
-            waiting: Waiting::default(),
+            backlog: Backlog::default(),
             queued_bytes: 0,
-            pressed: false,
-            roomy: Vec::new(),
+            under_pressure: false,
+            writable: Vec::new(),
             out,
             out_sent: 0,
-            growing: None,
+            open_data_frame: None,
             pongs: 0,
-            held: Held::default(),
+            slow_reader: SlowReaderDetector::default(),
             limits,
         }
     }
@@ -193,48 +193,50 @@ impl Core {
     /// Reads frames from the front of `input` until one is an event for the owner.
     pub(super) fn next<'i>(&mut self, input: &mut &'i [u8], now: Instant) -> Step<'i> {
         while !self.closed {
-            if !self.preface_left.is_empty() {
-                if let Err(violation) = self.preface(input) {
-                    self.fail(violation);
+            if !self.preface_remaining.is_empty() {
+                if let Err(error) = self.recv_preface(input) {
+                    self.fail(error);
                     break;
                 }
-                if !self.preface_left.is_empty() {
-                    return Step::Starved;
+                if !self.preface_remaining.is_empty() {
+                    return Step::Incomplete;
                 }
             }
-            let Some(head) = FrameHead::parse(input) else { return Step::Starved };
+            let Some(head) = FrameHeader::parse(input) else { return Step::Incomplete };
             if head.length > frame::FRAME_BYTES_DEFAULT {
-                self.fail(Violation(ErrorCode::FrameSize, "frame too large"));
+                self.fail(ConnectionError(ErrorCode::FrameSize, "frame too large"));
                 break;
             }
-            let end = frame::HEAD_BYTES + head.length;
-            let Some((whole, rest)) = input.split_at_checked(end) else { return Step::Starved };
+            let end = frame::FRAME_HEADER_BYTES + head.length;
+            let Some((frame_bytes, rest)) = input.split_at_checked(end) else {
+                return Step::Incomplete;
+            };
             *input = rest;
-            let payload = whole.get(frame::HEAD_BYTES..).unwrap_or_default();
-            match self.frame(head, payload, now) {
+            let payload = frame_bytes.get(frame::FRAME_HEADER_BYTES..).unwrap_or_default();
+            match self.recv_frame(head, payload, now) {
                 Ok(Some(event)) => return Step::Event(event),
                 Ok(None) => {}
-                Err(violation) => self.fail(violation),
+                Err(error) => self.fail(error),
             }
         }
         *input = &[];
         Step::Closed
     }
 
-    fn preface(&mut self, input: &mut &[u8]) -> Result<(), Violation> {
-        let length = self.preface_left.len().min(input.len());
-        let (want, left) = self.preface_left.split_at(length);
+    fn recv_preface(&mut self, input: &mut &[u8]) -> Result<(), ConnectionError> {
+        let length = self.preface_remaining.len().min(input.len());
+        let (want, remaining) = self.preface_remaining.split_at(length);
         let (got, rest) = input.split_at(length);
         if got != want {
-            return Err(Violation(ErrorCode::Protocol, "bad preface"));
+            return Err(ConnectionError(ErrorCode::Protocol, "bad preface"));
         }
-        self.preface_left = left;
+        self.preface_remaining = remaining;
         *input = rest;
         Ok(())
     }
 
     /// Ends the connection with a GOAWAY; all streams are lost.
-    fn fail(&mut self, Violation(code, text): Violation) {
+    fn fail(&mut self, ConnectionError(code, text): ConnectionError) {
         if self.closed {
             return;
         }
@@ -242,9 +244,9 @@ impl Core {
         self.closed = true;
         self.streams.clear();
         self.send_queue.clear();
-        self.held = Held::default();
-        (self.waiting, self.queued_bytes) = (Waiting::default(), 0);
-        self.assembly = None;
+        self.slow_reader = SlowReaderDetector::default();
+        (self.backlog, self.queued_bytes) = (Backlog::default(), 0);
+        self.partial_headers = None;
     }
 
     /// Whether the connection is over but for its output.
@@ -259,14 +261,14 @@ impl Core {
 
     /// Closes from our side, for example because the client is silent.
     pub(super) fn close(&mut self, text: &'static str) {
-        self.fail(Violation(ErrorCode::NoError, text));
+        self.fail(ConnectionError(ErrorCode::NoError, text));
     }
 
     /// Begins a graceful end: the client is told, and what it has sent meanwhile still counts.
-    pub(super) fn begin_drain(&mut self) {
-        if self.drain == Drain::No && !self.closed {
+    pub(super) fn start_drain(&mut self) {
+        if self.drain == Drain::NotStarted && !self.closed {
             self.drain = Drain::Announced;
-            frame::put_goaway(&mut self.out, STREAM_MAX, ErrorCode::NoError, "");
+            frame::put_goaway(&mut self.out, STREAM_ID_MAX, ErrorCode::NoError, "");
             frame::put_ping(&mut self.out, DRAIN_PING, false);
         }
     }
@@ -280,7 +282,7 @@ impl Core {
     }
 
     /// Whether a drain was announced and nothing is refused yet.
-    pub(super) fn is_announced(&self) -> bool {
+    pub(super) fn is_drain_announced(&self) -> bool {
         self.drain == Drain::Announced
     }
 

@@ -33,9 +33,9 @@ use super::{
 /// Bytes read at once.
 const READ_BYTES: usize = 128 << 10;
 /// Turns before other tasks of the thread get theirs.
-const TURNS_MAX: usize = 8;
+const ITERATIONS_MAX: usize = 8;
 /// Memory a connection keeps for the start of an incomplete frame.
-const REST_BYTES_KEPT: usize = 1024;
+const PARTIAL_FRAME_CAPACITY: usize = 1024;
 /// An output buffer above this size is freed rather than lent on.
 const SPARE_BYTES_MAX: usize = 2 * OUTPUT_BYTES_SOFT;
 /// Wait for the client's answer between the two GOAWAYs of a drain.
@@ -43,7 +43,7 @@ const DRAIN_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait for the client to close after our last byte, so that the kernel delivers it.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that is as good as never.
-const FAR: Duration = Duration::from_secs(24 * 60 * 60);
+const FAR_FUTURE: Duration = Duration::from_secs(24 * 60 * 60);
 
 thread_local! {
     static READ_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -79,14 +79,14 @@ struct Driver {
     drain: DrainTicket,
     phase: Phase,
     /// The start of a frame whose rest has not arrived.
-    rest: Vec<u8>,
+    partial_frame: Vec<u8>,
     started: Instant,
     last_read: Instant,
     /// Our keepalive ping, and the answers counted when it was sent.
     ping_sent: Option<(Instant, u32)>,
     stalled_since: Option<Instant>,
     /// How fast the client takes what the stream below does not.
-    pace: Pace,
+    read_rate: Pace,
     /// The stream below took bytes that it may not have sent, as TLS does.
     unflushed: bool,
     drain_since: Option<Instant>,
@@ -112,17 +112,17 @@ impl Driver {
             drain: environment.drain.ticket(),
             calls: Calls::new(environment, info),
             phase: Phase::Open,
-            rest: received,
+            partial_frame: received,
             started: now,
             last_read: now,
             ping_sent: None,
             stalled_since: None,
-            pace: Pace::default(),
+            read_rate: Pace::default(),
             unflushed: false,
             drain_since: None,
             // Not polled yet: the first turn arms it.
-            timer: Box::pin(tokio::time::sleep(FAR)),
-            timer_at: now + 2 * FAR,
+            timer: Box::pin(tokio::time::sleep(FAR_FUTURE)),
+            timer_at: now + 2 * FAR_FUTURE,
             limits,
         }
     }
@@ -132,7 +132,7 @@ impl Driver {
         self.drain.register(context.waker());
         let mut spare = SPARE_OUTPUT.take();
         self.core.swap_buffer(&mut spare);
-        let outcome = self.turns(context);
+        let outcome = self.run_loop(context);
         self.core.swap_buffer(&mut spare);
         if spare.capacity() <= SPARE_BYTES_MAX {
             SPARE_OUTPUT.set(spare);
@@ -143,12 +143,12 @@ impl Driver {
         }
     }
 
-    fn turns(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
+    fn run_loop(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
         let now = now();
         if now >= self.timer_at || self.drain.is_draining() {
-            self.act(now)?;
+            self.handle_timeouts(now)?;
         }
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             // Not read for now, so nothing would wake us once the output is gone.
             let skipped =
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
@@ -162,17 +162,17 @@ impl Driver {
             let stalled = self.stalled_since.is_some() && !wrote;
             let more = ran || wrote && (skipped || self.has_more());
             if !read && (stalled || !more) {
-                self.arm(context, now);
+                self.arm_timer(context, now);
                 return Ok(());
             }
         }
         context.waker().wake_by_ref(); // others first
-        self.arm(context, now);
+        self.arm_timer(context, now);
         Ok(())
     }
 
     fn has_more(&self) -> bool {
-        self.core.has_queued() || self.core.has_roomy() || self.calls.has_turn(&self.core)
+        self.core.has_queued() || self.core.has_writable() || self.calls.has_runnable(&self.core)
     }
 
     /// Reads once and handles every complete frame; `true` when bytes came.
@@ -195,37 +195,41 @@ impl Driver {
         context: &mut Context<'_>,
         now: Instant,
     ) -> Result<bool, Finished> {
-        let kept = self.rest.len();
-        let Some((front, back)) = buffer.split_at_mut_checked(kept) else { return Err(Finished) };
-        front.copy_from_slice(&self.rest);
+        let buffered = self.partial_frame.len();
+        let Some((front, back)) = buffer.split_at_mut_checked(buffered) else {
+            return Err(Finished);
+        };
+        front.copy_from_slice(&self.partial_frame);
         let mut read = ReadBuf::new(back);
-        let got = match Pin::new(&mut self.io).poll_read(context, &mut read) {
+        let received = match Pin::new(&mut self.io).poll_read(context, &mut read) {
             Poll::Pending => 0,
             Poll::Ready(Ok(())) if read.filled().is_empty() => return Err(Finished),
             Poll::Ready(Ok(())) => read.filled().len(),
             Poll::Ready(Err(_)) => return Err(Finished),
         };
         // What was received with the preface has not been looked at yet.
-        let fresh = got > 0 || (kept > 0 && !self.core.is_ready());
+        let fresh = received > 0 || (buffered > 0 && !self.core.is_ready());
         if !fresh || self.phase != Phase::Open {
-            return Ok(got > 0);
+            return Ok(received > 0);
         }
         self.last_read = now;
-        let mut input = buffer.get(..kept + got).unwrap_or_default();
+        let mut input = buffer.get(..buffered + received).unwrap_or_default();
         self.handle(&mut input, now);
-        self.rest.clear();
-        if self.rest.capacity() > REST_BYTES_KEPT && input.len() <= REST_BYTES_KEPT {
-            self.rest = Vec::new();
+        self.partial_frame.clear();
+        if self.partial_frame.capacity() > PARTIAL_FRAME_CAPACITY
+            && input.len() <= PARTIAL_FRAME_CAPACITY
+        {
+            self.partial_frame = Vec::new();
         }
-        self.rest.extend_from_slice(input);
-        Ok(got > 0)
+        self.partial_frame.extend_from_slice(input);
+        Ok(received > 0)
     }
 
     fn handle(&mut self, input: &mut &[u8], now: Instant) {
         loop {
             match self.core.next(input, now) {
                 Step::Event(event) => self.calls.handle(event, &mut self.core, now),
-                Step::Starved => return,
+                Step::Incomplete => return,
                 Step::Closed => {
                     self.calls.clear();
                     self.phase = Phase::Flushing;
@@ -237,17 +241,17 @@ impl Driver {
 
     /// Writes the output; `true` when bytes went out.
     fn write(&mut self, context: &mut Context<'_>, now: Instant) -> Result<bool, Finished> {
-        let (mut wrote, mut taken) = (false, 0);
+        let (mut wrote, mut written) = (false, 0);
         while !self.core.output().is_empty() {
             match Pin::new(&mut self.io).poll_write(context, self.core.output()) {
                 Poll::Ready(Ok(0) | Err(_)) => return Err(Finished),
                 Poll::Ready(Ok(bytes)) => {
-                    self.core.written(bytes);
-                    (wrote, taken) = (true, taken + bytes);
+                    self.core.consume_output(bytes);
+                    (wrote, written) = (true, written + bytes);
                     self.unflushed = true;
                 }
                 Poll::Pending => {
-                    self.note_stall(taken, now);
+                    self.record_stall(written, now);
                     return Ok(wrote);
                 }
             }
@@ -257,15 +261,15 @@ impl Driver {
                 Poll::Ready(Ok(())) => self.unflushed = false,
                 Poll::Ready(Err(_)) => return Err(Finished),
                 Poll::Pending => {
-                    self.note_stall(taken, now);
+                    self.record_stall(written, now);
                     return Ok(wrote);
                 }
             }
         }
         self.stalled_since = None;
-        self.pace = Pace::default();
+        self.read_rate = Pace::default();
         if self.phase == Phase::Flushing {
-            if failed(Pin::new(&mut self.io).poll_shutdown(context)) {
+            if is_error(Pin::new(&mut self.io).poll_shutdown(context)) {
                 return Err(Finished);
             }
             self.phase = Phase::Lingering(now);
@@ -274,47 +278,48 @@ impl Driver {
     }
 
     /// The client takes nothing more for now, after `taken` bytes.
-    fn note_stall(&mut self, taken: usize, now: Instant) {
-        self.pace.note(now, taken, true);
-        if taken > 0 || self.stalled_since.is_none() {
+    fn record_stall(&mut self, written: usize, now: Instant) {
+        self.read_rate.record(now, written, true);
+        if written > 0 || self.stalled_since.is_none() {
             self.stalled_since = Some(now);
         }
     }
 
     /// Does what is due: deadlines of calls and of the connection itself.
-    fn act(&mut self, now: Instant) -> Result<(), Finished> {
+    fn handle_timeouts(&mut self, now: Instant) -> Result<(), Finished> {
         let limits = &self.limits;
-        let passed = |since: Instant, wait: Duration| now.saturating_duration_since(since) >= wait;
-        if self.stalled_since.is_some_and(|since| passed(since, limits.write_stall_timeout)) {
+        let has_elapsed =
+            |since: Instant, timeout: Duration| now.saturating_duration_since(since) >= timeout;
+        if self.stalled_since.is_some_and(|since| has_elapsed(since, limits.write_stall_timeout)) {
             return Err(Finished);
         }
-        if self.pace.is_too_slow(now, limits.pace()) {
+        if self.read_rate.is_too_slow(now, limits.min_read_rate()) {
             return Err(Finished);
         }
         match self.phase {
-            Phase::Lingering(since) if passed(since, LINGER_TIMEOUT) => return Err(Finished),
+            Phase::Lingering(since) if has_elapsed(since, LINGER_TIMEOUT) => return Err(Finished),
             Phase::Flushing | Phase::Lingering(_) => return Ok(()),
             Phase::Open => {}
         }
-        if !self.core.is_ready() && passed(self.started, limits.preface_timeout) {
+        if !self.core.is_ready() && has_elapsed(self.started, limits.preface_timeout) {
             return Err(Finished);
         }
         match self.ping_sent {
             Some((since, pongs)) => {
                 if pongs != self.core.pongs() || self.last_read > since {
                     self.ping_sent = None;
-                } else if passed(since, limits.keepalive_timeout) {
+                } else if has_elapsed(since, limits.keepalive_timeout) {
                     return Err(Finished);
                 }
             }
-            None if passed(self.last_read, limits.keepalive_interval) => {
+            None if has_elapsed(self.last_read, limits.keepalive_interval) => {
                 self.core.ping();
                 self.ping_sent = Some((now, self.core.pongs()));
             }
             None => {}
         }
         self.calls.expire(now, &mut self.core);
-        self.calls.end_slow(now, &mut self.core);
+        self.calls.abort_slow(now, &mut self.core);
         if self.drain.is_draining() {
             self.drain(now);
         }
@@ -324,8 +329,8 @@ impl Driver {
     /// Goes on with a graceful end: announce it, refuse new streams, then wait for the running.
     fn drain(&mut self, now: Instant) {
         let since = *self.drain_since.get_or_insert_with(|| {
-            self.core.begin_drain();
-            self.calls.end_streams(&mut self.core);
+            self.core.start_drain();
+            self.calls.stop_streams(&mut self.core);
             now
         });
         let elapsed = now.saturating_duration_since(since);
@@ -338,30 +343,33 @@ impl Driver {
         }
     }
 
-    /// Sets the timer to the earliest time at which [`Driver::act`] has something to do.
-    fn arm(&mut self, context: &mut Context<'_>, now: Instant) {
-        let mut due = now + FAR;
-        let mut at = |since: Option<Instant>, wait: Duration| {
+    /// Sets the timer to the earliest time at which [`Driver::handle_timeouts`] has something to do.
+    fn arm_timer(&mut self, context: &mut Context<'_>, now: Instant) {
+        let mut due = now + FAR_FUTURE;
+        let mut consider = |since: Option<Instant>, timeout: Duration| {
             if let Some(since) = since {
-                due = due.min(since + wait);
+                due = due.min(since + timeout);
             }
         };
-        at(self.stalled_since, self.limits.write_stall_timeout);
-        at(self.pace.due(self.limits.pace()), Duration::ZERO);
+        consider(self.stalled_since, self.limits.write_stall_timeout);
+        consider(self.read_rate.deadline(self.limits.min_read_rate()), Duration::ZERO);
         match self.phase {
-            Phase::Lingering(since) => at(Some(since), LINGER_TIMEOUT),
+            Phase::Lingering(since) => consider(Some(since), LINGER_TIMEOUT),
             Phase::Flushing => {}
             Phase::Open => {
-                at((!self.core.is_ready()).then_some(self.started), self.limits.preface_timeout);
+                consider(
+                    (!self.core.is_ready()).then_some(self.started),
+                    self.limits.preface_timeout,
+                );
                 match self.ping_sent {
-                    Some((since, _)) => at(Some(since), self.limits.keepalive_timeout),
-                    None => at(Some(self.last_read), self.limits.keepalive_interval),
+                    Some((since, _)) => consider(Some(since), self.limits.keepalive_timeout),
+                    None => consider(Some(self.last_read), self.limits.keepalive_interval),
                 }
-                at(self.calls.next_deadline(), Duration::ZERO);
-                at(self.core.slow_due(), Duration::ZERO);
-                at(self.drain_since, self.limits.drain_timeout);
-                if self.core.is_announced() {
-                    at(self.drain_since, DRAIN_ANNOUNCE_TIMEOUT);
+                consider(self.calls.next_deadline(), Duration::ZERO);
+                consider(self.core.next_rate_check(), Duration::ZERO);
+                consider(self.drain_since, self.limits.drain_timeout);
+                if self.core.is_drain_announced() {
+                    consider(self.drain_since, DRAIN_ANNOUNCE_TIMEOUT);
                 }
             }
         }
@@ -379,6 +387,6 @@ fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-fn failed(polled: Poll<io::Result<()>>) -> bool {
+fn is_error(polled: Poll<io::Result<()>>) -> bool {
     matches!(polled, Poll::Ready(Err(_)))
 }

@@ -5,7 +5,7 @@
 /// What a client sends first.
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Bytes of a frame head.
-pub(super) const HEAD_BYTES: usize = 9;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
 /// Largest frame payload we accept, and the least any peer must: RFC 9113 section 4.2.
 pub(super) const FRAME_BYTES_DEFAULT: usize = 16_384;
 /// Largest frame payload a peer may allow.
@@ -64,7 +64,7 @@ pub(super) enum ErrorCode {
 
 /// A frame's first nine bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FrameHead {
+pub(super) struct FrameHeader {
     /// Payload bytes.
     pub length: usize,
     pub kind: u8,
@@ -72,11 +72,11 @@ pub(super) struct FrameHead {
     pub stream: u32,
 }
 
-impl FrameHead {
+impl FrameHeader {
     /// Reads a head; `None` when fewer than nine bytes are there.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let head: &[u8; HEAD_BYTES] = bytes.first_chunk()?;
-        let [l0, l1, l2, kind, flags, s0, s1, s2, s3] = *head;
+        let header: &[u8; FRAME_HEADER_BYTES] = bytes.first_chunk()?;
+        let [l0, l1, l2, kind, flags, s0, s1, s2, s3] = *header;
         Some(Self {
             length: usize::from(l0) << 16 | usize::from(l1) << 8 | usize::from(l2),
             kind,
@@ -102,14 +102,14 @@ impl FrameHead {
 /// Appends a head whose length is filled in by [`close_frame`]; returns where it starts.
 pub(super) fn open_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32) -> usize {
     let start = out.len();
-    FrameHead { length: 0, kind, flags, stream }.put(out);
+    FrameHeader { length: 0, kind, flags, stream }.put(out);
     start
 }
 
 /// Writes the payload length of the frame that starts at `start` and ends where `out` ends.
 #[expect(clippy::cast_possible_truncation, reason = "takes the low bytes one by one")]
 pub(super) fn close_frame(out: &mut [u8], start: usize) {
-    let length = out.len() - start - HEAD_BYTES;
+    let length = out.len() - start - FRAME_HEADER_BYTES;
     if let Some([l0, l1, l2]) = out.get_mut(start..start + 3) {
         (*l0, *l1, *l2) = ((length >> 16) as u8, (length >> 8) as u8, length as u8);
     }
@@ -117,7 +117,7 @@ pub(super) fn close_frame(out: &mut [u8], start: usize) {
 
 /// Appends a frame of four payload bytes.
 fn put_word(out: &mut Vec<u8>, kind: u8, stream: u32, word: u32) {
-    FrameHead { length: 4, kind, flags: 0, stream }.put(out);
+    FrameHeader { length: 4, kind, flags: 0, stream }.put(out);
     out.extend_from_slice(&word.to_be_bytes());
 }
 
@@ -131,7 +131,7 @@ pub(super) fn put_reset(out: &mut Vec<u8>, stream: u32, code: ErrorCode) {
 
 pub(super) fn put_ping(out: &mut Vec<u8>, opaque: [u8; 8], ack: bool) {
     let flags = if ack { flag::ACK } else { 0 };
-    FrameHead { length: 8, kind: kind::PING, flags, stream: 0 }.put(out);
+    FrameHeader { length: 8, kind: kind::PING, flags, stream: 0 }.put(out);
     out.extend_from_slice(&opaque);
 }
 
@@ -153,17 +153,17 @@ pub(super) fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
 }
 
 pub(super) fn put_settings_ack(out: &mut Vec<u8>) {
-    FrameHead { length: 0, kind: kind::SETTINGS, flags: flag::ACK, stream: 0 }.put(out);
+    FrameHeader { length: 0, kind: kind::SETTINGS, flags: flag::ACK, stream: 0 }.put(out);
 }
 
 /// A big-endian word at the front of `payload`, when there is one.
-pub(super) fn word(payload: &[u8]) -> Option<u32> {
+pub(super) fn read_u32(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
 /// The payload without its padding, or `None` when the padding is longer than the payload.
-pub(super) fn without_padding(head: FrameHead, payload: &[u8]) -> Option<&[u8]> {
-    if !head.has(flag::PADDED) {
+pub(super) fn without_padding(header: FrameHeader, payload: &[u8]) -> Option<&[u8]> {
+    if !header.has(flag::PADDED) {
         return Some(payload);
     }
     let (&padding, rest) = payload.split_first()?;
@@ -214,17 +214,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn head_survives_the_wire() {
-        let head = FrameHead { length: 0x01_02_03, kind: 1, flags: 5, stream: 0x7fff_ffff };
+    fn header_round_trips() {
+        let header = FrameHeader { length: 0x01_02_03, kind: 1, flags: 5, stream: 0x7fff_ffff };
         let mut out = Vec::new();
-        head.put(&mut out);
-        assert_eq!(FrameHead::parse(&out), Some(head));
-        assert_eq!(FrameHead::parse(&out[..8]), None);
+        header.put(&mut out);
+        assert_eq!(FrameHeader::parse(&out), Some(header));
+        assert_eq!(FrameHeader::parse(&out[..8]), None);
     }
 
     #[test]
     fn padding_must_fit_the_payload() {
-        let padded = FrameHead { length: 0, kind: 0, flags: flag::PADDED, stream: 1 };
+        let padded = FrameHeader { length: 0, kind: 0, flags: flag::PADDED, stream: 1 };
         let cases: [(&[u8], Option<&[u8]>); 4] = [
             (&[2, b'a', 0, 0], Some(b"a")),
             (&[3, 0, 0, 0], Some(b"")),
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_out_of_range_are_refused() {
+    fn rejects_out_of_range_settings() {
         let cases = [
             (setting::ENABLE_PUSH, 2, ErrorCode::Protocol),
             (setting::INITIAL_WINDOW_SIZE, 1 << 31, ErrorCode::FlowControl),
@@ -247,7 +247,7 @@ mod tests {
         for (id, value, want) in cases {
             let mut out = Vec::new();
             put_settings(&mut out, &[(id, value)]);
-            assert_eq!(PeerSettings::parse(&out[HEAD_BYTES..]), Err(want), "{id} {value}");
+            assert_eq!(PeerSettings::parse(&out[FRAME_HEADER_BYTES..]), Err(want), "{id} {value}");
         }
         assert_eq!(PeerSettings::parse(&[0; 5]), Err(ErrorCode::FrameSize));
     }

@@ -23,24 +23,24 @@ pub fn fuzz_connection(bytes: &[u8]) -> usize {
     let mut output = 0;
     let mut rest = bytes;
     while let Some(&first) = rest.first() {
-        let (piece, tail) = rest.split_at(usize::from(first).clamp(1, rest.len()));
+        let (chunk, tail) = rest.split_at(usize::from(first).clamp(1, rest.len()));
         rest = tail;
-        pending.extend_from_slice(piece);
+        pending.extend_from_slice(chunk);
         let mut input = pending.as_slice();
         while let Step::Event(event) = core.next(&mut input, now) {
-            answer(&mut core, &event);
+            respond(&mut core, &event);
         }
         core.pump(now);
         output += core.output().len();
-        core.written(core.output().len());
-        let left = input.len();
-        pending.drain(..pending.len() - left);
+        core.consume_output(core.output().len());
+        let remaining = input.len();
+        pending.drain(..pending.len() - remaining);
     }
     output
 }
 
 /// Answers in a way that depends on the stream, so that every kind of answer comes.
-fn answer(core: &mut Core, event: &Event<'_>) {
+fn respond(core: &mut Core, event: &Event<'_>) {
     match event {
         Event::Request { stream, .. } => core.attach(*stream, *stream, stream % 3 == 0),
         Event::Data { stream, bytes, end, .. } => {
@@ -59,6 +59,6 @@ fn answer(core: &mut Core, event: &Event<'_>) {
                 }
             }
         }
-        Event::Gone { .. } => {}
+        Event::Reset { .. } => {}
     }
 }

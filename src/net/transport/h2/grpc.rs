@@ -41,14 +41,14 @@ pub(super) fn is_grpc(content_type: &[u8]) -> bool {
 }
 
 /// Bytes of what a client sent that an answer repeats: small requests must not make large answers.
-const REPEATED_BYTES_MAX: usize = 200;
+const ECHO_BYTES_MAX: usize = 200;
 
 /// The value of `grpc-timeout` is not 1 to 8 digits and a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BadTimeout;
 
 /// Reads a `grpc-timeout` value.
-pub(super) fn timeout(value: &[u8]) -> Result<Duration, BadTimeout> {
+pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, BadTimeout> {
     let (unit, digits) = value.split_last().ok_or(BadTimeout)?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
         return Err(BadTimeout);
@@ -66,14 +66,15 @@ pub(super) fn timeout(value: &[u8]) -> Result<Duration, BadTimeout> {
 }
 
 /// What a client sent, as far as an answer repeats it.
-fn short(text: &str) -> &str {
-    let end = (0..=REPEATED_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
+fn truncate(text: &str) -> &str {
+    let end =
+        (0..=ECHO_BYTES_MAX.min(text.len())).rev().find(|index| text.is_char_boundary(*index));
     &text[..end.unwrap_or(0)]
 }
 
 /// The answer to a path no service has.
 pub(super) fn unknown_method(path: &str) -> Status {
-    let path = short(path);
+    let path = truncate(path);
     let text = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
         None => format!("malformed method name: {path:?}"),
         Some((service, method)) if SERVICES.contains(&service) => {
@@ -85,7 +86,8 @@ pub(super) fn unknown_method(path: &str) -> Status {
 }
 
 pub(super) fn unknown_encoding(name: &str) -> Status {
-    let text = format!("grpc: Decompressor is not installed for grpc-encoding {:?}", short(name));
+    let text =
+        format!("grpc: Decompressor is not installed for grpc-encoding {:?}", truncate(name));
     Status::new(Code::Unimplemented, text)
 }
 
@@ -106,13 +108,13 @@ pub(super) fn no_message() -> Status {
     Status::new(Code::Internal, text)
 }
 
-pub(super) fn many_messages() -> Status {
+pub(super) fn multiple_messages() -> Status {
     let text =
         "cardinality violation: received multiple request messages for non-client-streaming RPC";
     Status::new(Code::Internal, text)
 }
 
-pub(super) fn cut_message() -> Status {
+pub(super) fn truncated_message() -> Status {
     Status::new(Code::Internal, "unexpected EOF")
 }
 
@@ -129,7 +131,7 @@ pub(super) fn prefix(message: &[u8]) -> [u8; PREFIX_BYTES] {
 }
 
 /// Percent-encodes a status text for `grpc-message`.
-pub(super) fn percent_encoded(text: &str) -> Vec<u8> {
+pub(super) fn percent_encode(text: &str) -> Vec<u8> {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = Vec::with_capacity(text.len());
     for byte in text.bytes() {
@@ -157,26 +159,26 @@ pub(super) fn percent_encoded(text: &str) -> Vec<u8> {
 pub(super) struct Deframer {
     message_bytes_max: usize,
     /// The call's messages may be packed with gzip.
-    may_be_packed: bool,
+    allows_compression: bool,
     /// The current message is.
-    is_packed: bool,
+    is_compressed: bool,
     prefix: [u8; PREFIX_BYTES],
     /// How much of the prefix is there.
     prefix_length: usize,
     /// Length of the current message, once the prefix is complete.
-    want: usize,
+    message_length: usize,
     message: Vec<u8>,
 }
 
 impl Deframer {
-    pub(super) fn new(message_bytes_max: usize, may_be_packed: bool) -> Self {
+    pub(super) fn new(message_bytes_max: usize, allows_compression: bool) -> Self {
         Self {
             message_bytes_max,
-            may_be_packed,
-            is_packed: false,
+            allows_compression,
+            is_compressed: false,
             prefix: [0; PREFIX_BYTES],
             prefix_length: 0,
-            want: 0,
+            message_length: 0,
             message: Vec::new(),
         }
     }
@@ -187,7 +189,7 @@ impl Deframer {
     }
 
     /// Memory of the message that is on the way.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         self.message.capacity()
     }
 
@@ -200,19 +202,19 @@ impl Deframer {
         if self.prefix_length == 0
             && let Some((prefix, rest)) = input.split_first_chunk()
         {
-            let length = self.length(*prefix)?;
+            let length = self.parse_prefix(*prefix)?;
             if let Some((message, rest)) = rest.split_at_checked(length) {
                 *input = rest;
-                return match self.is_packed {
-                    true => self.unpacked(message).map(Some),
+                return match self.is_compressed {
+                    true => self.decompress(message).map(Some),
                     false => Ok(Some(Bytes::copy_from_slice(message))),
                 };
             }
         }
-        self.next_in_pieces(input)
+        self.next_buffered(input)
     }
 
-    fn next_in_pieces(&mut self, input: &mut &[u8]) -> Result<Option<Bytes>, Status> {
+    fn next_buffered(&mut self, input: &mut &[u8]) -> Result<Option<Bytes>, Status> {
         if self.prefix_length < PREFIX_BYTES {
             let take = input.len().min(PREFIX_BYTES - self.prefix_length);
             let (head, rest) = input.split_at(take);
@@ -225,33 +227,37 @@ impl Deframer {
             if self.prefix_length < PREFIX_BYTES {
                 return Ok(None);
             }
-            self.want = self.length(self.prefix)?;
-            self.message.reserve_exact(self.want.min(FIRST_RESERVE_BYTES));
+            self.message_length = self.parse_prefix(self.prefix)?;
+            self.message.reserve_exact(self.message_length.min(FIRST_RESERVE_BYTES));
         }
-        let take = input.len().min(self.want - self.message.len());
+        let take = input.len().min(self.message_length - self.message.len());
         let (part, rest) = input.split_at(take);
         let spare = self.message.capacity() - self.message.len();
         if spare < take {
             // Doubles, but never past the message's end.
-            let left = self.want - self.message.len();
-            self.message.reserve_exact(self.message.len().max(take).min(left));
+            let remaining = self.message_length - self.message.len();
+            self.message.reserve_exact(self.message.len().max(take).min(remaining));
         }
         self.message.extend_from_slice(part);
         *input = rest;
-        if self.message.len() < self.want {
+        if self.message.len() < self.message_length {
             return Ok(None);
         }
         self.prefix_length = 0;
         let message = std::mem::take(&mut self.message);
-        if self.is_packed { self.unpacked(&message).map(Some) } else { Ok(Some(message.into())) }
+        if self.is_compressed {
+            self.decompress(&message).map(Some)
+        } else {
+            Ok(Some(message.into()))
+        }
     }
 
     /// What a packed message holds. No more than the limit is unpacked, however much there is.
-    fn unpacked(&self, packed: &[u8]) -> Result<Bytes, Status> {
+    fn decompress(&self, compressed: &[u8]) -> Result<Bytes, Status> {
         let max = self.message_bytes_max;
         let mut message = Vec::new();
-        let mut unpacking = MultiGzDecoder::new(packed).take(max as u64 + 1);
-        if let Err(error) = unpacking.read_to_end(&mut message) {
+        let mut decoder = MultiGzDecoder::new(compressed).take(max as u64 + 1);
+        if let Err(error) = decoder.read_to_end(&mut message) {
             let text = format!("grpc: failed to decompress the received message: {error}");
             return Err(Status::new(Code::Internal, text));
         }
@@ -262,12 +268,12 @@ impl Deframer {
         Ok(message.into())
     }
 
-    fn length(&mut self, prefix: [u8; PREFIX_BYTES]) -> Result<usize, Status> {
+    fn parse_prefix(&mut self, prefix: [u8; PREFIX_BYTES]) -> Result<usize, Status> {
         let [flag, length @ ..] = prefix;
-        self.is_packed = flag == 1;
+        self.is_compressed = flag == 1;
         match flag {
             0 => {}
-            1 if self.may_be_packed => {}
+            1 if self.allows_compression => {}
             1 => {
                 let text = "grpc: compressed flag set with identity or empty encoding";
                 return Err(Status::new(Code::Internal, text));
@@ -294,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_of_every_unit_are_read() {
+    fn parses_timeouts_in_every_unit() {
         let cases: [(&str, Option<Duration>); 10] = [
             ("1H", Some(Duration::from_secs(3600))),
             ("2M", Some(Duration::from_secs(120))),
@@ -308,19 +314,19 @@ mod tests {
             ("", None),
         ];
         for (value, want) in cases {
-            assert_eq!(timeout(value.as_bytes()).ok(), want, "{value}");
+            assert_eq!(parse_timeout(value.as_bytes()).ok(), want, "{value}");
         }
     }
 
     #[test]
-    fn a_small_request_makes_no_large_refusal() {
+    fn errors_truncate_echoed_input() {
         let long = "/\u{e4}%".repeat(2_000);
         assert!(unknown_method(&long).message.len() < 300);
         assert!(unknown_encoding(&long).message.len() < 300);
     }
 
     #[test]
-    fn unknown_paths_get_the_texts_of_a_go_server() {
+    fn unknown_path_errors_match_grpc_go() {
         let cases = [
             ("/a.B/C", "unknown service a.B"),
             ("/etcdserverpb.KV/Nope", "unknown method Nope for service etcdserverpb.KV"),
@@ -332,15 +338,15 @@ mod tests {
     }
 
     #[test]
-    fn status_texts_are_percent_encoded() {
+    fn status_messages_are_percent_encoded() {
         let cases = [("a b", "a b"), ("50%", "50%25"), ("é\n", "%C3%A9%0A"), (" x ", "%20x%20")];
         for (text, want) in cases {
-            assert_eq!(percent_encoded(text), want.as_bytes());
+            assert_eq!(percent_encode(text), want.as_bytes());
         }
     }
 
     #[test]
-    fn messages_that_break_a_rule_are_refused() {
+    fn rejects_invalid_message_prefixes() {
         let cases: [(&[u8], Code, &str); 3] = [
             (
                 &[0, 0, 0, 0, 11],
@@ -355,40 +361,40 @@ mod tests {
             (&[7, 0, 0, 0, 1], Code::Internal, "grpc: received unexpected payload format 7"),
         ];
         for (mut input, code, text) in cases {
-            let refused = Deframer::new(10, false).next(&mut input);
-            assert_eq!(refused, Err(Status::new(code, text)));
+            let error = Deframer::new(10, false).next(&mut input);
+            assert_eq!(error, Err(Status::new(code, text)));
         }
     }
 
     #[test]
-    fn packed_messages_are_unpacked_within_the_limit() {
-        let packed = |length: usize| {
-            let mut packing = flate2::write::GzEncoder::new(Vec::new(), Default::default());
-            std::io::Write::write_all(&mut packing, &vec![7; length]).unwrap();
-            let packed = packing.finish().unwrap();
-            let mut wire = prefix(&packed);
+    fn decompression_respects_size_limit() {
+        let compressed = |length: usize| {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+            std::io::Write::write_all(&mut encoder, &vec![7; length]).unwrap();
+            let compressed = encoder.finish().unwrap();
+            let mut wire = prefix(&compressed);
             wire[0] = 1;
-            [&wire, &packed[..]].concat()
+            [&wire, &compressed[..]].concat()
         };
-        for piece in [1, 10, 1 << 20] {
+        for chunk_size in [1, 10, 1 << 20] {
             let mut deframer = Deframer::new(1000, true);
             let mut next = |wire: &[u8]| {
-                wire.chunks(piece).find_map(|mut part| deframer.next(&mut part).transpose())
+                wire.chunks(chunk_size).find_map(|mut part| deframer.next(&mut part).transpose())
             };
             let plain = [&prefix(b"ab"), &b"ab"[..]].concat();
-            assert_eq!(next(&packed(1000)), Some(Ok(vec![7; 1000].into())));
+            assert_eq!(next(&compressed(1000)), Some(Ok(vec![7; 1000].into())));
             assert_eq!(next(&plain), Some(Ok(Bytes::from_static(b"ab"))), "each says for itself");
-            let refused = next(&packed(100_000)).unwrap().unwrap_err();
-            assert_eq!(refused.code, Code::ResourceExhausted);
+            let error = next(&compressed(100_000)).unwrap().unwrap_err();
+            assert_eq!(error.code, Code::ResourceExhausted);
         }
         let mut broken: &[u8] = &[1, 0, 0, 0, 3, b'x', b'y', b'z'];
-        let refused = Deframer::new(1000, true).next(&mut broken).unwrap_err();
-        assert_eq!(refused.code, Code::Internal);
+        let error = Deframer::new(1000, true).next(&mut broken).unwrap_err();
+        assert_eq!(error.code, Code::Internal);
     }
 
     proptest! {
         #[test]
-        fn messages_survive_any_split(messages: Vec<Vec<u8>>, cuts: Vec<u8>) {
+        fn messages_survive_any_split(messages: Vec<Vec<u8>>, splits: Vec<u8>) {
             let mut wire = Vec::new();
             for message in &messages {
                 wire.extend_from_slice(&prefix(message));
@@ -397,15 +403,15 @@ mod tests {
             let mut deframer = Deframer::new(1 << 20, false);
             let mut got = Vec::new();
             let mut rest = wire.as_slice();
-            let mut cuts = cuts.iter().cycle();
+            let mut splits = splits.iter().cycle();
             while !rest.is_empty() {
-                let cut = usize::from(*cuts.next().unwrap_or(&7)).clamp(1, rest.len());
-                let (mut piece, tail) = rest.split_at(cut);
+                let split = usize::from(*splits.next().unwrap_or(&7)).clamp(1, rest.len());
+                let (mut chunk, tail) = rest.split_at(split);
                 rest = tail;
-                while let Some(message) = deframer.next(&mut piece).unwrap() {
+                while let Some(message) = deframer.next(&mut chunk).unwrap() {
                     got.push(message.to_vec());
                 }
-                prop_assert!(piece.is_empty());
+                prop_assert!(chunk.is_empty());
             }
             prop_assert!(deframer.is_at_boundary());
             prop_assert_eq!(got, messages);

@@ -5,7 +5,7 @@ use std::{rc::Rc, time::Duration};
 use super::{
     super::service::ClientVersion,
     grpc,
-    hpack::{Field, Known},
+    hpack::{Field, FieldKind},
 };
 use crate::durability::Durability;
 
@@ -40,7 +40,7 @@ pub(super) struct CallHead {
 
 impl CallHead {
     /// Its messages may be packed, in the one way that is accepted.
-    pub(super) fn is_packed(&self) -> bool {
+    pub(super) fn is_compressed(&self) -> bool {
         self.encoding.is_some()
     }
 }
@@ -50,7 +50,11 @@ impl CallHead {
 pub(super) struct Malformed;
 
 /// Sets a pseudo field that may come once and only before regular fields.
-fn set(slot: &mut Option<Rc<Field>>, field: &Rc<Field>, regular: bool) -> Result<(), Malformed> {
+fn set_pseudo(
+    slot: &mut Option<Rc<Field>>,
+    field: &Rc<Field>,
+    regular: bool,
+) -> Result<(), Malformed> {
     if regular || slot.replace(Rc::clone(field)).is_some() { Err(Malformed) } else { Ok(()) }
 }
 
@@ -63,32 +67,36 @@ impl RequestHead {
         let mut call = CallHead::default();
         let mut regular = 0;
         for field in fields {
-            let late = regular > 0;
-            match field.known {
-                Known::Method => set(&mut method, field, late)?,
-                Known::Scheme => set(&mut scheme, field, late)?,
-                Known::Authority => set(&mut authority, field, late)?,
-                Known::Path => set(&mut path, field, late)?,
-                Known::Malformed => return Err(Malformed),
+            let seen_regular = regular > 0;
+            match field.kind {
+                FieldKind::Method => set_pseudo(&mut method, field, seen_regular)?,
+                FieldKind::Scheme => set_pseudo(&mut scheme, field, seen_regular)?,
+                FieldKind::Authority => set_pseudo(&mut authority, field, seen_regular)?,
+                FieldKind::Path => set_pseudo(&mut path, field, seen_regular)?,
+                FieldKind::Malformed => return Err(Malformed),
                 _ => regular += 1,
             }
-            match field.known {
-                Known::ContentType => is_grpc = grpc::is_grpc(field.value()),
-                Known::ContentLength => content_length = Some(length(field, content_length)?),
-                Known::GrpcTimeout => call.timeout = Some(grpc::timeout(field.value())),
-                Known::GrpcEncoding if field.value() != b"identity" => {
+            match field.kind {
+                FieldKind::ContentType => is_grpc = grpc::is_grpc(field.value()),
+                FieldKind::ContentLength => {
+                    content_length = Some(parse_content_length(field, content_length)?)
+                }
+                FieldKind::GrpcTimeout => call.timeout = Some(grpc::parse_timeout(field.value())),
+                FieldKind::GrpcEncoding if field.value() != b"identity" => {
                     call.encoding = Some(Rc::clone(field));
                 }
                 // The first one counts, as in etcd.
-                Known::Token => {
+                FieldKind::Token => {
                     token.get_or_insert_with(|| Rc::clone(field));
                 }
-                Known::Authorization => {
+                FieldKind::Authorization => {
                     authorization.get_or_insert_with(|| Rc::clone(field));
                 }
-                Known::HasLeader => call.require_leader = field.value() == b"true",
-                Known::Durability => call.durability = Some(Durability::read(field.value())),
-                Known::ClientVersion => call.client_version = ClientVersion::read(field.value()),
+                FieldKind::HasLeader => call.require_leader = field.value() == b"true",
+                FieldKind::Durability => call.durability = Some(Durability::parse(field.value())),
+                FieldKind::ClientVersion => {
+                    call.client_version = ClientVersion::parse(field.value())
+                }
                 _ => {}
             }
         }
@@ -97,22 +105,23 @@ impl RequestHead {
         };
         call.token = token.or(authorization);
         let is_call = is_grpc && method.value() == b"POST";
-        let kept = if is_call { &[] } else { fields.get(fields.len() - regular..).unwrap_or(&[]) };
+        let regular_fields =
+            if is_call { &[] } else { fields.get(fields.len() - regular..).unwrap_or(&[]) };
         Ok(Self {
             method,
             path,
             authority,
             content_length,
             call: is_call.then_some(call),
-            fields: kept.to_vec(),
+            fields: regular_fields.to_vec(),
         })
     }
 }
 
-fn length(field: &Field, before: Option<u64>) -> Result<u64, Malformed> {
+fn parse_content_length(field: &Field, previous: Option<u64>) -> Result<u64, Malformed> {
     let digits = field.value().iter().all(u8::is_ascii_digit);
     let length = field.value_text().parse().ok().filter(|_| digits).ok_or(Malformed)?;
-    if before.is_some_and(|before| before != length) { Err(Malformed) } else { Ok(length) }
+    if previous.is_some_and(|previous| previous != length) { Err(Malformed) } else { Ok(length) }
 }
 
 #[cfg(test)]
@@ -127,12 +136,12 @@ mod tests {
 
     const POST: [(&str, &str); 3] = [(":method", "POST"), (":scheme", "http"), (":path", "/a/b")];
 
-    fn post(more: &[(&str, &str)]) -> Result<RequestHead, Malformed> {
-        head(&[&POST, more].concat())
+    fn post(extra: &[(&str, &str)]) -> Result<RequestHead, Malformed> {
+        head(&[&POST, extra].concat())
     }
 
     #[test]
-    fn calls_are_told_apart_by_content_type_and_method() {
+    fn detects_grpc_by_content_type_and_method() {
         for (value, want) in [
             ("application/grpc", true),
             ("application/grpc+proto", true),
@@ -147,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_reaches_the_call() {
+    fn parses_call_metadata() {
         let call = post(&[
             ("content-type", "application/grpc"),
             ("authorization", "second"),
@@ -165,16 +174,16 @@ mod tests {
     }
 
     #[test]
-    fn heads_that_break_the_rules_are_malformed() {
+    fn rejects_malformed_heads() {
         let cases: [(&str, &[(&str, &str)]); 5] = [
             ("pseudo field twice", &[(":path", "/c")]),
             ("pseudo field after a regular one", &[("a", "b"), (":authority", "c")]),
-            ("answer's pseudo field", &[(":status", "200")]),
+            ("response pseudo field", &[(":status", "200")]),
             ("two lengths", &[("content-length", "1"), ("content-length", "2")]),
-            ("length that is no number", &[("content-length", "+1")]),
+            ("non-numeric length", &[("content-length", "+1")]),
         ];
-        for (name, more) in cases {
-            assert_eq!(post(more).map(|_| ()), Err(Malformed), "{name}");
+        for (name, extra) in cases {
+            assert_eq!(post(extra).map(|_| ()), Err(Malformed), "{name}");
         }
         assert_eq!(head(&POST[..2]).map(|_| ()), Err(Malformed), "no path");
     }

@@ -12,5 +12,5 @@ mod static_table;
 pub use decoder::{Decoder, HpackError};
 pub(super) use encoder::Encoder;
 pub use field::Field;
-pub(super) use field::Known;
+pub(super) use field::FieldKind;
 pub use request::{RequestEncoder, TABLE_BYTES};

@@ -25,22 +25,22 @@ pub struct Limits {
     /// its answer begins.
     pub request_bytes_max: usize,
     /// Bytes of short answers waiting for the client; above it no call is continued.
-    pub answer_bytes_max: usize,
+    pub small_response_bytes_max: usize,
     /// Size from which an answer is long. Services bound what those of all connections hold together, so
     /// that calls with short ones may go on beside them.
-    pub long_answer_bytes: usize,
+    pub large_response_bytes: usize,
     /// Bytes of answers of any size waiting for the client; above it no call is continued.
-    pub long_answers_bytes_max: usize,
+    pub total_response_bytes_max: usize,
     /// Bytes of unread requests over all connections of a thread; above it each may hold
     /// `pressed_bytes_max`.
     pub thread_request_bytes_max: usize,
     /// Bytes of answers waiting over all connections of a thread; above it each may have
     /// `pressed_bytes_max` waiting before its calls stop.
-    pub thread_answer_bytes_max: usize,
+    pub thread_response_bytes_max: usize,
     /// What one connection may hold, of requests or of answers, while its thread has too much.
-    pub pressed_bytes_max: usize,
+    pub pressure_bytes_max: usize,
     /// Bytes of one stream's messages waiting for the client; above it the service waits.
-    pub stream_answer_bytes_max: usize,
+    pub stream_response_bytes_max: usize,
     /// Window announced for each stream, in bytes.
     pub stream_window_bytes: u32,
     /// Window announced for the connection, in bytes.
@@ -73,18 +73,18 @@ pub struct Limits {
     pub write_stall_timeout: Duration,
     /// Time of waiting over which a client must take `pace_bytes_min` of what waits for it: of the
     /// connection's answers, and of each whole answer whose stream it opens by crumbs.
-    pub pace_window: Duration,
+    pub read_rate_window: Duration,
     /// Bytes that a client takes at least in each `pace_window`: a quarter of what a line of
     /// 64 kbit/s brings.
-    pub pace_bytes_min: usize,
+    pub read_rate_bytes_min: usize,
     /// Time running calls have after a drain began.
     pub drain_timeout: Duration,
 }
 
 impl Limits {
     /// The least rate at which answers are taken.
-    pub(crate) fn pace(&self) -> Rate {
-        Rate { window: self.pace_window, bytes_min: self.pace_bytes_min }
+    pub(crate) fn min_read_rate(&self) -> Rate {
+        Rate { window: self.read_rate_window, bytes_min: self.read_rate_bytes_min }
     }
 }
 
@@ -97,13 +97,13 @@ impl Default for Limits {
             message_bytes_max: REQUEST_BYTES_MAX_DEFAULT + REQUEST_OVERHEAD_BYTES,
             streams_max: STREAMS_MAX,
             request_bytes_max: 64 << 20,
-            answer_bytes_max: 8 << 20,
-            long_answer_bytes: 2 << 20,
-            long_answers_bytes_max: 128 << 20,
+            small_response_bytes_max: 8 << 20,
+            large_response_bytes: 2 << 20,
+            total_response_bytes_max: 128 << 20,
             thread_request_bytes_max: 256 << 20,
-            thread_answer_bytes_max: 256 << 20,
-            pressed_bytes_max: 64 << 10,
-            stream_answer_bytes_max: 64 << 10,
+            thread_response_bytes_max: 256 << 20,
+            pressure_bytes_max: 64 << 10,
+            stream_response_bytes_max: 64 << 10,
             stream_window_bytes: 1 << 20,
             connection_window_bytes: 4 << 20,
             header_list_bytes_max: 64 << 10,
@@ -118,8 +118,8 @@ impl Default for Limits {
             keepalive_timeout: Duration::from_secs(20),
             preface_timeout: Duration::from_secs(10),
             write_stall_timeout: Duration::from_secs(60),
-            pace_window: Duration::from_secs(120),
-            pace_bytes_min: 256 << 10,
+            read_rate_window: Duration::from_secs(120),
+            read_rate_bytes_min: 256 << 10,
             drain_timeout: Duration::from_secs(2),
         }
     }

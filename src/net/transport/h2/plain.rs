@@ -19,10 +19,10 @@ use tokio::sync::mpsc;
 use super::{
     super::{
         connection::{ConnectionInfo, Environment},
-        odd,
-        service::{CallContext, Endless, HttpBody, STREAM_REQUESTS_MAX, Status},
+        service::{CallContext, HttpBody, LongRunning, STREAM_REQUESTS_MAX, Status},
+        uri_escape,
     },
-    calls::Ran,
+    calls::CallPoll,
     core::{Core, End},
     frame::ErrorCode,
     head::RequestHead,
@@ -37,18 +37,18 @@ const HOP_FIELDS: [&str; 5] =
 const BODY_EXPANSION: usize = 4;
 
 /// Where an answer is.
-enum Answer {
-    Awaited(LocalBoxFuture<'static, Response<HttpBody>>),
+enum ResponseState {
+    Pending(LocalBoxFuture<'static, Response<HttpBody>>),
     Body(HttpBody),
 }
 
 /// One plain request and its answer.
 pub(super) struct PlainCall {
     inbox: Inbox,
-    answer: Answer,
+    response: ResponseState,
     /// The client asked for the head alone; HTTP/2 allows no body then.
     head_only: bool,
-    is_endless: bool,
+    is_long_running: bool,
     /// What the handler has of the head, each field by itself.
     head_bytes: usize,
     /// What came of the body, and how much of that a handler may collect.
@@ -78,17 +78,17 @@ impl PlainCall {
             is_tls: info.is_tls,
             ..CallContext::default()
         };
-        let path = odd::escaped(head.path.value());
+        let path = uri_escape::escape(head.path.value());
         let path = PathAndQuery::try_from(path.as_deref().unwrap_or(head.path.value()));
-        let answer = match path {
-            Ok(path) => environment.http.handle(request(head, path, body), context),
+        let response = match path {
+            Ok(path) => environment.http.handle(build_request(head, path, body), context),
             Err(_) => Box::pin(std::future::ready(bad_request())),
         };
         Self {
             inbox,
-            answer: Answer::Awaited(answer),
+            response: ResponseState::Pending(response),
             head_only: head.method.value() == b"HEAD",
-            is_endless: false,
+            is_long_running: false,
             head_bytes: head.fields.iter().map(|field| field.table_bytes()).sum(),
             body_bytes: 0,
             body_bytes_max: BODY_EXPANSION * environment.limits.message_bytes_max,
@@ -96,16 +96,16 @@ impl PlainCall {
     }
 
     /// Its answer has begun and does not end by itself.
-    pub(super) fn is_endless(&self) -> bool {
-        self.is_endless
+    pub(super) fn is_long_running(&self) -> bool {
+        self.is_long_running
     }
 
     /// Bytes of the request that are held: nobody knows what a handler has thrown away before it answers.
-    pub(super) fn held_bytes(&mut self) -> usize {
-        let unread = self.inbox.held_bytes();
-        match self.answer {
-            Answer::Awaited(_) => self.head_bytes + self.body_bytes.min(self.body_bytes_max),
-            Answer::Body(_) => unread,
+    pub(super) fn buffered_bytes(&mut self) -> usize {
+        let unread = self.inbox.buffered_bytes();
+        match self.response {
+            ResponseState::Pending(_) => self.head_bytes + self.body_bytes.min(self.body_bytes_max),
+            ResponseState::Body(_) => unread,
         }
     }
 
@@ -116,20 +116,22 @@ impl PlainCall {
     }
 
     /// Goes on as far as the handler, the client and the limits allow.
-    pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> Ran {
+    pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> CallPoll {
         let context = &mut Context::from_waker(waker);
-        if let Ok(used) = self.inbox.poll(context) {
-            core.release(stream, used);
+        if let Ok(consumed) = self.inbox.poll(context) {
+            core.release(stream, consumed);
         }
-        if let Answer::Awaited(handler) = &mut self.answer {
-            let Poll::Ready(response) = handler.as_mut().poll(context) else { return Ran::Waits };
+        if let ResponseState::Pending(handler) = &mut self.response {
+            let Poll::Ready(response) = handler.as_mut().poll(context) else {
+                return CallPoll::Pending;
+            };
             let (parts, body) = response.into_parts();
-            self.is_endless = parts.extensions.get::<Endless>().is_some();
-            let kept = |name: &&HeaderName| !HOP_FIELDS.contains(&name.as_str());
-            let fields = parts.headers.iter().filter(|(name, _)| kept(name));
+            self.is_long_running = parts.extensions.get::<LongRunning>().is_some();
+            let is_allowed = |name: &&HeaderName| !HOP_FIELDS.contains(&name.as_str());
+            let fields = parts.headers.iter().filter(|(name, _)| is_allowed(name));
             let length = body.size_hint().exact().map(|length| length.to_string());
             if length.is_some() {
-                core.set_whole(stream);
+                core.set_fully_buffered(stream);
             }
             let length = length.filter(|_| !parts.headers.contains_key(header::CONTENT_LENGTH));
             core.send_plain_head(
@@ -141,14 +143,14 @@ impl PlainCall {
             );
             if self.head_only {
                 core.finish(stream, End::Body);
-                return Ran::Over;
+                return CallPoll::Finished;
             }
-            self.answer = Answer::Body(body);
+            self.response = ResponseState::Body(body);
         }
-        let Answer::Body(body) = &mut self.answer else { return Ran::Waits };
-        while core.has_room(stream) {
+        let ResponseState::Body(body) = &mut self.response else { return CallPoll::Pending };
+        while core.has_capacity(stream) {
             match Pin::new(&mut *body).poll_frame(context) {
-                Poll::Pending => return Ran::Waits,
+                Poll::Pending => return CallPoll::Pending,
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data() {
                         core.send_body(stream, data);
@@ -156,16 +158,16 @@ impl PlainCall {
                 }
                 Poll::Ready(Some(Err(_))) => {
                     core.abort(stream, ErrorCode::Internal);
-                    return Ran::Over;
+                    return CallPoll::Finished;
                 }
                 Poll::Ready(None) => {
                     core.finish(stream, End::Body);
-                    return Ran::Over;
+                    return CallPoll::Finished;
                 }
             }
         }
-        core.want_room(stream);
-        Ran::Waits
+        core.request_capacity(stream);
+        CallPoll::Pending
     }
 }
 
@@ -177,15 +179,15 @@ fn bad_request() -> Response<HttpBody> {
 }
 
 fn request_body(mut receiver: mpsc::Receiver<Bytes>) -> HttpBody {
-    let pieces = futures::stream::poll_fn(move |context| {
-        receiver.poll_recv(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+    let chunks = futures::stream::poll_fn(move |context| {
+        receiver.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     });
-    StreamBody::new(pieces).boxed_unsync()
+    StreamBody::new(chunks).boxed_unsync()
 }
 
 /// The request as the handler knows it. Names and values were checked when they were decoded,
 /// so that what the `http` types refuse is left out rather than answered.
-fn request(head: &RequestHead, path: PathAndQuery, body: HttpBody) -> Request<HttpBody> {
+fn build_request(head: &RequestHead, path: PathAndQuery, body: HttpBody) -> Request<HttpBody> {
     let mut request = Request::new(body);
     *request.version_mut() = hyper::Version::HTTP_2;
     if let Ok(method) = hyper::Method::from_bytes(head.method.value()) {

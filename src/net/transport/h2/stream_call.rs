@@ -12,10 +12,12 @@ use tokio::sync::mpsc;
 use super::{
     super::{
         connection::Environment,
-        outlet::{Outlet, Tap},
-        service::{CallContext, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Traffic},
+        outbox::{Outbox, OutboxWriter},
+        service::{
+            CallContext, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, SharedMessageCounter, Status,
+        },
     },
-    calls::Ran,
+    calls::CallPoll,
     core::{Core, End},
     grpc::Deframer,
     inbox::Inbox,
@@ -24,46 +26,54 @@ use super::{
 /// One streaming call, its two channels and its way around them.
 pub(super) struct StreamCall {
     inbox: Inbox,
-    answers: mpsc::Receiver<Bytes>,
-    tap: Arc<Tap>,
+    responses: mpsc::Receiver<Bytes>,
+    tap: Arc<OutboxWriter>,
     /// The service, until it ends.
     service: Option<LocalBoxFuture<'static, Result<(), Status>>>,
-    traffic: Option<Traffic>,
+    traffic: Option<SharedMessageCounter>,
     /// How it ended.
     result: Result<(), Status>,
-    is_endless: bool,
+    is_long_running: bool,
 }
 
 impl StreamCall {
     pub(super) fn new(
         path: &str,
-        (stream, outlet): (u32, &Arc<Outlet>),
-        (deframer, ended, is_endless): (Deframer, bool, bool),
+        (stream, outlet): (u32, &Arc<Outbox>),
+        (deframer, ended, is_long_running): (Deframer, bool, bool),
         environment: &Environment,
         mut context: CallContext,
     ) -> Self {
         let (request_sender, requests) = mpsc::channel(STREAM_REQUESTS_MAX);
-        let (answer_sender, answers) = mpsc::channel(STREAM_RESPONSES_MAX);
+        let (response_sender, responses) = mpsc::channel(STREAM_RESPONSES_MAX);
         let traffic = environment.services.traffic(path);
-        let tap = Tap::new(Arc::clone(outlet), stream, traffic.clone());
-        context.tap = Some(Arc::clone(&tap));
-        let mut inbox = Inbox::new(request_sender, Some(deframer)).counted(traffic.clone());
+        let tap = OutboxWriter::new(Arc::clone(outlet), stream, traffic.clone());
+        context.direct_writer = Some(Arc::clone(&tap));
+        let mut inbox = Inbox::new(request_sender, Some(deframer)).with_traffic(traffic.clone());
         if ended {
             // Nothing came, so nothing can be cut short.
             let _ = inbox.feed(&[], true);
         }
-        let service = environment.services.streaming(path, requests, answer_sender, context);
-        Self { inbox, answers, tap, service: Some(service), traffic, result: Ok(()), is_endless }
+        let service = environment.services.streaming(path, requests, response_sender, context);
+        Self {
+            inbox,
+            responses,
+            tap,
+            service: Some(service),
+            traffic,
+            result: Ok(()),
+            is_long_running,
+        }
     }
 
     /// It does not end by itself.
-    pub(super) fn is_endless(&self) -> bool {
-        self.is_endless
+    pub(super) fn is_long_running(&self) -> bool {
+        self.is_long_running
     }
 
     /// Request bytes that the service has not taken.
-    pub(super) fn held_bytes(&mut self) -> usize {
-        self.inbox.held_bytes()
+    pub(super) fn buffered_bytes(&mut self) -> usize {
+        self.inbox.buffered_bytes()
     }
 
     /// Takes request bytes; returns how many are used up.
@@ -72,13 +82,13 @@ impl StreamCall {
     }
 
     /// Goes on as far as the service, the client and the limits allow.
-    pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> Ran {
+    pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> CallPoll {
         let context = &mut Context::from_waker(waker);
         match self.inbox.poll(context) {
-            Ok(used) => core.release(stream, used),
+            Ok(consumed) => core.release(stream, consumed),
             Err(status) => {
                 core.finish(stream, End::Trailers(Err(status)));
-                return Ran::Over;
+                return CallPoll::Finished;
             }
         }
         if let Some(service) = &mut self.service
@@ -86,36 +96,36 @@ impl StreamCall {
         {
             self.result = result;
             self.service = None;
-            self.answers.close();
+            self.responses.close();
         }
         // Only the service sends, so there is nothing to wait for here but itself: a waker in the
         // channel would have the call run once more for each message.
-        while core.has_room(stream) {
-            match self.answers.try_recv() {
-                Ok(answer) => {
+        while core.has_capacity(stream) {
+            match self.responses.try_recv() {
+                Ok(response) => {
                     if let Some(traffic) = &self.traffic {
-                        traffic.sent(answer.len());
+                        traffic.sent(response.len());
                     }
-                    core.send_message(stream, answer);
+                    core.send_message(stream, response);
                 }
                 Err(_) if self.service.is_none() => {
                     let result = std::mem::replace(&mut self.result, Ok(()));
                     core.finish(stream, End::Trailers(result));
-                    return Ran::Over;
+                    return CallPoll::Finished;
                 }
                 Err(_) => {
                     self.tap.set_open(self.service.is_some());
-                    return Ran::Waits;
+                    return CallPoll::Pending;
                 }
             }
         }
-        self.wait_for_room(stream, core);
-        Ran::Waits
+        self.wait_for_capacity(stream, core);
+        CallPoll::Pending
     }
 
     /// Nothing more for the stream until the client has taken some of it.
-    pub(super) fn wait_for_room(&mut self, stream: u32, core: &mut Core) {
+    pub(super) fn wait_for_capacity(&mut self, stream: u32, core: &mut Core) {
         self.tap.set_open(false);
-        core.want_room(stream);
+        core.request_capacity(stream);
     }
 }

@@ -39,7 +39,7 @@ impl Server {
             limits: Rc::new(limits),
             http1: Http1Limits::default(),
             drain: Rc::clone(&drain),
-            held: Rc::default(),
+            buffered: Rc::default(),
         });
         tokio::task::spawn_local(async move {
             while let Ok((socket, remote)) = listener.accept().await {
@@ -69,11 +69,11 @@ fn with_server<F: Future<Output = ()>>(limits: Limits, test: impl FnOnce(Server)
 }
 
 /// Waits until `condition` holds.
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.expect(what);
+    tokio::time::timeout(Duration::from_secs(20), wait).await.expect(description);
 }

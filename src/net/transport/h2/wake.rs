@@ -18,58 +18,58 @@ use parking_lot::Mutex;
 
 /// Numbers of slots to run, and the task to wake for them.
 #[derive(Debug, Default)]
-pub(super) struct Ready {
-    numbers: Mutex<Vec<u32>>,
-    any: AtomicBool,
+pub(super) struct ReadyQueue {
+    indexes: Mutex<Vec<u32>>,
+    has_ready: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Ready {
+impl ReadyQueue {
     /// The task to wake from now on.
     pub(super) fn register(&self, task: &Waker) {
         self.task.register(task);
     }
 
     /// Moves the noted numbers to the end of `turn`.
-    pub(super) fn take(&self, turn: &mut VecDeque<u32>) {
-        if self.any.swap(false, Ordering::AcqRel) {
-            turn.extend(self.numbers.lock().drain(..));
+    pub(super) fn drain_into(&self, run_queue: &mut VecDeque<u32>) {
+        if self.has_ready.swap(false, Ordering::AcqRel) {
+            run_queue.extend(self.indexes.lock().drain(..));
         }
     }
 }
 
 /// One slot's waker.
 #[derive(Debug)]
-pub(super) struct Signal {
-    ready: Arc<Ready>,
-    number: u32,
+pub(super) struct SlotWaker {
+    ready: Arc<ReadyQueue>,
+    index: u32,
     /// Noted and not yet run.
-    noted: AtomicBool,
+    queued: AtomicBool,
 }
 
-impl Signal {
-    pub(super) fn new(ready: Arc<Ready>, number: u32) -> Arc<Self> {
-        Arc::new(Self { ready, number, noted: AtomicBool::new(false) })
+impl SlotWaker {
+    pub(super) fn new(ready: Arc<ReadyQueue>, index: u32) -> Arc<Self> {
+        Arc::new(Self { ready, index, queued: AtomicBool::new(false) })
     }
 
     /// The slot runs now; a wake from here on notes it again.
-    pub(super) fn running(&self) {
-        self.noted.store(false, Ordering::Release);
+    pub(super) fn reset(&self) {
+        self.queued.store(false, Ordering::Release);
     }
 }
 
-impl Wake for Signal {
+impl Wake for SlotWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.noted.swap(true, Ordering::AcqRel) {
-            let mut numbers = self.ready.numbers.lock();
-            numbers.push(self.number);
-            let first = numbers.len() == 1;
-            drop(numbers);
-            self.ready.any.store(true, Ordering::Release);
+        if !self.queued.swap(true, Ordering::AcqRel) {
+            let mut indexes = self.ready.indexes.lock();
+            indexes.push(self.index);
+            let first = indexes.len() == 1;
+            drop(indexes);
+            self.ready.has_ready.store(true, Ordering::Release);
             if first {
                 self.ready.task.wake();
             }
@@ -82,20 +82,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_slot_is_noted_once_until_it_runs() {
-        let ready = Arc::new(Ready::default());
-        let signals = [0, 1].map(|number| Signal::new(Arc::clone(&ready), number));
+    fn slot_is_queued_once_until_polled() {
+        let ready = Arc::new(ReadyQueue::default());
+        let signals = [0, 1].map(|index| SlotWaker::new(Arc::clone(&ready), index));
         for signal in [&signals[1], &signals[0], &signals[1]] {
             signal.wake_by_ref();
         }
-        let mut turn = VecDeque::new();
-        ready.take(&mut turn);
-        assert_eq!(turn, [1, 0]);
-        signals[1].running();
+        let mut run_queue = VecDeque::new();
+        ready.drain_into(&mut run_queue);
+        assert_eq!(run_queue, [1, 0]);
+        signals[1].reset();
         signals[1].wake_by_ref();
         signals[0].wake_by_ref();
-        turn.clear();
-        ready.take(&mut turn);
-        assert_eq!(turn, [1]);
+        run_queue.clear();
+        ready.drain_into(&mut run_queue);
+        assert_eq!(run_queue, [1]);
     }
 }

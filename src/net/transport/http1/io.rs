@@ -4,7 +4,7 @@
 //! - a request's head has a time limit from its first byte on; between requests there is none;
 //! - a client that ends its side right behind a request still has its answer: the end is held back
 //!   until a whole answer is written. While there is none yet, or while it goes on and on, for
-//!   [`END_HELD`] only: a client that waits for a lock or watches must be missed when it is gone;
+//!   [`HALF_CLOSE_TIMEOUT`] only: a client that waits for a lock or watches must be missed when it is gone;
 //! - a client that takes none of our bytes for too long, or too few, fails the connection.
 //!
 //! Characters of a path or a query that hyper refuses and etcd takes are escaped in the first line of a request.
@@ -27,27 +27,27 @@ use tokio::{
     time::Sleep,
 };
 
-use crate::net::transport::{h2::Limits, odd, pace::Pace, service::Duplex};
+use crate::net::transport::{h2::Limits, pace::Pace, service::Duplex, uri_escape};
 
 /// How long a client may have ended its side before a call of its is given up.
-const END_HELD: Duration = Duration::from_secs(1);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whose turn it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum Phase {
     /// The client's, if it has another request.
     #[default]
     Idle,
     /// The client's: it has begun a request.
-    Head,
+    ReadingHead,
     /// Ours; there is no whole answer.
-    Answer,
+    Handling,
     /// Ours: the answer is whole and on its way.
-    Send,
+    Sending,
     /// Ours: hyper has all of the answer, and may not have written it.
-    Flush,
+    Flushing,
     /// Nobody's: the connection is no HTTP any more.
-    Over,
+    Upgraded,
 }
 
 /// See the module.
@@ -55,24 +55,24 @@ pub(super) struct ClientIo {
     io: Box<dyn Duplex>,
     /// Read already, and not yet taken from `taken` on.
     received: Vec<u8>,
-    taken: usize,
-    turn: Rc<Cell<Turn>>,
+    consumed: usize,
+    phase: Rc<Cell<Phase>>,
     header_timeout: Duration,
     /// Ends the time for a head that stays incomplete, or for a call whose client has ended its side:
     /// set in which turn, and when.
-    patience: Option<(Turn, Pin<Box<Sleep>>)>,
+    phase_timer: Option<(Phase, Pin<Box<Sleep>>)>,
     /// The first line of a request is under way.
-    in_line: bool,
+    in_request_line: bool,
     /// Who waits to read behind the client's end.
-    reader: Option<Waker>,
+    read_waker: Option<Waker>,
     limits: Rc<Limits>,
-    pace: Pace,
+    rate_monitor: Pace,
     /// Set while the client takes nothing.
-    stalled: Option<Stalled>,
+    stalled: Option<WriteStall>,
 }
 
 /// Since when the client takes nothing, and what wakes us to look at it.
-struct Stalled {
+struct WriteStall {
     since: Instant,
     timer: Pin<Box<Sleep>>,
 }
@@ -82,59 +82,59 @@ impl ClientIo {
     pub(super) fn new(
         io: Box<dyn Duplex>,
         received: Vec<u8>,
-        turn: Rc<Cell<Turn>>,
+        phase: Rc<Cell<Phase>>,
         header_timeout: Duration,
         limits: Rc<Limits>,
     ) -> Self {
-        turn.set(Turn::Head);
-        let mut in_line = true;
+        phase.set(Phase::ReadingHead);
+        let mut in_request_line = true;
         Self {
             io,
-            received: escaped(&received, &mut in_line).unwrap_or(received),
-            taken: 0,
-            turn,
+            received: escape_request_line(&received, &mut in_request_line).unwrap_or(received),
+            consumed: 0,
+            phase,
             header_timeout,
-            patience: None,
-            in_line,
-            reader: None,
+            phase_timer: None,
+            in_request_line,
+            read_waker: None,
             limits,
-            pace: Pace::default(),
+            rate_monitor: Pace::default(),
             stalled: None,
         }
     }
 
     /// From now on bytes are only passed on, those first that were `read` too early.
-    pub(super) fn end_http(&mut self, read: Bytes) {
-        self.turn.set(Turn::Over);
+    pub(super) fn upgrade(&mut self, read: Bytes) {
+        self.phase.set(Phase::Upgraded);
         if !read.is_empty() {
-            let left = self.received.get(self.taken..).unwrap_or_default();
-            (self.received, self.taken) = ([&read[..], left].concat(), 0);
+            let remaining = self.received.get(self.consumed..).unwrap_or_default();
+            (self.received, self.consumed) = ([&read[..], remaining].concat(), 0);
         }
     }
 
     /// The client has ended its side: passes that on when no answer is under way any more.
-    fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let turn = self.turn.get();
-        if matches!(turn, Turn::Answer | Turn::Send | Turn::Flush) {
-            self.reader = Some(context.waker().clone());
-            if turn != Turn::Answer {
+    fn poll_eof(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let phase = self.phase.get();
+        if matches!(phase, Phase::Handling | Phase::Sending | Phase::Flushing) {
+            self.read_waker = Some(context.waker().clone());
+            if phase != Phase::Handling {
                 return Poll::Pending;
             }
-            ready!(self.wait_in_turn(context, END_HELD));
+            ready!(self.poll_phase_timer(context, HALF_CLOSE_TIMEOUT));
         }
         Poll::Ready(Ok(()))
     }
 
     /// Waits until the time is over that began with the first call in this turn.
-    fn wait_in_turn(&mut self, context: &mut Context<'_>, time: Duration) -> Poll<()> {
-        let turn = self.turn.get();
-        self.patience.take_if(|(begun_in, _)| *begun_in != turn);
-        let begin = || (turn, Box::pin(tokio::time::sleep(time)));
-        self.patience.get_or_insert_with(begin).1.as_mut().poll(context)
+    fn poll_phase_timer(&mut self, context: &mut Context<'_>, duration: Duration) -> Poll<()> {
+        let phase = self.phase.get();
+        self.phase_timer.take_if(|(started_in, _)| *started_in != phase);
+        let start = || (phase, Box::pin(tokio::time::sleep(duration)));
+        self.phase_timer.get_or_insert_with(start).1.as_mut().poll(context)
     }
 
     /// Passes on what a write came to, or a failure once writes have waited too long.
-    fn wrote(
+    fn on_write(
         &mut self,
         context: &mut Context<'_>,
         polled: Poll<io::Result<usize>>,
@@ -142,48 +142,49 @@ impl ClientIo {
         match polled {
             Poll::Ready(Ok(bytes)) => {
                 self.stalled = None;
-                self.pace.note(now(), bytes, false);
+                self.rate_monitor.record(now(), bytes, false);
                 polled
             }
             Poll::Ready(Err(_)) => polled,
-            Poll::Pending => self.wait(context).map(Err),
+            Poll::Pending => self.poll_stall(context).map(Err),
         }
     }
 
     /// Passes on what a flush came to; after one, nothing waits for the client.
-    fn flushed(
+    fn on_flush(
         &mut self,
         context: &mut Context<'_>,
         polled: Poll<io::Result<()>>,
     ) -> Poll<io::Result<()>> {
         if polled.is_pending() {
-            return self.wait(context).map(Err);
+            return self.poll_stall(context).map(Err);
         }
         self.stalled = None;
-        self.pace.note(now(), 0, false);
-        if self.turn.get() == Turn::Flush {
-            self.turn.set(Turn::Idle);
+        self.rate_monitor.record(now(), 0, false);
+        if self.phase.get() == Phase::Flushing {
+            self.phase.set(Phase::Idle);
             // Nobody else would ask again.
-            self.reader.take().into_iter().for_each(Waker::wake);
+            self.read_waker.take().into_iter().for_each(Waker::wake);
         }
         polled
     }
 
     /// Waits until the client has had its time; [`AsyncWrite`] is polled again when it takes bytes.
-    fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+    fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         let mut now = now();
-        let rate = self.limits.pace();
+        let rate = self.limits.min_read_rate();
         let stall_timeout = self.limits.write_stall_timeout;
-        self.pace.note(now, 0, true);
+        self.rate_monitor.record(now, 0, true);
         loop {
             let since = self.stalled.as_ref().map_or(now, |stalled| stalled.since);
             let stalled = now.saturating_duration_since(since) >= stall_timeout;
-            if stalled || self.pace.is_too_slow(now, rate) {
+            if stalled || self.rate_monitor.is_too_slow(now, rate) {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
             let due = since + stall_timeout;
-            let due = self.pace.due(rate).map_or(due, |at| due.min(at)).into();
-            let stalled = self.stalled.get_or_insert_with(|| Stalled {
+            let due =
+                self.rate_monitor.deadline(rate).map_or(due, |deadline| due.min(deadline)).into();
+            let stalled = self.stalled.get_or_insert_with(|| WriteStall {
                 since,
                 timer: Box::pin(tokio::time::sleep_until(due)),
             });
@@ -210,35 +211,35 @@ impl AsyncRead for ClientIo {
         let before = buffer.filled().len();
         if this.received.is_empty() {
             let polled = Pin::new(&mut this.io).poll_read(context, buffer);
-            let (turn, is_end) = (this.turn.get(), buffer.filled().len() == before);
+            let (phase, is_eof) = (this.phase.get(), buffer.filled().len() == before);
             match polled {
-                Poll::Pending if turn == Turn::Head => {
-                    ready!(this.wait_in_turn(context, this.header_timeout));
+                Poll::Pending if phase == Phase::ReadingHead => {
+                    ready!(this.poll_phase_timer(context, this.header_timeout));
                     return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
                 }
-                Poll::Ready(Ok(())) if is_end => return this.poll_end(context),
-                Poll::Ready(Ok(())) if matches!(turn, Turn::Idle | Turn::Head) => {
-                    let came = buffer.filled().get(before..).unwrap_or_default();
-                    if turn == Turn::Idle {
-                        this.turn.set(Turn::Head);
-                        this.in_line = is_beginning(came);
-                        this.patience = None;
+                Poll::Ready(Ok(())) if is_eof => return this.poll_eof(context),
+                Poll::Ready(Ok(())) if matches!(phase, Phase::Idle | Phase::ReadingHead) => {
+                    let input = buffer.filled().get(before..).unwrap_or_default();
+                    if phase == Phase::Idle {
+                        this.phase.set(Phase::ReadingHead);
+                        this.in_request_line = is_request_start(input);
+                        this.phase_timer = None;
                     }
-                    match escaped(came, &mut this.in_line) {
+                    match escape_request_line(input, &mut this.in_request_line) {
                         None => return polled,
-                        Some(escaped) => (this.received, this.taken) = (escaped, 0),
+                        Some(escaped) => (this.received, this.consumed) = (escaped, 0),
                     }
                     buffer.set_filled(before);
                 }
                 _ => return polled,
             }
         }
-        let left = this.received.get(this.taken..).unwrap_or_default();
-        let length = left.len().min(buffer.remaining());
-        buffer.put_slice(left.get(..length).unwrap_or_default());
-        this.taken += length;
-        if this.taken == this.received.len() {
-            (this.received, this.taken) = (Vec::new(), 0);
+        let remaining = this.received.get(this.consumed..).unwrap_or_default();
+        let length = remaining.len().min(buffer.remaining());
+        buffer.put_slice(remaining.get(..length).unwrap_or_default());
+        this.consumed += length;
+        if this.consumed == this.received.len() {
+            (this.received, this.consumed) = (Vec::new(), 0);
         }
         Poll::Ready(Ok(()))
     }
@@ -246,21 +247,21 @@ impl AsyncRead for ClientIo {
 
 /// Whether a request begins with these bytes: with a method and a space, or a part of a method. hyper
 /// may hold the beginning of a request that came with the one before.
-fn is_beginning(came: &[u8]) -> bool {
-    let method = came.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
-    method > 0 && came.get(method).is_none_or(|byte| *byte == b' ')
+fn is_request_start(input: &[u8]) -> bool {
+    let method = input.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    method > 0 && input.get(method).is_none_or(|byte| *byte == b' ')
 }
 
 /// What came with the odd characters of a request's first line escaped, while `in_line`; `None` where
 /// there are none.
-fn escaped(came: &[u8], in_line: &mut bool) -> Option<Vec<u8>> {
-    if !*in_line {
+fn escape_request_line(input: &[u8], in_request_line: &mut bool) -> Option<Vec<u8>> {
+    if !*in_request_line {
         return None;
     }
-    let end = came.iter().position(|byte| *byte == b'\n');
-    *in_line = end.is_none();
-    let (line, rest) = came.split_at(end.unwrap_or(came.len()));
-    let mut escaped = odd::escaped(line)?;
+    let end = input.iter().position(|byte| *byte == b'\n');
+    *in_request_line = end.is_none();
+    let (line, rest) = input.split_at(end.unwrap_or(input.len()));
+    let mut escaped = uri_escape::escape(line)?;
     escaped.extend_from_slice(rest);
     Some(escaped)
 }
@@ -272,16 +273,16 @@ impl AsyncWrite for ClientIo {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.io).poll_write(context, bytes);
-        self.wrote(context, polled)
+        self.on_write(context, polled)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        chunks: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.io).poll_write_vectored(context, pieces);
-        self.wrote(context, polled)
+        let polled = Pin::new(&mut self.io).poll_write_vectored(context, chunks);
+        self.on_write(context, polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -291,12 +292,12 @@ impl AsyncWrite for ClientIo {
     // TLS takes bytes into a buffer of its own: what waits there for the client is seen here.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.io).poll_flush(context);
-        self.flushed(context, polled)
+        self.on_flush(context, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.io).poll_shutdown(context);
-        self.flushed(context, polled)
+        self.on_flush(context, polled)
     }
 }
 
@@ -305,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_characters_are_escaped_in_the_request_line_alone() {
+    fn escapes_only_the_request_line() {
         let cases: [(&[u8], Option<&[u8]>); 5] = [
             (b"GET /v2/keys/a?b=%3C HTTP/1.1\r\nX: <\"\xff>\r\n\r\n", None),
             (
@@ -317,16 +318,22 @@ mod tests {
             (b"", None),
         ];
         for (sent, want) in cases {
-            assert_eq!(escaped(sent, &mut true).as_deref(), want, "{}", sent.escape_ascii());
+            assert_eq!(
+                escape_request_line(sent, &mut true).as_deref(),
+                want,
+                "{}",
+                sent.escape_ascii()
+            );
         }
-        for (came, is_first) in [("GET /", true), ("GE", true), ("X-A: \"", false), ("a\"", false)]
+        for (input, is_first) in [("GET /", true), ("GE", true), ("X-A: \"", false), ("a\"", false)]
         {
-            assert_eq!(is_beginning(came.as_bytes()), is_first, "{came}");
+            assert_eq!(is_request_start(input.as_bytes()), is_first, "{input}");
         }
-        let mut in_line = true;
-        let pieces = [&b"GET /a\"b"[..], b"\"c HTTP/1.1\r\nX: \"\r\n", b"Y: \"\r\n\r\n"];
-        let pieces = pieces.map(|piece| escaped(piece, &mut in_line).unwrap_or(piece.into()));
+        let mut in_request_line = true;
+        let chunks = [&b"GET /a\"b"[..], b"\"c HTTP/1.1\r\nX: \"\r\n", b"Y: \"\r\n\r\n"];
+        let chunks = chunks
+            .map(|chunk| escape_request_line(chunk, &mut in_request_line).unwrap_or(chunk.into()));
         let want = b"GET /a%22b%22c HTTP/1.1\r\nX: \"\r\nY: \"\r\n\r\n";
-        assert_eq!(pieces.concat(), want, "in pieces");
+        assert_eq!(chunks.concat(), want, "in pieces");
     }
 }

@@ -19,7 +19,7 @@ use crate::net::transport::{
 const LONG_BYTES: usize = 4 << 20;
 const HEADER_TIMEOUT: Duration = Duration::from_millis(100);
 /// No test takes longer unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Answers with the path: `/late` after a moment, `/never` not at all. Reads no body.
 struct Handler;
@@ -58,18 +58,18 @@ fn with_connection<F: Future<Output = ()>>(client: impl FnOnce(DuplexStream) -> 
             limits: Rc::default(),
             http1: Http1Limits { header_timeout: HEADER_TIMEOUT, ..Http1Limits::default() },
             drain: Rc::default(),
-            held: Rc::default(),
+            buffered: Rc::default(),
         };
         let (io, server) = tokio::io::duplex(1 << 16);
         let (info, environment) = (ConnectionInfo::default(), Rc::new(environment));
         let served = crate::net::transport::connection::serve(Box::new(server), info, environment);
         let both = futures::future::join(client(io), served);
-        timeout(PATIENCE, both).await.expect("it hangs");
+        timeout(TEST_TIMEOUT, both).await.expect("it hangs");
     });
 }
 
 /// Reads one answer, which ends with the path.
-async fn answer(client: &mut DuplexStream, path: &str) -> String {
+async fn read_response(client: &mut DuplexStream, path: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(path.as_bytes()) {
         assert!(client.read_buf(&mut read).await.unwrap() > 0, "{}", read.escape_ascii());
@@ -78,11 +78,11 @@ async fn answer(client: &mut DuplexStream, path: &str) -> String {
 }
 
 #[test]
-fn a_connection_waits_for_the_next_request_and_not_for_the_rest_of_one() {
+fn header_timeout_excludes_idle_time() {
     with_connection(async |mut client| {
         for _ in 0..2 {
             client.write_all(b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-            answer(&mut client, "/a").await;
+            read_response(&mut client, "/a").await;
             tokio::time::sleep(3 * HEADER_TIMEOUT).await;
         }
         client.write_all(b"GET /a HTTP/1.1\r\nHost:").await.unwrap();
@@ -91,29 +91,29 @@ fn a_connection_waits_for_the_next_request_and_not_for_the_rest_of_one() {
 }
 
 #[test]
-fn a_client_that_ends_its_side_has_its_answer() {
+fn half_closed_client_gets_response() {
     with_connection(async |mut client| {
         client.write_all(b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         client.shutdown().await.unwrap();
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let mut read = String::new();
         client.read_to_string(&mut read).await.unwrap();
         assert!(read.starts_with("HTTP/1.1 200") && read.ends_with("/late"), "{read}");
-        assert!(began.elapsed() < Duration::from_millis(900), "the end is not waited for");
+        assert!(started.elapsed() < Duration::from_millis(900), "the end is not waited for");
     });
     with_connection(async |mut client| {
         client.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         client.shutdown().await.unwrap();
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let mut read = Vec::new();
         client.read_to_end(&mut read).await.unwrap();
         assert!(read.len() > LONG_BYTES, "{} bytes", read.len());
-        assert!(began.elapsed() < Duration::from_millis(900), "the end is not waited for");
+        assert!(started.elapsed() < Duration::from_millis(900), "the end is not waited for");
     });
 }
 
 #[test]
-fn a_client_that_is_gone_is_missed() {
+fn detects_disconnected_client() {
     with_connection(async |mut client| {
         client.write_all(b"GET /never HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         tokio::time::sleep(HEADER_TIMEOUT).await;
@@ -121,15 +121,16 @@ fn a_client_that_is_gone_is_missed() {
 }
 
 #[test]
-fn an_answer_that_leaves_much_unread_says_that_the_connection_ends() {
-    for more in ["X: 1", "Expect: 100-continue"] {
+fn large_unread_body_closes_connection() {
+    for extra_header in ["X: 1", "Expect: 100-continue"] {
         with_connection(async |mut client| {
-            let head =
-                format!("POST /a HTTP/1.1\r\nHost: x\r\n{more}\r\nContent-Length: 1000000\r\n\r\n");
+            let head = format!(
+                "POST /a HTTP/1.1\r\nHost: x\r\n{extra_header}\r\nContent-Length: 1000000\r\n\r\n"
+            );
             client.write_all(head.as_bytes()).await.unwrap();
-            let answer = answer(&mut client, "/a").await;
+            let response = read_response(&mut client, "/a").await;
             for line in ["Connection: close\r\n", "Content-Type: text/plain\r\n"] {
-                assert!(answer.contains(line), "{more}: {answer}");
+                assert!(response.contains(line), "{extra_header}: {response}");
             }
         });
     }

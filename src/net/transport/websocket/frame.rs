@@ -15,7 +15,7 @@ pub(super) const CONTROL_BYTES_MAX: usize = 125;
 /// What a frame is. Numbers are the wire's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum Opcode {
     Continuation = 0,
     Text = 1,
     Binary = 2,
@@ -42,7 +42,7 @@ pub(super) enum Event {
         /// They follow those of the event before.
         bytes: Bytes,
         /// The message is whole.
-        ends: bool,
+        is_final: bool,
     },
     /// A question, to be answered with the same bytes.
     Ping(Bytes),
@@ -60,7 +60,7 @@ pub(super) struct Violation {
 }
 
 /// A breach of the protocol.
-fn breach(reason: &'static str) -> Violation {
+fn protocol_error(reason: &'static str) -> Violation {
     Violation { code: code::PROTOCOL, reason }
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Decoder {
     /// Payload of one message, in bytes.
     message_bytes_max: u64,
     /// What is announced of the message under way; `None` between messages.
-    message: Option<u64>,
+    message_length: Option<u64>,
     /// The frame of a message under way.
     frame: Option<Payload>,
 }
@@ -78,26 +78,26 @@ pub(super) struct Decoder {
 /// What is to come of a frame.
 #[derive(Debug)]
 struct Payload {
-    left: u64,
+    remaining: u64,
     mask: [u8; 4],
-    last: bool,
+    fin: bool,
 }
 
 /// The start of a frame.
-struct Head {
-    last: bool,
-    kind: Kind,
+struct Header {
+    fin: bool,
+    opcode: Opcode,
     length: u64,
     mask: [u8; 4],
     /// Bytes of the head itself.
-    bytes: usize,
+    size: usize,
 }
 
 impl Decoder {
     /// A decoder of messages with at most `message_bytes_max` bytes each.
     pub(super) fn new(message_bytes_max: usize) -> Self {
         let message_bytes_max = u64::try_from(message_bytes_max).unwrap_or(u64::MAX);
-        Self { message_bytes_max, message: None, frame: None }
+        Self { message_bytes_max, message_length: None, frame: None }
     }
 
     /// Takes the next event off the front of `input`; `None` when more bytes are needed.
@@ -106,113 +106,114 @@ impl Decoder {
     /// [`Violation`]: the websocket must end.
     pub(super) fn next(&mut self, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
         if self.frame.is_none() {
-            let Some(head) = Head::read(input)? else { return Ok(None) };
-            if head.kind as u8 >= Kind::Close as u8 {
-                return control(&head, input);
+            let Some(header) = Header::peek(input)? else { return Ok(None) };
+            if header.opcode as u8 >= Opcode::Close as u8 {
+                return decode_control(&header, input);
             }
-            self.begin(&head)?;
-            input.advance(head.bytes);
+            self.start_frame(&header)?;
+            input.advance(header.size);
         }
-        Ok(self.payload(input))
+        Ok(self.decode_payload(input))
     }
 
     /// Starts a frame of a message.
-    fn begin(&mut self, head: &Head) -> Result<(), Violation> {
-        let before = match (head.kind, self.message) {
-            (Kind::Continuation, None) => {
-                return Err(breach("continuation after final message frame"));
+    fn start_frame(&mut self, header: &Header) -> Result<(), Violation> {
+        let before = match (header.opcode, self.message_length) {
+            (Opcode::Continuation, None) => {
+                return Err(protocol_error("continuation after final message frame"));
             }
-            (Kind::Continuation, Some(before)) => before,
+            (Opcode::Continuation, Some(before)) => before,
             (_, None) => 0,
-            (_, Some(_)) => return Err(breach("message start before final message frame")),
+            (_, Some(_)) => return Err(protocol_error("message start before final message frame")),
         };
-        let message = before.saturating_add(head.length);
-        if message > self.message_bytes_max {
+        let total = before.saturating_add(header.length);
+        if total > self.message_bytes_max {
             return Err(Violation { code: code::TOO_LARGE, reason: "message too large" });
         }
-        self.message = Some(message);
-        self.frame = Some(Payload { left: head.length, mask: head.mask, last: head.last });
+        self.message_length = Some(total);
+        self.frame = Some(Payload { remaining: header.length, mask: header.mask, fin: header.fin });
         Ok(())
     }
 
     /// Takes what is there of the frame under way.
-    fn payload(&mut self, input: &mut BytesMut) -> Option<Event> {
+    fn decode_payload(&mut self, input: &mut BytesMut) -> Option<Event> {
         let frame = self.frame.as_mut()?;
-        let here = usize::try_from(frame.left).unwrap_or(usize::MAX).min(input.len());
-        if here == 0 && frame.left > 0 {
+        let available = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(input.len());
+        if available == 0 && frame.remaining > 0 {
             return None;
         }
-        let mut bytes = input.split_to(here);
+        let mut bytes = input.split_to(available);
         unmask(&mut bytes, frame.mask);
-        frame.mask.rotate_left(here % 4);
-        frame.left -= u64::try_from(here).unwrap_or(frame.left);
-        let whole = frame.left == 0;
-        let ends = whole && frame.last;
-        if whole {
+        frame.mask.rotate_left(available % 4);
+        frame.remaining -= u64::try_from(available).unwrap_or(frame.remaining);
+        let is_complete = frame.remaining == 0;
+        let is_final = is_complete && frame.fin;
+        if is_complete {
             self.frame = None;
         }
-        if ends {
-            self.message = None;
+        if is_final {
+            self.message_length = None;
         }
-        Some(Event::Data { bytes: bytes.freeze(), ends })
+        Some(Event::Data { bytes: bytes.freeze(), is_final })
     }
 }
 
-impl Head {
+impl Header {
     /// Reads a head without taking it off; `None` when it is not all there.
-    fn read(input: &[u8]) -> Result<Option<Self>, Violation> {
+    fn peek(input: &[u8]) -> Result<Option<Self>, Violation> {
         // `FrameHeader` only parses. Reject violations here, without waiting for the full header.
         let Some(&[first, second]) = input.first_chunk() else {
             return Ok(None);
         };
-        let last = first & 0x80 != 0;
+        let fin = first & 0x80 != 0;
         if first & 0x70 != 0 {
-            return Err(breach("unexpected reserved bits"));
+            return Err(protocol_error("unexpected reserved bits"));
         }
-        let kind = match first & 0x0f {
-            0 => Kind::Continuation,
-            1 => Kind::Text,
-            2 => Kind::Binary,
-            8 => Kind::Close,
-            9 => Kind::Ping,
-            10 => Kind::Pong,
-            _ => return Err(breach("unknown opcode")),
+        let opcode = match first & 0x0f {
+            0 => Opcode::Continuation,
+            1 => Opcode::Text,
+            2 => Opcode::Binary,
+            8 => Opcode::Close,
+            9 => Opcode::Ping,
+            10 => Opcode::Pong,
+            _ => return Err(protocol_error("unknown opcode")),
         };
         if second & 0x80 == 0 {
-            return Err(breach("incorrect mask flag"));
+            return Err(protocol_error("incorrect mask flag"));
         }
         let short = second & 0x7f;
-        if kind as u8 >= Kind::Close as u8 {
+        if opcode as u8 >= Opcode::Close as u8 {
             if usize::from(short) > CONTROL_BYTES_MAX {
-                return Err(breach("control frame length > 125"));
+                return Err(protocol_error("control frame length > 125"));
             }
-            if !last {
-                return Err(breach("control frame not final"));
+            if !fin {
+                return Err(protocol_error("control frame not final"));
             }
         }
         let mut cursor = Cursor::new(input);
-        let header = FrameHeader::parse(&mut cursor).map_err(|_| breach("invalid frame header"))?;
+        let header =
+            FrameHeader::parse(&mut cursor).map_err(|_| protocol_error("invalid frame header"))?;
         let Some((FrameHeader { mask: Some(mask), .. }, length)) = header else { return Ok(None) };
         if length > u64::MAX / 2 {
-            return Err(breach("frame length beyond 63 bits"));
+            return Err(protocol_error("frame length beyond 63 bits"));
         }
-        let bytes = input.len() - cursor.remaining();
-        Ok(Some(Self { last, kind, length, mask, bytes }))
+        let size = input.len() - cursor.remaining();
+        Ok(Some(Self { fin, opcode, length, mask, size }))
     }
 }
 
 /// Takes a whole control frame.
-fn control(head: &Head, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
-    let length = usize::try_from(head.length).unwrap_or(usize::MAX);
-    if input.len() - head.bytes < length {
+fn decode_control(header: &Header, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
+    let length = usize::try_from(header.length).unwrap_or(usize::MAX);
+    if input.len() - header.size < length {
         return Ok(None);
     }
-    input.advance(head.bytes);
+    input.advance(header.size);
     let mut bytes = input.split_to(length);
-    unmask(&mut bytes, head.mask);
-    Ok(Some(match head.kind {
-        Kind::Ping => Event::Ping(bytes.freeze()),
-        Kind::Close => Event::Close(close_code(&bytes)?),
+    unmask(&mut bytes, header.mask);
+    Ok(Some(match header.opcode {
+        Opcode::Ping => Event::Ping(bytes.freeze()),
+        Opcode::Close => Event::Close(close_code(&bytes)?),
         _ => Event::Pong,
     }))
 }
@@ -222,10 +223,10 @@ fn close_code(payload: &[u8]) -> Result<Option<u16>, Violation> {
     let Some((number, reason)) = payload.split_first_chunk::<2>() else { return Ok(None) };
     let number = u16::from_be_bytes(*number);
     if !matches!(number, 1000..=1003 | 1007..=1014 | 3000..=4999) {
-        return Err(breach("invalid close code"));
+        return Err(protocol_error("invalid close code"));
     }
     if std::str::from_utf8(reason).is_err() {
-        return Err(breach("invalid utf8 payload in close frame"));
+        return Err(protocol_error("invalid utf8 payload in close frame"));
     }
     Ok(Some(number))
 }
@@ -242,16 +243,15 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 
 /// Appends the head of a server's frame with `length` bytes of payload; `ends`: of the last or only
 /// frame of its message.
-pub(super) fn put_head(out: &mut Vec<u8>, kind: Kind, ends: bool, length: usize) {
-    let header =
-        FrameHeader { is_final: ends, opcode: (kind as u8).into(), ..FrameHeader::default() };
+pub(super) fn put_header(out: &mut Vec<u8>, opcode: Opcode, is_final: bool, length: usize) {
+    let header = FrameHeader { is_final, opcode: (opcode as u8).into(), ..FrameHeader::default() };
     header.format(length as u64, out).expect("writing to a Vec cannot fail");
 }
 
 /// Appends a control frame. A payload that is too long is cut.
-pub(super) fn put_control(out: &mut Vec<u8>, kind: Kind, payload: &[u8]) {
+pub(super) fn put_control(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
     let payload = payload.get(..CONTROL_BYTES_MAX).unwrap_or(payload);
-    put_head(out, kind, true, payload.len());
+    put_header(out, opcode, true, payload.len());
     out.extend_from_slice(payload);
 }
 
@@ -262,7 +262,7 @@ pub(super) fn put_close(out: &mut Vec<u8>, code: Option<u16>, reason: &str) {
         payload.extend_from_slice(&code.to_be_bytes());
         payload.extend_from_slice(reason.as_bytes());
     }
-    put_control(out, Kind::Close, &payload);
+    put_control(out, Opcode::Close, &payload);
 }
 
 #[cfg(test)]
@@ -274,7 +274,7 @@ pub(super) mod tests {
     /// A client's frame.
     pub(in super::super) fn client_frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
         let mut out = Vec::new();
-        put_head(&mut out, Kind::Text, true, payload.len());
+        put_header(&mut out, Opcode::Text, true, payload.len());
         out[0] = first;
         out[1] |= 0x80;
         out.extend_from_slice(&mask);
@@ -288,15 +288,15 @@ pub(super) mod tests {
     fn events(bytes: &[u8], size: usize, limit: usize) -> Result<Vec<Event>, Violation> {
         let (mut decoder, mut input) = (Decoder::new(limit), BytesMut::new());
         let (mut events, mut message) = (Vec::new(), Vec::new());
-        for piece in bytes.chunks(size) {
-            input.extend_from_slice(piece);
+        for chunk in bytes.chunks(size) {
+            input.extend_from_slice(chunk);
             while let Some(event) = decoder.next(&mut input)? {
                 match event {
-                    Event::Data { bytes, ends } => {
+                    Event::Data { bytes, is_final } => {
                         message.extend_from_slice(&bytes);
-                        if ends {
+                        if is_final {
                             let bytes = std::mem::take(&mut message).into();
-                            events.push(Event::Data { bytes, ends });
+                            events.push(Event::Data { bytes, is_final });
                         }
                     }
                     other => events.push(other),
@@ -311,11 +311,11 @@ pub(super) mod tests {
 
     /// RFC 6455 section 5.7 has the frames.
     #[test]
-    fn the_examples_of_the_standard_are_read() {
+    fn decodes_rfc_examples() {
         let hello = [0x81, 0x85, 0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58];
-        let whole = |bytes: &'static [u8]| Event::Data { bytes: bytes.into(), ends: true };
+        let message = |bytes: &'static [u8]| Event::Data { bytes: bytes.into(), is_final: true };
         for size in [1, 3, 11] {
-            assert_eq!(events(&hello, size, 5), Ok(vec![whole(b"Hello")]));
+            assert_eq!(events(&hello, size, 5), Ok(vec![message(b"Hello")]));
         }
         let parts = [
             client_frame(0x01, b"Hel", MASK),
@@ -328,8 +328,8 @@ pub(super) mod tests {
         let want = || {
             vec![
                 Event::Ping(Bytes::from_static(b"now")),
-                whole(b"Hello"),
-                whole(b""),
+                message(b"Hello"),
+                message(b""),
                 Event::Pong,
                 Event::Close(Some(1000)),
             ]
@@ -341,7 +341,7 @@ pub(super) mod tests {
 
     /// Texts are etcd's, which prints the bits and the opcode too.
     #[test]
-    fn what_is_no_websockets_is_refused_at_its_first_bytes() {
+    fn rejects_invalid_frames() {
         let unmasked = [0x81, 0x02, b'{', b'}'];
         let cases: [(&[u8], &str); 12] = [
             (&unmasked, "incorrect mask flag"),
@@ -369,7 +369,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_message_above_the_limit_is_refused_before_it_comes() {
+    fn rejects_oversized_message_from_header() {
         let announced = [0x82, 0xff, 0, 0, 1, 0, 0, 0, 0, 0, 1, 2, 3, 4];
         let too_large = Violation { code: 1009, reason: "message too large" };
         assert_eq!(events(&announced, 14, 1 << 20), Err(too_large));
@@ -381,7 +381,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn heads_of_our_frames_have_the_shortest_length() {
+    fn encodes_minimal_length() {
         for (length, want) in [
             (0, vec![0x81, 0]),
             (125, vec![0x81, 125]),
@@ -390,7 +390,7 @@ pub(super) mod tests {
             (65_536, vec![0x81, 127, 0, 0, 0, 0, 0, 1, 0, 0]),
         ] {
             let mut out = Vec::new();
-            put_head(&mut out, Kind::Text, true, length);
+            put_header(&mut out, Opcode::Text, true, length);
             assert_eq!(out, want, "{length}");
         }
         let mut out = Vec::new();
@@ -401,7 +401,7 @@ pub(super) mod tests {
     proptest! {
         /// The pieces that bytes come in change nothing, whatever the bytes are.
         #[test]
-        fn pieces_make_no_difference(
+        fn chunking_does_not_affect_decoding(
             bytes in proptest::collection::vec(any::<u8>(), 0..200),
             size in 1_usize..40,
         ) {
@@ -409,13 +409,13 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn messages_come_out_as_they_went_in(
+        fn messages_round_trip(
             payload in proptest::collection::vec(any::<u8>(), 0..70_000),
             mask in any::<[u8; 4]>(),
             size in 1_usize..5000,
         ) {
             let frame = client_frame(0x82, &payload, mask);
-            let want = vec![Event::Data { bytes: payload.into(), ends: true }];
+            let want = vec![Event::Data { bytes: payload.into(), is_final: true }];
             prop_assert_eq!(events(&frame, size, 70_000), Ok(want));
         }
     }

@@ -23,16 +23,16 @@ pub struct Accepted {
 }
 
 /// Whether a comma-separated header names `token`, in any case.
-fn names(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
+fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|entry| entry.trim().eq_ignore_ascii_case(token))
 }
 
 /// Whether a request asks for a websocket.
-pub fn is_asked(headers: &HeaderMap) -> bool {
+pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
-        && names(headers, header::UPGRADE, "websocket")
-        && names(headers, header::CONNECTION, "upgrade")
+        && has_token(headers, header::UPGRADE, "websocket")
+        && has_token(headers, header::CONNECTION, "upgrade")
 }
 
 /// The headers of the answer to a request that asks.
@@ -46,22 +46,22 @@ pub fn accept(
     if *method != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
-    if !names(headers, header::SEC_WEBSOCKET_VERSION, VERSION) {
+    if !has_token(headers, header::SEC_WEBSOCKET_VERSION, VERSION) {
         return Err(StatusCode::BAD_REQUEST);
     }
     let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty());
     let key = key.ok_or(StatusCode::BAD_REQUEST)?;
-    let proof = HeaderValue::from_str(&derive_accept_key(key.as_bytes()));
-    let proof = proof.map_err(|_| StatusCode::BAD_REQUEST)?;
-    let mut answer = vec![
+    let accept_key = HeaderValue::from_str(&derive_accept_key(key.as_bytes()));
+    let accept_key = accept_key.map_err(|_| StatusCode::BAD_REQUEST)?;
+    let mut response = vec![
         (header::UPGRADE, HeaderValue::from_static("websocket")),
         (header::CONNECTION, HeaderValue::from_static("Upgrade")),
-        (header::SEC_WEBSOCKET_ACCEPT, proof),
+        (header::SEC_WEBSOCKET_ACCEPT, accept_key),
     ];
     if protocols(headers).split(',').next().is_some_and(|first| first.trim() == BEARER) {
-        answer.push((header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER)));
+        response.push((header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER)));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// The protocols the client offers, as one list.
@@ -73,7 +73,7 @@ fn protocols(headers: &HeaderMap) -> String {
 
 /// The POST that a websocket stands for, without its body: same path and headers, and the token
 /// from the protocols where there is one.
-pub(super) fn post<B>(request: &Request<B>) -> Request<()> {
+pub(super) fn to_post_request<B>(request: &Request<B>) -> Request<()> {
     let mut post = Request::new(());
     *post.method_mut() = Method::POST;
     *post.uri_mut() = request.uri().clone();
@@ -98,7 +98,7 @@ mod tests {
         request.body(()).unwrap()
     }
 
-    const ASKED: [(&str, &str); 4] = [
+    const UPGRADE_HEADERS: [(&str, &str); 4] = [
         ("Upgrade", "websocket"),
         ("Connection", "keep-alive, Upgrade"),
         ("Sec-WebSocket-Version", "13"),
@@ -106,8 +106,8 @@ mod tests {
     ];
 
     #[test]
-    fn both_headers_ask_for_a_websocket() {
-        assert!(is_asked(request("GET", &ASKED).headers()));
+    fn upgrade_requires_both_headers() {
+        assert!(is_upgrade_request(request("GET", &UPGRADE_HEADERS).headers()));
         let others: [&[(&str, &str)]; 4] = [
             &[],
             &[("Upgrade", "websocket")],
@@ -115,32 +115,38 @@ mod tests {
             &[("Upgrade", "h2c"), ("Connection", "Upgrade, HTTP2-Settings")],
         ];
         for headers in others {
-            assert!(!is_asked(request("GET", headers).headers()), "{headers:?}");
+            assert!(!is_upgrade_request(request("GET", headers).headers()), "{headers:?}");
         }
         let mixed = [("Upgrade", "h2c, WebSocket"), ("Connection", "UPGRADE")];
-        assert!(is_asked(request("GET", &mixed).headers()));
+        assert!(is_upgrade_request(request("GET", &mixed).headers()));
     }
 
     /// RFC 6455 section 1.3 has the pair of key and proof.
     #[test]
-    fn the_answer_proves_that_the_key_was_read() {
-        let asked = request("GET", &ASKED);
-        let answer = accept(asked.method(), asked.headers()).unwrap();
-        let proof = answer.iter().find(|(name, _)| name == header::SEC_WEBSOCKET_ACCEPT);
-        assert_eq!(proof.unwrap().1, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
-        assert_eq!(answer.len(), 3);
+    fn computes_accept_key() {
+        let upgrade = request("GET", &UPGRADE_HEADERS);
+        let response = accept(upgrade.method(), upgrade.headers()).unwrap();
+        let accept_key = response.iter().find(|(name, _)| name == header::SEC_WEBSOCKET_ACCEPT);
+        assert_eq!(accept_key.unwrap().1, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(response.len(), 3);
     }
 
     /// As etcd 3.5.1 refuses them.
     #[test]
-    fn half_a_handshake_is_refused() {
+    fn rejects_incomplete_handshake() {
         let without = |name: &str| {
-            let kept: Vec<_> = ASKED.into_iter().filter(|(have, _)| *have != name).collect();
-            request("GET", &kept)
+            let headers: Vec<_> =
+                UPGRADE_HEADERS.into_iter().filter(|(header, _)| *header != name).collect();
+            request("GET", &headers)
         };
-        let old = [ASKED[0], ASKED[1], ASKED[3], ("Sec-WebSocket-Version", "8")];
+        let old = [
+            UPGRADE_HEADERS[0],
+            UPGRADE_HEADERS[1],
+            UPGRADE_HEADERS[3],
+            ("Sec-WebSocket-Version", "8"),
+        ];
         for (request, want) in [
-            (request("POST", &ASKED), StatusCode::METHOD_NOT_ALLOWED),
+            (request("POST", &UPGRADE_HEADERS), StatusCode::METHOD_NOT_ALLOWED),
             (without("Sec-WebSocket-Key"), StatusCode::BAD_REQUEST),
             (without("Sec-WebSocket-Version"), StatusCode::BAD_REQUEST),
             (request("GET", &old), StatusCode::BAD_REQUEST),
@@ -150,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_from_the_protocols_or_the_headers_and_never_from_a_cookie() {
+    fn reads_token_from_subprotocol_or_header_only() {
         type Case<'a> = (&'a [(&'a str, &'a str)], Option<&'a str>, bool);
         let cases: [Case<'_>; 8] = [
             (&[], None, false),
@@ -167,14 +173,14 @@ mod tests {
             (&[("cookie", "token=a.1")], None, false),
         ];
         for (headers, token, echoed) in cases {
-            let all: Vec<_> = ASKED.iter().chain(headers).copied().collect();
-            let asked = request("GET", &all);
-            let post = post(&asked);
+            let combined: Vec<_> = UPGRADE_HEADERS.iter().chain(headers).copied().collect();
+            let upgrade = request("GET", &combined);
+            let post = to_post_request(&upgrade);
             let got = post.headers().get(header::AUTHORIZATION);
             assert_eq!(got.map(HeaderValue::as_bytes), token.map(str::as_bytes), "{headers:?}");
             assert_eq!((post.method(), post.uri().path()), (&Method::POST, "/v3/watch"));
-            let answer = accept(asked.method(), asked.headers()).unwrap();
-            let protocol = answer.iter().find(|(name, _)| name == header::SEC_WEBSOCKET_PROTOCOL);
+            let response = accept(upgrade.method(), upgrade.headers()).unwrap();
+            let protocol = response.iter().find(|(name, _)| name == header::SEC_WEBSOCKET_PROTOCOL);
             assert_eq!(protocol.is_some_and(|(_, value)| value == BEARER), echoed, "{headers:?}");
         }
     }

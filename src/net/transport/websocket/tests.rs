@@ -20,9 +20,9 @@ use tokio_tungstenite::{
     tungstenite::{Message, protocol::frame::coding::CloseCode},
 };
 
-use super::{Accepted, accept, frame::tests::client_frame, is_asked};
+use super::{Accepted, accept, frame::tests::client_frame, is_upgrade_request};
 use crate::net::transport::{
-    body::next_piece,
+    body::next_chunk,
     connection,
     connection::{ConnectionInfo, Drain, Environment, Http1Limits},
     h2::Limits,
@@ -30,7 +30,7 @@ use crate::net::transport::{
 };
 
 /// How long a test waits for what must come.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Payload of a message.
 const MESSAGE_BYTES_MAX: usize = 100_000;
 
@@ -38,7 +38,7 @@ const MESSAGE_BYTES_MAX: usize = 100_000;
 /// a line's end, `/deaf` nothing and takes nothing, `/flood` lines without end,
 /// `/endless` a line without end, `/silent` nothing.
 #[derive(Default)]
-struct Script {
+struct ScriptedHandler {
     /// Calls under way.
     /// Each call under way holds a weak reference to it.
     running: Rc<()>,
@@ -49,7 +49,7 @@ fn full(bytes: impl Into<Bytes>) -> HttpBody {
 }
 
 /// A body that calls `next` for each piece, and that counts as a call.
-fn pieces<S: 'static>(
+fn streaming_body<S: 'static>(
     running: Weak<()>,
     state: S,
     next: impl AsyncFn(&mut S) -> Option<Bytes> + 'static,
@@ -59,23 +59,23 @@ fn pieces<S: 'static>(
     tokio::task::spawn_local(async move {
         let (_running, mut state) = (running, state);
         loop {
-            let piece = tokio::select! {
+            let chunk = tokio::select! {
                 () = sender.closed() => return,
-                piece = next(&mut state) => piece,
+                chunk = next(&mut state) => chunk,
             };
-            let Some(piece) = piece else { return };
-            if sender.send(piece).await.is_err() {
+            let Some(chunk) = chunk else { return };
+            if sender.send(chunk).await.is_err() {
                 return;
             }
         }
     });
     let frames = futures::stream::poll_fn(move |context| {
-        receiver.poll_recv(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+        receiver.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     });
     StreamBody::new(frames).boxed_unsync()
 }
 
-impl HttpHandler for Script {
+impl HttpHandler for ScriptedHandler {
     fn handle(
         &self,
         request: Request<HttpBody>,
@@ -84,11 +84,11 @@ impl HttpHandler for Script {
         let running = Rc::downgrade(&self.running);
         Box::pin(async move {
             let (head, mut body) = request.into_parts();
-            if context.websocket == Websocket::Possible && is_asked(&head.headers) {
+            if context.websocket == Websocket::Upgradable && is_upgrade_request(&head.headers) {
                 let Ok(headers) = accept(&head.method, &head.headers) else {
-                    let mut refused = Response::new(full("no"));
-                    *refused.status_mut() = StatusCode::BAD_REQUEST;
-                    return refused;
+                    let mut rejected = Response::new(full("no"));
+                    *rejected.status_mut() = StatusCode::BAD_REQUEST;
+                    return rejected;
                 };
                 let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
                 let mut switching = Response::new(body);
@@ -103,7 +103,7 @@ impl HttpHandler for Script {
             }
             assert_eq!(head.method, "POST");
             let body = match head.uri.path() {
-                "/once" => full(next_piece(&mut body).await.unwrap().unwrap()),
+                "/once" => full(next_chunk(&mut body).await.unwrap().unwrap()),
                 "/deaf" => {
                     std::future::pending::<()>().await;
                     body
@@ -112,21 +112,23 @@ impl HttpHandler for Script {
                     let mut line = vec![b'x'; 30_000];
                     line.push(b'\n');
                     let line = Bytes::from(line);
-                    pieces(running, line, async |line| Some(line.clone()))
+                    streaming_body(running, line, async |line| Some(line.clone()))
                 }
                 "/endless" => {
                     let part = Bytes::from(vec![b'x'; 30_000]);
-                    pieces(running, part, async |part| Some(part.clone()))
+                    streaming_body(running, part, async |part| Some(part.clone()))
                 }
-                "/silent" => pieces(running, body, async |_| std::future::pending().await),
-                _ => pieces(running, body, async |body| next_piece(body).await.unwrap_or_default()),
+                "/silent" => streaming_body(running, body, async |_| std::future::pending().await),
+                _ => streaming_body(running, body, async |body| {
+                    next_chunk(body).await.unwrap_or_default()
+                }),
             };
             Response::new(body)
         })
     }
 }
 
-/// Connections to a [`Script`].
+/// Connections to a [`ScriptedHandler`].
 struct Fixture {
     running: Rc<()>,
     environment: Rc<Environment>,
@@ -134,19 +136,19 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self::with(Http1Limits::default(), Limits::default())
+        Self::with_limits(Http1Limits::default(), Limits::default())
     }
 
-    fn with(http1: Http1Limits, limits: Limits) -> Self {
-        let script = Script::default();
-        let running = Rc::clone(&script.running);
+    fn with_limits(http1: Http1Limits, limits: Limits) -> Self {
+        let handler = ScriptedHandler::default();
+        let running = Rc::clone(&handler.running);
         let environment = Rc::new(Environment {
             services: Rc::new(NoServices("none here")),
-            http: Rc::new(script),
+            http: Rc::new(handler),
             limits: Rc::new(limits),
             http1,
             drain: Rc::new(Drain::default()),
-            held: Rc::default(),
+            buffered: Rc::default(),
         });
         Self { running, environment }
     }
@@ -178,11 +180,11 @@ impl Fixture {
         .into_bytes();
         head.extend_from_slice(early);
         client.write_all(&head).await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            answer.push(client.read_u8().await.unwrap());
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            response.push(client.read_u8().await.unwrap());
         }
-        assert!(answer.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&answer));
+        assert!(response.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&response));
         client
     }
 
@@ -192,20 +194,20 @@ impl Fixture {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(PATIENCE, idle).await.expect("the call ends");
+        timeout(TEST_TIMEOUT, idle).await.expect("the call ends");
     }
 }
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let test = async { timeout(3 * PATIENCE, test).await.expect("an end in time") };
+    let test = async { timeout(3 * TEST_TIMEOUT, test).await.expect("an end in time") };
     LocalSet::new().block_on(&runtime, test);
 }
 
 /// All bytes until the server closes.
 async fn until_closed(mut client: DuplexStream) -> Vec<u8> {
     let mut bytes = Vec::new();
-    timeout(PATIENCE, client.read_to_end(&mut bytes)).await.expect("closed in time").unwrap();
+    timeout(TEST_TIMEOUT, client.read_to_end(&mut bytes)).await.expect("closed in time").unwrap();
     bytes
 }
 
@@ -218,7 +220,7 @@ async fn close_code(client: &mut WebSocketStream<DuplexStream>) -> CloseCode {
 }
 
 #[test]
-fn each_message_reaches_the_body_and_each_line_is_a_message() {
+fn maps_messages_to_body_and_lines_to_messages() {
     run(async {
         let fixture = Fixture::new();
         let mut client = fixture.open("/echo").await;
@@ -238,7 +240,7 @@ fn each_message_reaches_the_body_and_each_line_is_a_message() {
 }
 
 #[test]
-fn an_answer_that_ends_ends_the_websocket_though_more_messages_come() {
+fn end_of_response_closes_websocket() {
     run(async {
         let fixture = Fixture::new();
         let mut client = fixture.open("/once").await;
@@ -253,13 +255,13 @@ fn an_answer_that_ends_ends_the_websocket_though_more_messages_come() {
 }
 
 #[test]
-fn a_long_line_goes_out_in_fragments_while_it_comes() {
+fn streams_long_line_as_fragments() {
     run(async {
         let fixture = Fixture::new();
         let mut client = fixture.open_raw("/endless", b"").await;
         let mut frame = vec![0; 4 + 30_000];
         for first in [0x01, 0x00, 0x00] {
-            timeout(PATIENCE, client.read_exact(&mut frame)).await.expect("a frame").unwrap();
+            timeout(TEST_TIMEOUT, client.read_exact(&mut frame)).await.expect("a frame").unwrap();
             assert_eq!(frame[..4], [first, 126, 0x75, 0x30], "30,000 bytes that do not end it");
         }
         drop(client);
@@ -268,7 +270,7 @@ fn a_long_line_goes_out_in_fragments_while_it_comes() {
 }
 
 #[test]
-fn frames_sent_with_the_handshake_fragments_and_pings_among_them_are_taken() {
+fn accepts_frames_sent_with_handshake() {
     run(async {
         let fixture = Fixture::new();
         let frames = [
@@ -288,12 +290,12 @@ fn frames_sent_with_the_handshake_fragments_and_pings_among_them_are_taken() {
 }
 
 #[test]
-fn a_client_that_leaves_ends_the_call() {
+fn disconnect_cancels_call() {
     run(async {
         let fixture = Fixture::new();
         for path in ["/echo", "/silent", "/flood", "/deaf"] {
             let client = fixture.open_raw(path, b"").await;
-            timeout(PATIENCE, async {
+            timeout(TEST_TIMEOUT, async {
                 while Rc::weak_count(&fixture.running) == 0 {
                     tokio::task::yield_now().await;
                 }
@@ -307,7 +309,7 @@ fn a_client_that_leaves_ends_the_call() {
 }
 
 #[test]
-fn bytes_that_are_no_frame_end_the_websocket_with_the_reason() {
+fn invalid_frame_closes_with_reason() {
     run(async {
         let fixture = Fixture::new();
         for (bytes, want) in [
@@ -328,11 +330,11 @@ fn bytes_that_are_no_frame_end_the_websocket_with_the_reason() {
 }
 
 #[test]
-fn a_silent_client_is_asked_and_then_given_up() {
+fn idle_client_is_pinged_then_dropped() {
     run(async {
         let idle = Duration::from_millis(200);
         let http1 = Http1Limits { websocket_idle: idle, ..Http1Limits::default() };
-        let fixture = Fixture::with(http1, Limits::default());
+        let fixture = Fixture::with_limits(http1, Limits::default());
         // It answers no ping.
         let client = fixture.open_raw("/silent", b"").await;
         assert_eq!(until_closed(client).await, b"\x89\x00");
@@ -354,13 +356,13 @@ fn a_silent_client_is_asked_and_then_given_up() {
 }
 
 #[test]
-fn a_client_that_reads_nothing_is_given_up_and_holds_back_the_call_meanwhile() {
+fn stalled_client_applies_backpressure_then_times_out() {
     run(async {
         let stall = Duration::from_millis(300);
         let limits = Limits { write_stall_timeout: stall, ..Limits::default() };
-        let fixture = Fixture::with(Http1Limits::default(), limits);
+        let fixture = Fixture::with_limits(Http1Limits::default(), limits);
         let client = fixture.open_raw("/flood", b"").await;
-        timeout(PATIENCE, async {
+        timeout(TEST_TIMEOUT, async {
             while Rc::weak_count(&fixture.running) == 0 {
                 tokio::task::yield_now().await;
             }
@@ -374,29 +376,29 @@ fn a_client_that_reads_nothing_is_given_up_and_holds_back_the_call_meanwhile() {
 }
 
 #[test]
-fn a_drain_says_goodbye() {
+fn drain_sends_going_away() {
     run(async {
         let fixture = Fixture::new();
         let mut client = fixture.open("/silent").await;
-        fixture.environment.drain.begin();
+        fixture.environment.drain.start();
         assert_eq!(close_code(&mut client).await, CloseCode::Away);
         fixture.until_idle().await;
     });
 }
 
 #[test]
-fn other_requests_are_answered_as_ever_on_the_same_connection() {
+fn serves_plain_requests_on_same_connection() {
     run(async {
         let fixture = Fixture::new();
         let mut client = fixture.connect();
-        for ask in [
+        for request in [
             "GET /once HTTP/1.1\r\nhost: a\r\n\r\n",
             "GET /once HTTP/1.1\r\nhost: a\r\nupgrade: h2c\r\nconnection: upgrade\r\n\r\n",
         ] {
-            client.write_all(ask.as_bytes()).await.unwrap();
+            client.write_all(request.as_bytes()).await.unwrap();
             let mut got = Vec::new();
             while !got.ends_with(b"plain") {
-                got.push(timeout(PATIENCE, client.read_u8()).await.unwrap().unwrap());
+                got.push(timeout(TEST_TIMEOUT, client.read_u8()).await.unwrap().unwrap());
             }
             assert!(got.starts_with(b"HTTP/1.1 200 OK"));
         }
@@ -404,7 +406,7 @@ fn other_requests_are_answered_as_ever_on_the_same_connection() {
         client.write_all(b"connection: upgrade\r\nsec-websocket-version: 8\r\n\r\n").await.unwrap();
         let mut got = Vec::new();
         while !got.ends_with(b"no") {
-            got.push(timeout(PATIENCE, client.read_u8()).await.unwrap().unwrap());
+            got.push(timeout(TEST_TIMEOUT, client.read_u8()).await.unwrap().unwrap());
         }
         assert!(got.starts_with(b"HTTP/1.1 400 "), "half a handshake is refused");
     });

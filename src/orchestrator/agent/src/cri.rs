@@ -15,31 +15,31 @@ use proto::{
 };
 
 /// Time for calls that do something; pulls have none.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RPC_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest answer, in bytes: the output of a command may be long.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// See the module. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Engine {
+pub(crate) struct CriClient {
     channel: Channel,
 }
 
 /// The engine's own words for what went wrong.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Failed {
+pub(crate) struct CriError {
     pub(crate) code: tonic::Code,
     pub(crate) message: String,
 }
 
-impl From<tonic::Status> for Failed {
+impl From<tonic::Status> for CriError {
     fn from(status: tonic::Status) -> Self {
         Self { code: status.code(), message: status.message().to_owned() }
     }
 }
 
-impl Failed {
+impl CriError {
     pub(crate) fn is_not_found(&self) -> bool {
         self.code == tonic::Code::NotFound
     }
@@ -47,40 +47,41 @@ impl Failed {
 
 macro_rules! calls {
     ($client:ident: $($name:ident($request:ident) -> $response:ident;)*) => { $(
-        pub(crate) async fn $name(&self, request: proto::$request) -> Result<proto::$response, Failed> {
-            let mut client = $client::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        pub(crate) async fn $name(&self, request: proto::$request) -> Result<proto::$response, CriError> {
+            let mut client = $client::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let call = client.$name(request);
-            match tokio::time::timeout(PATIENCE, call).await {
-                Ok(answer) => Ok(answer?.into_inner()),
-                Err(_) => Err(Failed {
+            match tokio::time::timeout(RPC_TIMEOUT, call).await {
+                Ok(response) => Ok(response?.into_inner()),
+                Err(_) => Err(CriError {
                     code: tonic::Code::DeadlineExceeded,
-                    message: format!("containerd did not answer in {PATIENCE:?}"),
+                    message: format!("containerd request timed out after {RPC_TIMEOUT:?}"),
                 }),
             }
         }
     )* };
 }
 
-impl Engine {
+impl CriClient {
     /// A client of the engine at a socket; connected when it is first used, and again whenever that is lost.
-    pub(crate) fn at(socket: &Path) -> Result<Self, tonic::transport::Error> {
+    pub(crate) fn connect_lazy(socket: &Path) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::try_from(format!("unix:{}", socket.display()))?;
         Ok(Self { channel: endpoint.connect_lazy() })
     }
 
     /// Runs a command in a container, which ends it after this time.
-    pub(crate) async fn run_in(
+    pub(crate) async fn exec_sync(
         &self,
         container_id: &str,
         cmd: Vec<String>,
         limit: Duration,
-    ) -> Result<proto::ExecSyncResponse, Failed> {
+    ) -> Result<proto::ExecSyncResponse, CriError> {
         let container_id = container_id.to_owned();
         let timeout = i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1);
         let request = proto::ExecSyncRequest { container_id, cmd, timeout };
         let client = RuntimeServiceClient::new(self.channel.clone());
-        let answer = client.max_decoding_message_size(ANSWER_BYTES_MAX).exec_sync(request).await;
-        Ok(answer?.into_inner())
+        let response =
+            client.max_decoding_message_size(RESPONSE_BYTES_MAX).exec_sync(request).await;
+        Ok(response?.into_inner())
     }
 
     calls! { RuntimeServiceClient:
@@ -107,7 +108,7 @@ impl Engine {
     }
 
     /// Ends a container: asks it to, and kills it after a time.
-    pub(crate) async fn stop_container(&self, id: &str, grace_s: i64) -> Result<(), Failed> {
+    pub(crate) async fn stop_container(&self, id: &str, grace_s: i64) -> Result<(), CriError> {
         let mut client = RuntimeServiceClient::new(self.channel.clone());
         let request =
             proto::StopContainerRequest { container_id: id.to_owned(), timeout: grace_s.max(0) };
@@ -121,21 +122,21 @@ impl Engine {
     pub(crate) async fn pull_image(
         &self,
         request: proto::PullImageRequest,
-    ) -> Result<String, Failed> {
+    ) -> Result<String, CriError> {
         let mut client = ImageServiceClient::new(self.channel.clone());
         Ok(client.pull_image(request).await?.into_inner().image_ref)
     }
 
     /// The first process of a pod's sandbox.
-    pub(crate) async fn process_of_sandbox(&self, id: &str) -> Option<i32> {
+    pub(crate) async fn sandbox_pid(&self, id: &str) -> Option<i32> {
         let request =
             proto::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
         let info = self.pod_sandbox_status(request).await.ok()?.info;
-        process_in(info.get("info")?)
+        parse_pid(info.get("info")?)
     }
 }
 
-fn process_in(info: &str) -> Option<i32> {
+fn parse_pid(info: &str) -> Option<i32> {
     let info: serde_json::Value = serde_json::from_str(info).ok()?;
     i32::try_from(info["pid"].as_i64()?).ok().filter(|pid| *pid > 0)
 }

@@ -8,23 +8,23 @@ use tokio::time::{Instant, sleep};
 use tripod_kube_api::meta::{items, text};
 
 use crate::{
-    Parts,
-    cri::{Failed, proto},
+    AgentContext,
+    cri::{CriError, proto},
 };
 
 /// Longest time between two looks for unused images.
-const LOOK: Duration = Duration::from_secs(300);
+const GC_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The same, as long as none may have gone long enough unused.
-const LOOK_MIN: Duration = Duration::from_secs(1);
+const GC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 fn spec(image: &str) -> Option<proto::ImageSpec> {
     Some(proto::ImageSpec { image: image.to_owned() })
 }
 
 /// The image is here.
-pub(crate) async fn is_here(parts: &Parts, image: &str) -> Result<bool, Failed> {
-    Ok(parts
-        .engine
+pub(crate) async fn is_present(agent: &AgentContext, image: &str) -> Result<bool, CriError> {
+    Ok(agent
+        .runtime
         .image_status(proto::ImageStatusRequest { image: spec(image) })
         .await?
         .image
@@ -32,23 +32,30 @@ pub(crate) async fn is_here(parts: &Parts, image: &str) -> Result<bool, Failed> 
 }
 
 /// Why a container that must not run as root may not start.
-pub(crate) async fn refuse_root(
-    parts: &Parts,
+pub(crate) async fn verify_non_root(
+    agent: &AgentContext,
     pod: &Value,
     container: &Value,
 ) -> Result<(), String> {
-    let (own, shared) = (&container["securityContext"], &pod["spec"]["securityContext"]);
-    let either = |field: &str| if own[field].is_null() { &shared[field] } else { &own[field] };
-    if *either("runAsNonRoot") != true {
+    let (container_context, pod_context) =
+        (&container["securityContext"], &pod["spec"]["securityContext"]);
+    let effective = |field: &str| {
+        if container_context[field].is_null() {
+            &pod_context[field]
+        } else {
+            &container_context[field]
+        }
+    };
+    if *effective("runAsNonRoot") != true {
         return Ok(());
     }
-    match either("runAsUser").as_i64() {
+    match effective("runAsUser").as_i64() {
         Some(0) => return Err("container's runAsUser breaks non-root policy".to_owned()),
         Some(_) => return Ok(()),
         None => {}
     }
     let request = proto::ImageStatusRequest { image: spec(text(container, "image")) };
-    let image = parts.engine.image_status(request).await.map_err(|error| error.message)?.image;
+    let image = agent.runtime.image_status(request).await.map_err(|error| error.message)?.image;
     let image = image.unwrap_or_default();
     match (image.uid, image.username.as_str()) {
         (Some(uid), _) if uid.value != 0 => Ok(()),
@@ -60,7 +67,7 @@ pub(crate) async fn refuse_root(
 }
 
 /// The registry in an image's name.
-fn registry_of(image: &str) -> &str {
+fn registry_host(image: &str) -> &str {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
         _ => "docker.io",
@@ -71,12 +78,12 @@ fn registry_of(image: &str) -> &str {
 fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
     let bytes = STANDARD.decode(secret["data"][".dockerconfigjson"].as_str()?).ok()?;
     let config: Value = serde_json::from_slice(&bytes).ok()?;
-    let registry = registry_of(image);
+    let registry = registry_host(image);
     let (_, entry) = config["auths"].as_object()?.iter().find(|(host, _)| {
         let host = host.trim_start_matches("https://").split('/').next().unwrap_or_default();
         host == registry || registry == "docker.io" && host.ends_with("docker.io")
     })?;
-    let mut found = proto::AuthConfig {
+    let mut auth = proto::AuthConfig {
         username: text(entry, "username").to_owned(),
         password: text(entry, "password").to_owned(),
         // containerd compares it with the registry's address, and this entry was chosen by that already.
@@ -84,49 +91,49 @@ fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
         identity_token: text(entry, "identitytoken").to_owned(),
         auth: String::new(),
     };
-    if found.username.is_empty() {
-        let both = STANDARD
+    if auth.username.is_empty() {
+        let decoded = STANDARD
             .decode(text(entry, "auth"))
             .ok()
             .and_then(|bytes| String::from_utf8(bytes).ok())?;
-        let (name, password) = both.split_once(':')?;
-        (found.username, found.password) = (name.to_owned(), password.to_owned());
+        let (name, password) = decoded.split_once(':')?;
+        (auth.username, auth.password) = (name.to_owned(), password.to_owned());
     }
-    Some(found)
+    Some(auth)
 }
 
 /// Brings an image here, with each pull secret of the pod that fits, then without any.
-pub(crate) async fn pull(parts: &Parts, pod: &Value, image: &str) -> Result<(), Failed> {
+pub(crate) async fn pull(agent: &AgentContext, pod: &Value, image: &str) -> Result<(), CriError> {
     let namespace = text(pod, "metadata.namespace");
     let mut attempts = Vec::new();
     for secret in items(pod, "spec.imagePullSecrets") {
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", text(secret, "name"));
-        match parts.client.get(&path).await {
+        match agent.client.get(&path).await {
             Ok(secret) => attempts.extend(credentials(&secret, image).map(Some)),
             Err(error) => tracing::debug!(%error, path, "a pull secret cannot be read"),
         }
     }
     attempts.push(None);
-    let mut last = Ok(());
+    let mut result = Ok(());
     for auth in attempts {
         let request = proto::PullImageRequest { image: spec(image), auth, sandbox_config: None };
-        match parts.engine.pull_image(request).await {
+        match agent.runtime.pull_image(request).await {
             Ok(_) => return Ok(()),
-            Err(error) => last = Err(error),
+            Err(error) => result = Err(error),
         }
     }
-    last
+    result
 }
 
 /// Removes images that no container uses while the disk is nearly full; never returns.
-pub(crate) async fn collect(parts: &Parts) {
+pub(crate) async fn garbage_collect(agent: &AgentContext) {
     let mut unused: BTreeMap<String, Instant> = BTreeMap::new();
-    let kept = parts.options.unused_images_kept;
+    let min_age = agent.options.image_gc_min_age;
     loop {
-        sleep(kept.clamp(LOOK_MIN, LOOK)).await;
+        sleep(min_age.clamp(GC_INTERVAL_MIN, GC_INTERVAL_MAX)).await;
         let (Ok(images), Ok(containers)) = (
-            parts.engine.list_images(proto::ListImagesRequest {}).await,
-            parts.engine.list_containers(proto::ListContainersRequest {}).await,
+            agent.runtime.list_images(proto::ListImagesRequest {}).await,
+            agent.runtime.list_containers(proto::ListContainersRequest {}).await,
         ) else {
             continue;
         };
@@ -134,8 +141,12 @@ pub(crate) async fn collect(parts: &Parts) {
         for container in containers.containers {
             let request =
                 proto::ContainerStatusRequest { container_id: container.id, verbose: false };
-            let status =
-                parts.engine.container_status(request).await.ok().and_then(|answer| answer.status);
+            let status = agent
+                .runtime
+                .container_status(request)
+                .await
+                .ok()
+                .and_then(|response| response.status);
             used.extend(status.map(|status| status.image_ref));
         }
         let now = Instant::now();
@@ -146,22 +157,24 @@ pub(crate) async fn collect(parts: &Parts) {
                 !image.pinned && !image.repo_tags.iter().any(|tag| tag.contains("/pause:"))
             })
             .filter(|image| {
-                !used.iter().any(|one| *one == image.id || image.repo_digests.contains(one))
+                !used.iter().any(|image_ref| {
+                    *image_ref == image.id || image.repo_digests.contains(image_ref)
+                })
             })
             .collect();
         unused.retain(|id, _| idle.iter().any(|image| image.id == *id));
         for image in &idle {
             unused.entry(image.id.clone()).or_insert(now);
         }
-        let mut old: Vec<(&String, &Instant)> =
-            unused.iter().filter(|(_, since)| since.elapsed() >= kept).collect();
-        old.sort_by_key(|(_, since)| **since);
-        for (id, _) in old {
-            if !is_full(parts) {
+        let mut candidates: Vec<(&String, &Instant)> =
+            unused.iter().filter(|(_, since)| since.elapsed() >= min_age).collect();
+        candidates.sort_by_key(|(_, since)| **since);
+        for (id, _) in candidates {
+            if !is_over_gc_threshold(agent) {
                 break;
             }
             let removed =
-                parts.engine.remove_image(proto::RemoveImageRequest { image: spec(id) }).await;
+                agent.runtime.remove_image(proto::RemoveImageRequest { image: spec(id) }).await;
             tracing::info!(
                 image = id,
                 removed = removed.is_ok(),
@@ -171,9 +184,10 @@ pub(crate) async fn collect(parts: &Parts) {
     }
 }
 
-fn is_full(parts: &Parts) -> bool {
-    rustix::fs::statvfs(&parts.options.dir)
-        .is_ok_and(|disk| disk.f_bavail * 100 < disk.f_blocks * (100 - parts.options.full_percent))
+fn is_over_gc_threshold(agent: &AgentContext) -> bool {
+    rustix::fs::statvfs(&agent.options.dir).is_ok_and(|disk| {
+        disk.f_bavail * 100 < disk.f_blocks * (100 - agent.options.image_gc_threshold_percent)
+    })
 }
 
 #[cfg(test)]
@@ -183,12 +197,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pull_secret_is_for_its_registry() {
+    fn pull_secret_matches_only_its_registry() {
         let config =
             json!({"auths": {"lab.test": {"auth": STANDARD.encode("me:secret")}}}).to_string();
         let secret = json!({"data": {".dockerconfigjson": STANDARD.encode(config)}});
-        let found = credentials(&secret, "lab.test/web:1").unwrap();
-        assert_eq!((found.username.as_str(), found.password.as_str()), ("me", "secret"));
+        let auth = credentials(&secret, "lab.test/web:1").unwrap();
+        assert_eq!((auth.username.as_str(), auth.password.as_str()), ("me", "secret"));
         assert!(
             credentials(&secret, "other.test/web:1").is_none()
                 && credentials(&secret, "nginx").is_none()

@@ -3,25 +3,25 @@
 //! ```text
 //! API server (any member) <--HTTPS-- client --> pods, services, nodes
 //!                                     |            |
-//!                        status, leases       worker a pod --> cri (containerd) --> containers
+//!                        status, leases       pod workers --> cri (containerd) --> containers
 //!                                                  network --> routes, nftables, DNS
-//! API server --tunnel that we dialed--> streams --> logs, exec, attach, port-forward
+//! API server --reverse tunnel--> streams --> logs, exec, attach, port-forward
 //! ```
 //!
-//! | module | holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `client`, `identity` | talking to the API server, any member of it; our certificate |
-//! | `engine`, `cri`, `images` | containerd: found or started; its interface; its images |
-//! | `node` | what this machine has, and its heartbeat |
+//! | `client`, `identity` | API server client; node certificate |
+//! | `containerd`, `cri`, `images` | runtime startup; CRI client; image pulls and GC |
+//! | `node` | node registration, status and heartbeat |
 //! | `pods`, `pod` | one worker for each pod; the decisions are in `pod::plan` |
-//! | `network` | addresses, routes, services, names |
-//! | `streams`, `logs`, `log_files` | bytes between a container and whoever asks for them |
+//! | `network` | addresses, routes, services, DNS |
+//! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
 //!
 //! It never reads the store, and needs no open port: everything goes through the API server.
 
 mod client;
+mod containerd;
 mod cri;
-mod engine;
 mod identity;
 mod images;
 mod log_files;
@@ -47,7 +47,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use client::{ApiError, Client};
-pub use identity::Access;
+pub use identity::ClientConfig;
 
 /// A connection that is encrypted or not.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -56,31 +56,31 @@ impl<IO: AsyncRead + AsyncWrite + Unpin + Send> Stream for IO {}
 
 /// A request for a certificate, and the key that it is for; PEM.
 #[derive(Clone)]
-pub struct Request {
+pub struct CertificateRequest {
     /// The request.
-    pub request: String,
+    pub csr: String,
     /// The key. Never log it.
     pub key: String,
 }
 
 /// Encrypted connections and keys: the program around brings its own.
-pub trait Security: Debug + Send + Sync {
+pub trait TlsProvider: Debug + Send + Sync {
     /// Connects to `HOST:PORT`, with the files of an identity, to speak HTTP/2 or HTTP/1.1.
     fn dial(
         &self,
         server: &str,
-        access: &Access,
+        client_config: &ClientConfig,
         http2: bool,
     ) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
     /// Connects to `HOST:PORT` to speak HTTP/1.1, whoever answers there and whatever certificate he shows: for probes.
-    fn dial_anyone(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
+    fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
     /// Makes a key, and a request for a certificate of a user in a group.
     ///
     /// # Errors
     /// What the system says.
-    fn request(&self, user: &str, group: &str) -> io::Result<Request>;
+    fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest>;
 }
 
 /// What an agent is told.
@@ -99,11 +99,11 @@ pub struct Options {
     /// Labels that the node gets.
     pub labels: Vec<(String, String)>,
     /// Part of the disk in use from which images go that no container uses, in percent; at most 100.
-    pub full_percent: u64,
+    pub image_gc_threshold_percent: u64,
     /// How long such an image stays at least.
-    pub unused_images_kept: Duration,
+    pub image_gc_min_age: Duration,
     /// How to reach the API servers the first time.
-    pub access: Access,
+    pub client_config: ClientConfig,
 }
 
 /// Something that keeps the agent from working.
@@ -123,7 +123,7 @@ pub enum Error {
     Api(#[from] ApiError),
     /// A sentence that says what to do.
     #[error("{0}")]
-    Unfit(String),
+    Preflight(String),
 }
 
 pub(crate) fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
@@ -134,61 +134,61 @@ pub(crate) fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> E
 /// Writes a file as a whole or not at all.
 pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
-    let next = path.with_extension("tripod-new");
-    let _ = std::fs::remove_file(&next);
+    let temp_path = path.with_extension("tripod-new");
+    let _ = std::fs::remove_file(&temp_path);
     let mut file =
-        std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&next)?;
+        std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
     file.write_all(bytes)?;
-    std::fs::rename(next, path)
+    std::fs::rename(temp_path, path)
 }
 
 /// What the parts of an agent share.
 #[derive(Clone, Debug)]
-pub(crate) struct Parts {
+pub(crate) struct AgentContext {
     pub(crate) options: Arc<Options>,
     pub(crate) client: Client,
-    pub(crate) engine: cri::Engine,
+    pub(crate) runtime: cri::CriClient,
     /// This machine's address for other nodes.
     pub(crate) address: Ipv4Addr,
 }
 
 /// Time between two attempts to do what must be done first.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the agent until the future is dropped; containers go on without it.
 ///
 /// # Errors
 /// [`Error`] for what does not get better by waiting.
-pub async fn run(options: Options, security: Arc<dyn Security>) -> Result<(), Error> {
+pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Error> {
     // Secrets lie there as files that their containers may read, whoever these run as.
     let pods = options.dir.join("pods");
     std::fs::create_dir_all(&pods)
         .and_then(|()| std::fs::set_permissions(&pods, Permissions::from_mode(0o700)))
-        .map_err(io_error(format!("make {}", pods.display())))?;
-    let client = Client::new(Arc::clone(&security), options.access.clone());
-    client.learn_servers(&identity::remembered(&options));
-    identity::obtain(&client, &options, &*security).await?;
+        .map_err(io_error(format!("create {}", pods.display())))?;
+    let client = Client::new(Arc::clone(&tls), options.client_config.clone());
+    client.add_servers(&identity::load_members(&options));
+    identity::ensure_certificate(&client, &options, &*tls).await?;
     let address = match options.address {
         Some(address) => address,
-        None => node::own_address(&client).ok_or_else(|| {
-            Error::Unfit(
+        None => node::detect_address(&client).ok_or_else(|| {
+            Error::Preflight(
                 "this machine has no IPv4 address that others could reach: give --node-ip"
                     .to_owned(),
             )
         })?,
     };
-    let (engine, _process) = engine::find_or_start(&options).await?;
-    let parts = Parts { options: Arc::new(options), client, engine, address };
-    let node = node::register(&parts, "").await?;
-    let network = network::Network::start(&parts, &node).await?;
-    tracing::info!(name = parts.options.name, %address, range = network.range(), "this machine is a node");
-    let pods = pods::Pods::new(parts.clone(), network.clone());
+    let (runtime, _process) = containerd::connect_or_start(&options).await?;
+    let agent = AgentContext { options: Arc::new(options), client, runtime, address };
+    let node = node::register(&agent, "").await?;
+    let network = network::Network::start(&agent, &node).await?;
+    tracing::info!(name = agent.options.name, %address, range = network.pod_cidr(), "this machine is a node");
+    let pods = pods::Pods::new(agent.clone(), network.clone());
     tokio::select! {
-        error = node::beat(&parts, network.range()) => Err(error),
+        error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),
         () = pods.run() => Ok(()),
         () = network.run() => Ok(()),
-        () = streams::serve(&parts) => Ok(()),
-        () = images::collect(&parts) => Ok(()),
-        () = identity::keep(&parts.client, &parts.options, &*security) => Ok(()),
+        () = streams::serve(&agent) => Ok(()),
+        () = images::garbage_collect(&agent) => Ok(()),
+        () = identity::rotate_certificate(&agent.client, &agent.options, &*tls) => Ok(()),
     }
 }

@@ -17,35 +17,35 @@ use tokio::{
 use tripod_kube_api::{meta::text, time};
 
 use crate::{
-    Parts,
+    AgentContext,
     cri::proto,
     log_files::{attempts, files},
-    pod::logs_of,
+    pod::pod_log_dir,
 };
 
 /// Time between two looks at a log that is followed.
-const LOOK: Duration = Duration::from_millis(200);
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// Looks for a log that the engine opens again.
-const REOPENED_LOOKS: u32 = 10;
+const REOPEN_ATTEMPTS_MAX: u32 = 10;
 /// Bytes from which a log is put aside, and how many such files stay; as in Kubernetes.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 5;
 /// Time between two looks whether one has become too long.
-const ROTATE: Duration = Duration::from_secs(10);
+const ROTATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What somebody wants to read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wish {
+pub(crate) struct LogOptions {
     follow: bool,
     previous: bool,
     timestamps: bool,
     tail: Option<usize>,
     since_micro: i64,
-    bytes: Option<usize>,
+    limit_bytes: Option<usize>,
 }
 
-impl Wish {
-    pub(crate) fn of(request: &Value) -> Self {
+impl LogOptions {
+    pub(crate) fn from_request(request: &Value) -> Self {
         let since = request["sinceSeconds"]
             .as_i64()
             .map(|seconds| crate::client::now().saturating_sub(seconds).saturating_mul(1_000_000));
@@ -59,21 +59,21 @@ impl Wish {
             since_micro: since
                 .or(time::parse_micro(text(request, "sinceTime")))
                 .unwrap_or(i64::MIN),
-            bytes: number("limitBytes"),
+            limit_bytes: number("limitBytes"),
         }
     }
 
     /// One line of the file as the reader wants it; none if it is too old.
-    fn shown(&self, line: &str) -> Option<String> {
-        let mut parts = line.splitn(4, ' ');
-        let (moment, _, mark, message) =
-            (parts.next()?, parts.next()?, parts.next()?, parts.next().unwrap_or(""));
-        if self.since_micro != i64::MIN && time::parse_micro(moment)? < self.since_micro {
+    fn format_line(&self, line: &str) -> Option<String> {
+        let mut fields = line.splitn(4, ' ');
+        let (timestamp, _, tag, message) =
+            (fields.next()?, fields.next()?, fields.next()?, fields.next().unwrap_or(""));
+        if self.since_micro != i64::MIN && time::parse_micro(timestamp)? < self.since_micro {
             return None;
         }
-        let end = if mark.starts_with('P') { "" } else { "\n" };
+        let end = if tag.starts_with('P') { "" } else { "\n" };
         Some(if self.timestamps {
-            format!("{moment} {message}{end}")
+            format!("{timestamp} {message}{end}")
         } else {
             format!("{message}{end}")
         })
@@ -85,17 +85,21 @@ impl Wish {
 /// # Errors
 /// Why there is none, in Kubernetes' words.
 pub(crate) fn find(
-    parts: &Parts,
+    agent: &AgentContext,
     uid: &str,
     container: &str,
-    wish: &Wish,
+    options: &LogOptions,
 ) -> Result<(PathBuf, u32), String> {
-    let dir = logs_of(parts, uid).join(container);
-    let all = attempts(&dir);
-    let place = if wish.previous { all.len().checked_sub(2) } else { all.len().checked_sub(1) };
-    match place.and_then(|place| all.get(place)) {
+    let dir = pod_log_dir(agent, uid).join(container);
+    let logged_attempts = attempts(&dir);
+    let index = if options.previous {
+        logged_attempts.len().checked_sub(2)
+    } else {
+        logged_attempts.len().checked_sub(1)
+    };
+    match index.and_then(|index| logged_attempts.get(index)) {
         Some(attempt) => Ok((dir, *attempt)),
-        None if wish.previous => {
+        None if options.previous => {
             Err(format!("previous terminated container \"{container}\" in pod not found"))
         }
         None => Err(format!("container \"{container}\" is waiting to start: ContainerCreating")),
@@ -104,56 +108,56 @@ pub(crate) fn find(
 
 /// Writes a log to whoever reads it, and goes on with it if asked to.
 pub(crate) async fn send(
-    parts: &Parts,
+    agent: &AgentContext,
     uid: &str,
     container: &str,
     (dir, attempt): (PathBuf, u32),
-    wish: &Wish,
-    to: &mut (impl AsyncWrite + Unpin),
+    options: &LogOptions,
+    writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let path = dir.join(format!("{attempt}.log"));
     // Opened first: if it is put aside now, it is still the one to go on with.
-    let mut last = open(&path).await?;
+    let mut file = open(&path).await?;
     let mut lines = VecDeque::new();
-    let mut take = |text: &[u8]| {
+    let mut push_lines = |text: &[u8]| {
         for line in String::from_utf8_lossy(text).lines() {
-            lines.extend(wish.shown(line));
-            if wish.tail.is_some_and(|tail| lines.len() > tail) {
+            lines.extend(options.format_line(line));
+            if options.tail.is_some_and(|tail| lines.len() > tail) {
                 lines.pop_front();
             }
         }
     };
-    for old in files(&dir, attempt).iter().filter(|old| **old != path) {
-        take(&fs::read(old).unwrap_or_default());
+    for rotated_path in files(&dir, attempt).iter().filter(|rotated_path| **rotated_path != path) {
+        push_lines(&fs::read(rotated_path).unwrap_or_default());
     }
-    let mut rest = Vec::new();
-    last.read_to_end(&mut rest)?;
-    take(&whole_lines(&mut rest));
-    let mut left = wish.bytes.unwrap_or(usize::MAX);
-    write(lines.make_contiguous().concat().as_bytes(), &mut left, to).await?;
+    let mut buffer = Vec::new();
+    file.read_to_end(&mut buffer)?;
+    push_lines(&take_complete_lines(&mut buffer));
+    let mut remaining = options.limit_bytes.unwrap_or(usize::MAX);
+    write(lines.make_contiguous().concat().as_bytes(), &mut remaining, writer).await?;
     drop(lines);
-    if !wish.follow || wish.previous {
+    if !options.follow || options.previous {
         return Ok(());
     }
-    while left > 0 {
+    while remaining > 0 {
         // Asked before reading: what was written before the end is not missed.
-        let runs = runs(parts, uid, container, attempt).await;
-        let moved = fs::metadata(&path)
-            .is_ok_and(|now| last.metadata().is_ok_and(|own| own.ino() != now.ino()));
-        let length = rest.len();
-        last.read_to_end(&mut rest)?;
-        let grew = rest.len() > length;
-        let new = String::from_utf8_lossy(&whole_lines(&mut rest))
+        let running = is_running(agent, uid, container, attempt).await;
+        let is_rotated = fs::metadata(&path)
+            .is_ok_and(|current| file.metadata().is_ok_and(|opened| opened.ino() != current.ino()));
+        let length = buffer.len();
+        file.read_to_end(&mut buffer)?;
+        let grew = buffer.len() > length;
+        let output = String::from_utf8_lossy(&take_complete_lines(&mut buffer))
             .lines()
-            .filter_map(|line| wish.shown(line))
+            .filter_map(|line| options.format_line(line))
             .collect::<String>();
-        write(new.as_bytes(), &mut left, to).await?;
-        if moved && !grew {
-            last = open(&path).await?;
-        } else if !runs && !grew {
+        write(output.as_bytes(), &mut remaining, writer).await?;
+        if is_rotated && !grew {
+            file = open(&path).await?;
+        } else if !running && !grew {
             return Ok(());
         } else {
-            sleep(LOOK).await;
+            sleep(FOLLOW_INTERVAL).await;
         }
     }
     Ok(())
@@ -161,79 +165,82 @@ pub(crate) async fn send(
 
 /// Opens a log; one that was just put aside begins anew in a moment.
 async fn open(path: &Path) -> io::Result<fs::File> {
-    for _ in 0..REOPENED_LOOKS {
+    for _ in 0..REOPEN_ATTEMPTS_MAX {
         match fs::File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(LOOK).await,
-            found => return found,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(FOLLOW_INTERVAL).await,
+            result => return result,
         }
     }
     fs::File::open(path)
 }
 
 /// Takes the lines that are complete; the rest stays.
-fn whole_lines(text: &mut Vec<u8>) -> Vec<u8> {
+fn take_complete_lines(text: &mut Vec<u8>) -> Vec<u8> {
     let end = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     text.drain(..end).collect()
 }
 
 async fn write(
     text: &[u8],
-    left: &mut usize,
-    to: &mut (impl AsyncWrite + Unpin),
+    remaining: &mut usize,
+    writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let text = &text[..text.len().min(*left)];
-    *left -= text.len();
-    to.write_all(text).await?;
-    to.flush().await
+    let text = &text[..text.len().min(*remaining)];
+    *remaining -= text.len();
+    writer.write_all(text).await?;
+    writer.flush().await
 }
 
 /// The container has not ended.
-async fn runs(parts: &Parts, uid: &str, container: &str, attempt: u32) -> bool {
-    let Ok(found) = parts.engine.list_containers(proto::ListContainersRequest {}).await else {
+async fn is_running(agent: &AgentContext, uid: &str, container: &str, attempt: u32) -> bool {
+    let Ok(response) = agent.runtime.list_containers(proto::ListContainersRequest {}).await else {
         return true;
     };
-    found.containers.iter().any(|one| {
-        let is_it = one
+    response.containers.iter().any(|candidate| {
+        let is_match = candidate
             .metadata
             .as_ref()
-            .is_some_and(|known| known.name == container && known.attempt == attempt);
-        is_it
-            && one.labels.get(crate::pod::UID).is_some_and(|known| known == uid)
-            && one.state != i32::from(proto::ContainerState::ContainerExited)
+            .is_some_and(|metadata| metadata.name == container && metadata.attempt == attempt);
+        is_match
+            && candidate.labels.get(crate::pod::POD_UID_LABEL).is_some_and(|label| label == uid)
+            && candidate.state != i32::from(proto::ContainerState::ContainerExited)
     })
 }
 
 /// Puts long logs aside, and lets old ones go; never returns.
-pub(crate) async fn rotate(parts: &Parts) {
+pub(crate) async fn rotate(agent: &AgentContext) {
     loop {
-        sleep(ROTATE).await;
-        let Ok(found) = parts.engine.list_containers(proto::ListContainersRequest {}).await else {
+        sleep(ROTATE_INTERVAL).await;
+        let Ok(response) = agent.runtime.list_containers(proto::ListContainersRequest {}).await
+        else {
             continue;
         };
-        for one in found.containers {
-            let (Some(metadata), Some(uid)) = (&one.metadata, one.labels.get(crate::pod::UID))
+        for container in response.containers {
+            let (Some(metadata), Some(uid)) =
+                (&container.metadata, container.labels.get(crate::pod::POD_UID_LABEL))
             else {
                 continue;
             };
-            let dir = logs_of(parts, uid).join(&metadata.name);
+            let dir = pod_log_dir(agent, uid).join(&metadata.name);
             let path = dir.join(format!("{}.log", metadata.attempt));
-            if fs::metadata(&path).map_or(0, |known| known.len()) < FILE_BYTES_MAX {
+            if fs::metadata(&path).map_or(0, |stat| stat.len()) < FILE_BYTES_MAX {
                 continue;
             }
-            let aside = dir.join(format!(
+            let rotated = dir.join(format!(
                 "{}.log.{}",
                 metadata.attempt,
                 time::format(crate::client::now()).replace(':', "")
             ));
-            if fs::rename(&path, &aside).is_ok() {
-                let request = proto::ReopenContainerLogRequest { container_id: one.id.clone() };
-                if let Err(error) = parts.engine.reopen_container_log(request).await {
+            if fs::rename(&path, &rotated).is_ok() {
+                let request =
+                    proto::ReopenContainerLogRequest { container_id: container.id.clone() };
+                if let Err(error) = agent.runtime.reopen_container_log(request).await {
                     tracing::warn!(%error, "a log was put aside and not opened again");
                 }
             }
-            let all = files(&dir, metadata.attempt);
-            for old in all.iter().take(all.len().saturating_sub(FILES_MAX)) {
-                let _ = fs::remove_file(old);
+            let paths = files(&dir, metadata.attempt);
+            for rotated_path in paths.iter().take(paths.len().saturating_sub(FILES_MAX)) {
+                let _ = fs::remove_file(rotated_path);
             }
         }
     }
@@ -246,17 +253,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_shown_as_asked() {
+    fn formats_lines_according_to_options() {
         let line = "2026-12-19T00:45:04.123456789Z stdout F hello there";
-        assert_eq!(Wish::of(&json!({})).shown(line).as_deref(), Some("hello there\n"));
-        let wish = Wish::of(&json!({"timestamps": true}));
         assert_eq!(
-            wish.shown(line).as_deref(),
+            LogOptions::from_request(&json!({})).format_line(line).as_deref(),
+            Some("hello there\n")
+        );
+        let options = LogOptions::from_request(&json!({"timestamps": true}));
+        assert_eq!(
+            options.format_line(line).as_deref(),
             Some("2026-12-19T00:45:04.123456789Z hello there\n")
         );
-        assert_eq!(Wish::of(&json!({"sinceTime": "2026-12-19T00:45:05Z"})).shown(line), None);
         assert_eq!(
-            Wish::of(&json!({})).shown("2026-12-19T00:45:04Z stderr P part").as_deref(),
+            LogOptions::from_request(&json!({"sinceTime": "2026-12-19T00:45:05Z"}))
+                .format_line(line),
+            None
+        );
+        assert_eq!(
+            LogOptions::from_request(&json!({}))
+                .format_line("2026-12-19T00:45:04Z stderr P part")
+                .as_deref(),
             Some("part")
         );
     }

@@ -4,9 +4,9 @@
 //! Everything is derived from services, their endpoints and nodes as they are now, and written as a whole: what somebody
 //! else has changed is put right at the next look.
 
-mod names;
+mod dns;
 mod proxy;
-mod rules;
+mod services;
 
 use std::{
     collections::BTreeMap,
@@ -25,26 +25,28 @@ use tokio::{
 };
 use tripod_kube_api::meta::{items, text};
 
-use crate::{Error, Parts, client::Followed, engine::network_dir, identity, io_error};
+use crate::{
+    AgentContext, Error, client::WatchEvent, containerd::cni_config_dir, identity, io_error,
+};
 
 /// The bridge of this node's pods.
 const BRIDGE: &str = "tripod0";
 /// Time between two looks whether everything is still in place.
-const LOOK: Duration = Duration::from_secs(15);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
 /// Changes that come together are written together.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Where the cluster's names are resolved: the tenth address of its services.
-const DNS_PLACE: u32 = 10;
+const DNS_ADDRESS_OFFSET: u32 = 10;
 
 /// Where names are looked up.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct DnsSettings {
     /// The cluster's own server.
     pub(crate) server: String,
     /// Its domain.
     pub(crate) domain: String,
     /// `resolv.conf` of this machine.
-    pub(crate) outer: String,
+    pub(crate) host_resolv_conf: String,
 }
 
 /// The cluster as the network needs it.
@@ -57,7 +59,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    fn of(&mut self, kind: usize) -> &mut BTreeMap<String, Value> {
+    fn objects_mut(&mut self, kind: usize) -> &mut BTreeMap<String, Value> {
         match kind {
             0 => &mut self.services,
             1 => &mut self.slices,
@@ -65,29 +67,32 @@ impl State {
         }
     }
 
-    fn take(&mut self, kind: usize, followed: Followed) {
-        let key = |one: &Value| {
-            format!("{}/{}", text(one, "metadata.namespace"), text(one, "metadata.name"))
+    fn apply_event(&mut self, kind: usize, event: WatchEvent) {
+        let key = |object: &Value| {
+            format!("{}/{}", text(object, "metadata.namespace"), text(object, "metadata.name"))
         };
-        match followed {
-            Followed::All(all) => {
-                *self.of(kind) = all.into_iter().map(|one| (key(&one), one)).collect()
+        match event {
+            WatchEvent::Listed(objects) => {
+                *self.objects_mut(kind) =
+                    objects.into_iter().map(|object| (key(&object), object)).collect()
             }
-            Followed::Changed(one) => drop(self.of(kind).insert(key(&one), one)),
-            Followed::Gone(one) => drop(self.of(kind).remove(&key(&one))),
+            WatchEvent::Changed(object) => {
+                drop(self.objects_mut(kind).insert(key(&object), object))
+            }
+            WatchEvent::Deleted(object) => drop(self.objects_mut(kind).remove(&key(&object))),
         }
     }
 }
 
 /// What does not change while the agent runs.
 #[derive(Clone, Debug)]
-struct Plan {
+struct NetworkConfig {
     /// Addresses of this node's pods.
-    own: String,
+    node_cidr: String,
     /// Addresses of all pods.
-    pods: String,
+    cluster_cidr: String,
     /// Addresses of services.
-    services: String,
+    service_cidr: String,
     /// Where names are resolved, and the API is reached from pods.
     dns: Ipv4Addr,
     domain: String,
@@ -96,13 +101,13 @@ struct Plan {
 /// See the module. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
-    parts: Parts,
+    agent: AgentContext,
     state: Arc<RwLock<State>>,
-    plan: Arc<Plan>,
+    config: Arc<NetworkConfig>,
 }
 
 /// Runs a program of the system; what it says if it fails.
-async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
+async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
@@ -113,148 +118,151 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, S
     if let Some(mut stdin) = child.stdin.take() {
         let _ = stdin.write_all(input.as_bytes()).await;
     }
-    let done = child.wait_with_output().await.map_err(|error| error.to_string())?;
-    if done.status.success() {
-        return Ok(String::from_utf8_lossy(&done.stdout).into_owned());
+    let output = child.wait_with_output().await.map_err(|error| error.to_string())?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     Err(format!(
         "{program} {}: {}",
         arguments.join(" "),
-        String::from_utf8_lossy(&done.stderr).trim()
+        String::from_utf8_lossy(&output.stderr).trim()
     ))
 }
 
-fn set(path: &str, value: &str) -> bool {
+fn set_sysctl(path: &str, value: &str) -> bool {
     std::fs::write(path, value).is_ok()
-        || std::fs::read_to_string(path).is_ok_and(|known| known.trim() == value)
+        || std::fs::read_to_string(path).is_ok_and(|current| current.trim() == value)
 }
 
 /// The range with so many bits around an address.
-fn around(address: Ipv4Addr, bits: u8) -> String {
+fn enclosing_cidr(address: Ipv4Addr, bits: u8) -> String {
     Ipv4Net::new_assert(address, bits).trunc().to_string()
 }
 
 impl Network {
     /// Prepares this machine: the list of plugins for the engine, forwarding, the DNS address.
-    pub(crate) async fn start(parts: &Parts, node: &Value) -> Result<Self, Error> {
-        let own = text(node, "spec.podCIDR").to_owned();
-        let base: Ipv4Addr = own.parse().map(|cidr: Ipv4Net| cidr.addr()).map_err(|_| {
-            Error::Unfit(format!("the node's range of pod addresses, {own:?}, is none"))
+    pub(crate) async fn start(agent: &AgentContext, node: &Value) -> Result<Self, Error> {
+        let node_cidr = text(node, "spec.podCIDR").to_owned();
+        let base: Ipv4Addr = node_cidr.parse().map(|cidr: Ipv4Net| cidr.addr()).map_err(|_| {
+            Error::Preflight(format!("the node's range of pod addresses, {node_cidr:?}, is none"))
         })?;
         // Pods that reach the API server know it by this service.
-        let service = parts.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
-        let first: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
-            Error::Unfit("the service 'kubernetes' has no address: does a leader run?".to_owned())
+        let service = agent.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
+        let api_address: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
+            Error::Preflight(
+                "the service 'kubernetes' has no address: does a leader run?".to_owned(),
+            )
         })?;
-        let dns = Ipv4Addr::from(u32::from(first) - 1 + DNS_PLACE);
+        let dns = Ipv4Addr::from(u32::from(api_address) - 1 + DNS_ADDRESS_OFFSET);
         // Clusters from before do not say it: theirs are so large.
-        let whole = |name: &str, part| {
-            let said = node["metadata"]["annotations"][name].as_str();
-            said.map_or_else(|| around(part, 16), str::to_owned)
+        let annotated_cidr = |name: &str, fallback_address| {
+            let annotation = node["metadata"]["annotations"][name].as_str();
+            annotation.map_or_else(|| enclosing_cidr(fallback_address, 16), str::to_owned)
         };
-        let plan = Plan {
-            pods: whole("tripod.io/pod-network", base),
-            services: whole("tripod.io/service-network", first),
-            own: own.clone(),
+        let config = NetworkConfig {
+            cluster_cidr: annotated_cidr("tripod.io/pod-network", base),
+            service_cidr: annotated_cidr("tripod.io/service-network", api_address),
+            node_cidr: node_cidr.clone(),
             dns,
             domain: "cluster.local".to_owned(),
         };
-        refuse_overlap(&plan).await?;
-        let is_ours = parts.options.dir.join("containerd.toml").exists();
-        let dir = network_dir(&parts.options, is_ours);
-        std::fs::create_dir_all(&dir).map_err(io_error(format!("make {}", dir.display())))?;
-        let list = json!({
+        check_cidr_overlap(&config).await?;
+        let is_managed = agent.options.dir.join("containerd.toml").exists();
+        let dir = cni_config_dir(&agent.options, is_managed);
+        std::fs::create_dir_all(&dir).map_err(io_error(format!("create {}", dir.display())))?;
+        let conflist = json!({
             "cniVersion": "1.0.0", "name": "tripod", "plugins": [
                 { "type": "bridge", "bridge": BRIDGE, "isDefaultGateway": true, "ipMasq": false, "hairpinMode": true,
-                  "ipam": { "type": "host-local", "ranges": [[{ "subnet": own }]],
-                            "dataDir": parts.options.dir.join("addresses").display().to_string() } },
+                  "ipam": { "type": "host-local", "ranges": [[{ "subnet": node_cidr }]],
+                            "dataDir": agent.options.dir.join("addresses").display().to_string() } },
                 { "type": "portmap", "capabilities": { "portMappings": true } },
             ],
         });
         let file = dir.join("10-tripod.conflist");
-        crate::write_file(&file, list.to_string().as_bytes(), 0o644)
+        crate::write_file(&file, conflist.to_string().as_bytes(), 0o644)
             .map_err(io_error(format!("write {}", file.display())))?;
-        if !set("/proc/sys/net/ipv4/ip_forward", "1") {
-            return Err(Error::Unfit(
+        if !set_sysctl("/proc/sys/net/ipv4/ip_forward", "1") {
+            return Err(Error::Preflight(
                 "this machine may not forward packets: sysctl net.ipv4.ip_forward=1".to_owned(),
             ));
         }
-        let _ = run("modprobe", &["br_netfilter"], "").await;
-        let network = Self { parts: parts.clone(), state: Arc::default(), plan: Arc::new(plan) };
+        let _ = run_command("modprobe", &["br_netfilter"], "").await;
+        let network =
+            Self { agent: agent.clone(), state: Arc::default(), config: Arc::new(config) };
         let address = format!("{dns}/32");
-        run("ip", &["address", "replace", &address, "dev", "lo"], "")
+        run_command("ip", &["address", "replace", &address, "dev", "lo"], "")
             .await
-            .map_err(Error::Unfit)?;
+            .map_err(Error::Preflight)?;
         Ok(network)
     }
 
-    pub(crate) fn range(&self) -> &str {
-        &self.plan.own
+    pub(crate) fn pod_cidr(&self) -> &str {
+        &self.config.node_cidr
     }
 
     /// How the pods of this node look up names.
-    pub(crate) fn names(&self) -> Names {
-        Names {
-            server: self.plan.dns.to_string(),
-            domain: self.plan.domain.clone(),
-            outer: std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
+    pub(crate) fn dns_settings(&self) -> DnsSettings {
+        DnsSettings {
+            server: self.config.dns.to_string(),
+            domain: self.config.domain.clone(),
+            host_resolv_conf: std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
         }
     }
 
     /// Variables that tell a pod's containers of the services that are there when they start.
-    pub(crate) fn variables(&self, pod: &Value) -> Vec<(String, String)> {
+    pub(crate) fn service_env(&self, pod: &Value) -> Vec<(String, String)> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let namespace = text(pod, "metadata.namespace");
         let links = pod["spec"]["enableServiceLinks"] != false;
-        let is_meant = |service: &&Value| {
+        let is_linked = |service: &&Value| {
             let is_api = text(service, "metadata.namespace") == "default"
                 && text(service, "metadata.name") == "kubernetes";
             is_api || links && text(service, "metadata.namespace") == namespace
         };
-        state.services.values().filter(is_meant).flat_map(variables_of).collect()
+        state.services.values().filter(is_linked).flat_map(service_env_vars).collect()
     }
 
     /// Follows the cluster and keeps this machine's network as it should be; never returns.
     pub(crate) async fn run(&self) {
-        let client = &self.parts.client;
-        let mut follows = [
-            client.follow("/api/v1/services"),
-            client.follow("/apis/discovery.k8s.io/v1/endpointslices"),
-            client.follow("/api/v1/nodes"),
+        let client = &self.agent.client;
+        let mut watches = [
+            client.watch("/api/v1/services"),
+            client.watch("/apis/discovery.k8s.io/v1/endpointslices"),
+            client.watch("/api/v1/nodes"),
         ];
-        let [services, slices, nodes] = &mut follows;
-        let (mut written, mut known) = (String::new(), [false; 3]);
-        let keep = async {
-            let mut due = Instant::now() + LOOK;
+        let [services, slices, nodes] = &mut watches;
+        let (mut applied_rules, mut synced) = (String::new(), [false; 3]);
+        let sync_loop = async {
+            let mut due = Instant::now() + RESYNC_INTERVAL;
             loop {
-                let (kind, next) = tokio::select! {
-                    next = services.next() => (0, next),
-                    next = slices.next() => (1, next),
-                    next = nodes.next() => (2, next),
+                let (kind, event) = tokio::select! {
+                    event = services.next() => (0, event),
+                    event = slices.next() => (1, event),
+                    event = nodes.next() => (2, event),
                     () = sleep_until(due) => {
-                        if known == [true; 3] {
-                            self.apply(&mut written).await;
+                        if synced == [true; 3] {
+                            self.apply(&mut applied_rules).await;
                         }
-                        self.learn_servers();
-                        due = Instant::now() + LOOK;
+                        self.discover_servers();
+                        due = Instant::now() + RESYNC_INTERVAL;
                         continue;
                     }
                 };
-                known[kind] = true;
-                self.state.write().unwrap_or_else(PoisonError::into_inner).take(kind, next);
-                self.learn_servers();
-                due = due.min(Instant::now() + GATHER);
+                synced[kind] = true;
+                self.state.write().unwrap_or_else(PoisonError::into_inner).apply_event(kind, event);
+                self.discover_servers();
+                due = due.min(Instant::now() + DEBOUNCE);
             }
         };
         tokio::select! {
-            () = keep => {}
-            () = names::serve(self) => {}
+            () = sync_loop => {}
+            () = dns::serve(self) => {}
             () = proxy::serve(self) => {}
         }
     }
 
     /// Other members, by the endpoints of the API's own service.
-    fn learn_servers(&self) {
+    fn discover_servers(&self) {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let is_api = |slice: &&Value| {
             text(slice, "metadata.namespace") == "default"
@@ -263,71 +271,82 @@ impl Network {
         let servers = state.slices.values().filter(is_api).flat_map(|slice| {
             let port = items(slice, "ports").find_map(|port| port["port"].as_u64()).unwrap_or(6443);
             let addresses = items(slice, "endpoints")
-                .flat_map(|one| items(one, "addresses"))
+                .flat_map(|endpoint| items(endpoint, "addresses"))
                 .filter_map(Value::as_str);
             addresses.map(move |address| format!("{address}:{port}"))
         });
         let servers: Vec<String> = servers.collect();
         drop(state);
-        if self.parts.client.learn_servers(&servers) {
-            identity::remember(&self.parts.options, &servers);
+        if self.agent.client.add_servers(&servers) {
+            identity::save_members(&self.agent.options, &servers);
         }
     }
 
     /// Writes rules and routes where they differ from what is there.
-    async fn apply(&self, written: &mut String) {
+    async fn apply(&self, applied_rules: &mut String) {
         // Containers on one bridge meet past the machine's own rules, unless this is on.
-        let sees_bridge = set("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
+        let has_bridge_netfilter = set_sysctl("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
         let (rules, routes) = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            let input = rules::Input {
+            let input = services::Input {
                 state: &state,
-                plan: &self.plan,
-                node: self.parts.address,
-                name: &self.parts.options.name,
-                sees_bridge,
+                config: &self.config,
+                node: self.agent.address,
+                name: &self.agent.options.name,
+                has_bridge_netfilter,
             };
-            (rules::table(&input), rules::routes(&state, &self.parts.options.name, &self.plan))
+            (
+                services::render_table(&input),
+                services::routes(&state, &self.agent.options.name, &self.config),
+            )
         };
-        let is_there = run("nft", &["list", "chain", "ip", "tripod", "services"], "").await.is_ok();
-        if rules != *written || !is_there {
-            match run("nft", &["-f", "-"], &rules).await {
-                Ok(_) => *written = rules,
-                Err(why) => {
-                    tracing::error!(why, "the rules for services were not taken");
-                    written.clear();
+        let table_exists =
+            run_command("nft", &["list", "chain", "ip", "tripod", "services"], "").await.is_ok();
+        if rules != *applied_rules || !table_exists {
+            match run_command("nft", &["-f", "-"], &rules).await {
+                Ok(_) => *applied_rules = rules,
+                Err(reason) => {
+                    tracing::error!(reason, "the rules for services were not taken");
+                    applied_rules.clear();
                 }
             }
         }
-        self.open_forwarding().await;
-        let known = run("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
+        self.allow_forwarding().await;
+        let route_table = run_command("ip", &["-4", "route", "show"], "").await.unwrap_or_default();
         for (range, via) in routes {
-            if !known.contains(&format!("{range} via {via} "))
-                && let Err(why) = run("ip", &["route", "replace", &range, "via", &via], "").await
+            if !route_table.contains(&format!("{range} via {via} "))
+                && let Err(reason) =
+                    run_command("ip", &["route", "replace", &range, "via", &via], "").await
             {
-                tracing::warn!(why, "the pods of another node cannot be reached from here");
+                tracing::warn!(reason, "the pods of another node cannot be reached from here");
             }
         }
-        if !known.contains("default ") && !known.contains(&self.plan.services) {
+        if !route_table.contains("default ") && !route_table.contains(&self.config.service_cidr) {
             // Without any way out, packets to services are dropped before they are rewritten.
-            let _ = run("ip", &["route", "replace", &self.plan.services, "dev", "lo"], "").await;
+            let _ = run_command(
+                "ip",
+                &["route", "replace", &self.config.service_cidr, "dev", "lo"],
+                "",
+            )
+            .await;
         }
     }
 
     /// Docker and others drop what they do not know: pods are let through.
-    async fn open_forwarding(&self) {
-        let Ok(chain) = run("nft", &["list", "chain", "ip", "filter", "FORWARD"], "").await else {
+    async fn allow_forwarding(&self) {
+        let Ok(chain) = run_command("nft", &["list", "chain", "ip", "filter", "FORWARD"], "").await
+        else {
             return;
         };
-        for (side, mark) in [("saddr", "tripod-out"), ("daddr", "tripod-in")] {
-            if !chain.contains(mark) {
+        for (direction, comment) in [("saddr", "tripod-out"), ("daddr", "tripod-in")] {
+            if !chain.contains(comment) {
                 let rule = format!(
-                    "insert rule ip filter FORWARD ip {side} {} accept comment \"{mark}\"\n",
-                    self.plan.pods
+                    "insert rule ip filter FORWARD ip {direction} {} accept comment \"{comment}\"\n",
+                    self.config.cluster_cidr
                 );
-                if let Err(why) = run("nft", &["-f", "-"], &rule).await {
+                if let Err(reason) = run_command("nft", &["-f", "-"], &rule).await {
                     tracing::warn!(
-                        why,
+                        reason,
                         "pods may not reach other nodes: the chain FORWARD is closed"
                     );
                 }
@@ -337,14 +356,16 @@ impl Network {
 }
 
 /// The pods' and services' ranges must not be in use on this machine.
-async fn refuse_overlap(plan: &Plan) -> Result<(), Error> {
-    let known = run("ip", &["-4", "-json", "address", "show"], "").await.map_err(Error::Unfit)?;
-    let known: Value = serde_json::from_str(&known).unwrap_or_default();
+async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
+    let links = run_command("ip", &["-4", "-json", "address", "show"], "")
+        .await
+        .map_err(Error::Preflight)?;
+    let links: Value = serde_json::from_str(&links).unwrap_or_default();
     let overlaps = |a: &str, b: &str| {
         let (Ok(a), Ok(b)) = (a.parse::<Ipv4Net>(), b.parse::<Ipv4Net>()) else { return false };
         a.contains(&b) || b.contains(&a)
     };
-    for link in known.as_array().into_iter().flatten() {
+    for link in links.as_array().into_iter().flatten() {
         let name = text(link, "ifname");
         if name == BRIDGE || name == "lo" {
             continue;
@@ -355,12 +376,13 @@ async fn refuse_overlap(plan: &Plan) -> Result<(), Error> {
                 text(address, "local"),
                 address["prefixlen"].as_u64().unwrap_or(32)
             );
-            for (flag, ours) in
-                [("--pod-network", &plan.pods), ("--service-network", &plan.services)]
-            {
-                if overlaps(&range, ours) {
-                    return Err(Error::Unfit(format!(
-                        "this machine is in {range} ({name}), which overlaps the cluster's {ours}: start the cluster with another {flag}"
+            for (flag, cluster_range) in [
+                ("--pod-network", &config.cluster_cidr),
+                ("--service-network", &config.service_cidr),
+            ] {
+                if overlaps(&range, cluster_range) {
+                    return Err(Error::Preflight(format!(
+                        "this machine is in {range} ({name}), which overlaps the cluster's {cluster_range}: start the cluster with another {flag}"
                     )));
                 }
             }
@@ -370,7 +392,7 @@ async fn refuse_overlap(plan: &Plan) -> Result<(), Error> {
 }
 
 /// `WEB_SERVICE_HOST` and its kin, as Docker's links had them.
-fn variables_of(service: &Value) -> Vec<(String, String)> {
+fn service_env_vars(service: &Value) -> Vec<(String, String)> {
     let address = text(service, "spec.clusterIP");
     let Some(first) =
         items(service, "spec.ports").next().filter(|_| address != "None" && !address.is_empty())
@@ -379,29 +401,29 @@ fn variables_of(service: &Value) -> Vec<(String, String)> {
     };
     let name = text(service, "metadata.name").to_uppercase().replace('-', "_");
     let number = |port: &Value| port["port"].as_i64().unwrap_or(0);
-    let mut all = vec![
+    let mut variables = vec![
         (format!("{name}_SERVICE_HOST"), address.to_owned()),
         (format!("{name}_SERVICE_PORT"), number(first).to_string()),
     ];
     for port in items(service, "spec.ports").filter(|port| !text(port, "name").is_empty()) {
-        let of_port = text(port, "name").to_uppercase().replace('-', "_");
-        all.push((format!("{name}_SERVICE_PORT_{of_port}"), number(port).to_string()));
+        let port_name = text(port, "name").to_uppercase().replace('-', "_");
+        variables.push((format!("{name}_SERVICE_PORT_{port_name}"), number(port).to_string()));
     }
     let url = |port: &Value| {
         format!("{}://{address}:{}", text(port, "protocol").to_lowercase(), number(port))
     };
-    all.push((format!("{name}_PORT"), url(first)));
+    variables.push((format!("{name}_PORT"), url(first)));
     for port in items(service, "spec.ports") {
         let protocol = text(port, "protocol");
-        let start = format!("{name}_PORT_{}_{protocol}", number(port));
-        all.extend([
-            (start.clone(), url(port)),
-            (format!("{start}_PROTO"), protocol.to_lowercase()),
-            (format!("{start}_PORT"), number(port).to_string()),
-            (format!("{start}_ADDR"), address.to_owned()),
+        let prefix = format!("{name}_PORT_{}_{protocol}", number(port));
+        variables.extend([
+            (prefix.clone(), url(port)),
+            (format!("{prefix}_PROTO"), protocol.to_lowercase()),
+            (format!("{prefix}_PORT"), number(port).to_string()),
+            (format!("{prefix}_ADDR"), address.to_owned()),
         ]);
     }
-    all
+    variables
 }
 
 #[cfg(test)]
@@ -409,15 +431,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_are_told_by_variables() {
+    fn builds_service_env_vars() {
         let service = json!({"metadata": {"name": "my-web"}, "spec": {"clusterIP": "10.96.0.7", "ports": [{"port": 80, "protocol": "TCP", "name": "http"}]}});
-        let all = variables_of(&service);
-        let value =
-            |name: &str| all.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
+        let variables = service_env_vars(&service);
+        let value = |name: &str| {
+            variables.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        };
         assert_eq!(value("MY_WEB_SERVICE_HOST"), Some("10.96.0.7"));
         assert_eq!(value("MY_WEB_SERVICE_PORT_HTTP"), Some("80"));
         assert_eq!(value("MY_WEB_PORT_80_TCP"), Some("tcp://10.96.0.7:80"));
         let headless = json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "None", "ports": [{"port": 1}]}});
-        assert!(variables_of(&headless).is_empty());
+        assert!(service_env_vars(&headless).is_empty());
     }
 }

@@ -9,21 +9,21 @@ use tripod_kube_api::{
     time::{format, format_micro},
 };
 
-use crate::{Client, Error, Parts, RETRY, client::now, cri::proto};
+use crate::{AgentContext, Client, Error, RETRY_INTERVAL, client::now, cri::proto};
 
 /// Time between two heartbeats.
-const BEAT: Duration = Duration::from_secs(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one counts, in seconds, for those who read the lease.
-const LEASE_S: i64 = 40;
+const LEASE_DURATION_S: i64 = 40;
 /// Time between two reports of the whole status without a change.
-const REPORT: Duration = Duration::from_secs(300);
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Memory kept from pods: for the machine itself.
 const RESERVED_BYTES: u64 = 256 << 20;
 const PODS_MAX: &str = "110";
 
 /// The address from which this machine reaches the API server; no packet is sent.
-pub(crate) fn own_address(client: &Client) -> Option<Ipv4Addr> {
-    let servers = client.access().servers;
+pub(crate) fn detect_address(client: &Client) -> Option<Ipv4Addr> {
+    let servers = client.config().servers;
     let targets = servers.iter().map(String::as_str).chain(["192.0.2.1:9"]);
     targets.into_iter().find_map(|target| {
         let socket = std::net::UdpSocket::bind(("0.0.0.0", 0)).ok()?;
@@ -39,38 +39,38 @@ pub(crate) fn own_address(client: &Client) -> Option<Ipv4Addr> {
     })
 }
 
-fn file(path: &str) -> String {
+fn read_trimmed(path: &str) -> String {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
 /// Bytes of memory, from `/proc/meminfo`.
-pub(crate) fn memory() -> u64 {
-    let info = file("/proc/meminfo");
+pub(crate) fn total_memory() -> u64 {
+    let info = read_trimmed("/proc/meminfo");
     let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = line.and_then(|line| line.trim().split(' ').next()?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
 }
 
-pub(crate) fn amounts(options: &crate::Options) -> [Value; 2] {
+pub(crate) fn capacity_and_allocatable(options: &crate::Options) -> [Value; 2] {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
     let disk = rustix::fs::statvfs(&options.dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
     [0, RESERVED_BYTES].map(|reserved| {
         json!({
-            "cpu": cores.to_string(), "memory": format!("{}Ki", memory().saturating_sub(reserved) / 1024),
+            "cpu": cores.to_string(), "memory": format!("{}Ki", total_memory().saturating_sub(reserved) / 1024),
             "ephemeral-storage": format!("{}Ki", disk / 1024), "pods": PODS_MAX,
         })
     })
 }
 
 /// The whole status as it is now.
-async fn status(parts: &Parts) -> Value {
-    let version = parts.engine.version(proto::VersionRequest { version: "v1".to_owned() }).await;
-    let engine = version.as_ref().map_or_else(
+async fn status(agent: &AgentContext) -> Value {
+    let version = agent.runtime.version(proto::VersionRequest { version: "v1".to_owned() }).await;
+    let runtime = version.as_ref().map_or_else(
         |_| "containerd://unknown".to_owned(),
-        |found| format!("{}://{}", found.runtime_name, found.runtime_version),
+        |response| format!("{}://{}", response.runtime_name, response.runtime_version),
     );
-    let conditions = match parts.engine.status(proto::StatusRequest {}).await {
-        Ok(answer) => answer.status.map(|status| status.conditions).unwrap_or_default(),
+    let conditions = match agent.runtime.status(proto::StatusRequest {}).await {
+        Ok(response) => response.status.map(|status| status.conditions).unwrap_or_default(),
         Err(error) => vec![proto::RuntimeCondition {
             r#type: "RuntimeReady".to_owned(),
             status: false,
@@ -78,24 +78,24 @@ async fn status(parts: &Parts) -> Value {
             message: error.to_string(),
         }],
     };
-    let wrong = conditions.iter().find(|one| !one.status);
-    let moment = format(now());
-    let condition = |of_type: &str, status: &str, reason: &str, message: &str| {
-        json!({ "type": of_type, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": moment,
-                "lastTransitionTime": moment })
+    let failing = conditions.iter().find(|condition| !condition.status);
+    let timestamp = format(now());
+    let condition = |condition_type: &str, status: &str, reason: &str, message: &str| {
+        json!({ "type": condition_type, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": timestamp,
+                "lastTransitionTime": timestamp })
     };
-    let ready = match wrong {
+    let ready = match failing {
         None => condition("Ready", "True", "KubeletReady", "the agent and its engine are ready"),
-        Some(wrong) => condition(
+        Some(failing) => condition(
             "Ready",
             "False",
             "KubeletNotReady",
-            &format!("{}: {}", wrong.r#type, wrong.message),
+            &format!("{}: {}", failing.r#type, failing.message),
         ),
     };
-    let [capacity, allocatable] = amounts(&parts.options);
+    let [capacity, allocatable] = capacity_and_allocatable(&agent.options);
     let system = rustix::system::uname();
-    let release = file("/etc/os-release");
+    let release = read_trimmed("/etc/os-release");
     let name = release
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
@@ -104,19 +104,19 @@ async fn status(parts: &Parts) -> Value {
     json!({
         "capacity": capacity, "allocatable": allocatable,
         "conditions": [
-            condition("MemoryPressure", "False", "KubeletHasSufficientMemory", "there is memory"),
-            condition("DiskPressure", "False", "KubeletHasNoDiskPressure", "there is space"),
-            condition("PIDPressure", "False", "KubeletHasSufficientPID", "there is room for processes"),
+            condition("MemoryPressure", "False", "KubeletHasSufficientMemory", "sufficient memory available"),
+            condition("DiskPressure", "False", "KubeletHasNoDiskPressure", "no disk pressure"),
+            condition("PIDPressure", "False", "KubeletHasSufficientPID", "sufficient PIDs available"),
             ready,
         ],
         "addresses": [
-            { "type": "InternalIP", "address": parts.address.to_string() },
-            { "type": "Hostname", "address": parts.options.name },
+            { "type": "InternalIP", "address": agent.address.to_string() },
+            { "type": "Hostname", "address": agent.options.name },
         ],
         "nodeInfo": {
-            "machineID": file("/etc/machine-id"), "systemUUID": file("/sys/class/dmi/id/product_uuid"),
-            "bootID": file("/proc/sys/kernel/random/boot_id"), "kernelVersion": system.release().to_string_lossy(),
-            "osImage": name, "containerRuntimeVersion": engine, "kubeletVersion": concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")),
+            "machineID": read_trimmed("/etc/machine-id"), "systemUUID": read_trimmed("/sys/class/dmi/id/product_uuid"),
+            "bootID": read_trimmed("/proc/sys/kernel/random/boot_id"), "kernelVersion": system.release().to_string_lossy(),
+            "osImage": name, "containerRuntimeVersion": runtime, "kubeletVersion": concat!("v1.36.0-tripod.", env!("CARGO_PKG_VERSION")),
             "kubeProxyVersion": "", "operatingSystem": "linux", "architecture": architecture(),
         },
     })
@@ -132,45 +132,47 @@ fn architecture() -> &'static str {
 
 /// Makes the node, or takes it up again; returns once it has its range of pod addresses: the one that it `had`, if that is
 /// still free.
-pub(crate) async fn register(parts: &Parts, had: &str) -> Result<Value, Error> {
-    let name = &parts.options.name;
+pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Result<Value, Error> {
+    let name = &agent.options.name;
     let mut labels = json!({
         "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": architecture(),
     });
-    for (key, value) in &parts.options.labels {
+    for (key, value) in &agent.options.labels {
         labels[key] = value.clone().into();
     }
     let path = format!("/api/v1/nodes/{name}");
     loop {
-        let found = match parts.client.get(&path).await {
+        let result = match agent.client.get(&path).await {
             Err(error) if error.is_not_found() => {
                 let mut node = json!({
                     "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "labels": labels },
-                    "status": status(parts).await,
+                    "status": status(agent).await,
                 });
-                let is_free = |others: Value| {
-                    items(&others, "items").all(|one| text(one, "spec.podCIDR") != had)
+                let is_free = |nodes: Value| {
+                    items(&nodes, "items").all(|other| text(other, "spec.podCIDR") != previous_cidr)
                 };
                 // Where nobody says so it is not free.
-                if !had.is_empty() && parts.client.get("/api/v1/nodes").await.is_ok_and(is_free) {
-                    node["spec"] = json!({ "podCIDR": had, "podCIDRs": [had] });
+                if !previous_cidr.is_empty()
+                    && agent.client.get("/api/v1/nodes").await.is_ok_and(is_free)
+                {
+                    node["spec"] = json!({ "podCIDR": previous_cidr, "podCIDRs": [previous_cidr] });
                 }
-                parts.client.create("/api/v1/nodes", &node).await
+                agent.client.create("/api/v1/nodes", &node).await
             }
-            found => found,
+            result => result,
         };
-        match found {
+        match result {
             Ok(node) if !text(&node, "spec.podCIDR").is_empty() => {
-                let change = json!({ "metadata": { "labels": labels } });
-                if let Err(error) = parts.client.merge(&path, &change).await {
+                let patch = json!({ "metadata": { "labels": labels } });
+                if let Err(error) = agent.client.merge_patch(&path, &patch).await {
                     tracing::warn!(%error, "the node keeps its old labels");
                 }
                 return Ok(node);
             }
             Ok(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            Err(error) if error.is_passing() || error.is_conflict() => {
+            Err(error) if error.is_transient() || error.is_conflict() => {
                 tracing::info!(%error, "the node is not registered yet");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -178,52 +180,56 @@ pub(crate) async fn register(parts: &Parts, had: &str) -> Result<Value, Error> {
 }
 
 /// Says that the node lives, again and again; returns when the cluster no longer wants it, or has given its `range` away.
-pub(crate) async fn beat(parts: &Parts, range: &str) -> Error {
-    let name = &parts.options.name;
-    let all = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-    let mut beats = interval(BEAT);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut reported, mut last) = (None::<Instant>, Value::Null);
+pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
+    let name = &agent.options.name;
+    let leases_path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let mut ticker = interval(HEARTBEAT_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut reported_at, mut last) = (None::<Instant>, Value::Null);
     loop {
-        beats.tick().await;
-        let moment = format_micro(now() * 1_000_000);
+        ticker.tick().await;
+        let timestamp = format_micro(now() * 1_000_000);
         let lease = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": name },
-            "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_S, "renewTime": moment },
+            "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": timestamp },
         });
-        let mut beaten =
-            parts.client.merge(&format!("{all}/{name}"), &json!({ "spec": lease["spec"] })).await;
-        if beaten.as_ref().is_err_and(crate::ApiError::is_not_found) {
-            beaten = parts.client.create(all, &lease).await;
+        let mut renewed = agent
+            .client
+            .merge_patch(&format!("{leases_path}/{name}"), &json!({ "spec": lease["spec"] }))
+            .await;
+        if renewed.as_ref().is_err_and(crate::ApiError::is_not_found) {
+            renewed = agent.client.create(leases_path, &lease).await;
         }
-        if let Err(error) = beaten {
+        if let Err(error) = renewed {
             tracing::warn!(%error, "the heartbeat did not arrive");
-            beats.reset_after(RETRY);
+            ticker.reset_after(RETRY_INTERVAL);
             continue;
         }
-        let status = status(parts).await;
-        let essence = essence(&status);
-        if essence == last && reported.is_some_and(|at| at.elapsed() < REPORT) {
+        let status = status(agent).await;
+        let stripped = strip_timestamps(&status);
+        if stripped == last
+            && reported_at.is_some_and(|instant| instant.elapsed() < STATUS_REPORT_INTERVAL)
+        {
             // A leader that missed us says so in the status: then it is to be corrected at once.
-            let known = parts.client.get(&format!("/api/v1/nodes/{name}")).await;
-            if known.is_ok_and(|node| tripod_kube_api::meta::is_true(&node, "Ready")) {
+            let current = agent.client.get(&format!("/api/v1/nodes/{name}")).await;
+            if current.is_ok_and(|node| tripod_kube_api::meta::is_condition_true(&node, "Ready")) {
                 continue;
             }
         }
-        match parts
+        match agent
             .client
-            .merge(&format!("/api/v1/nodes/{name}/status"), &json!({ "status": status }))
+            .merge_patch(&format!("/api/v1/nodes/{name}/status"), &json!({ "status": status }))
             .await
         {
-            Ok(_) => (reported, last) = (Some(Instant::now()), essence),
-            Err(error) if error.is_not_found() => match register(parts, range).await {
-                Ok(node) if text(&node, "spec.podCIDR") == range => {}
+            Ok(_) => (reported_at, last) = (Some(Instant::now()), stripped),
+            Err(error) if error.is_not_found() => match register(agent, pod_cidr).await {
+                Ok(node) if text(&node, "spec.podCIDR") == pod_cidr => {}
                 Ok(_) => {
-                    let why = format!(
-                        "this node was deleted, and another one has its pod addresses, {range}: remove its pods and \
+                    let message = format!(
+                        "this node was deleted, and another one has its pod addresses, {pod_cidr}: remove its pods and \
                              start it again"
                     );
-                    return Error::Unfit(why);
+                    return Error::Preflight(message);
                 }
                 Err(error) => return error,
             },
@@ -233,12 +239,12 @@ pub(crate) async fn beat(parts: &Parts, range: &str) -> Error {
 }
 
 /// A status without its times.
-fn essence(status: &Value) -> Value {
-    let mut rest = status.clone();
-    for condition in rest["conditions"].as_array_mut().into_iter().flatten() {
+fn strip_timestamps(status: &Value) -> Value {
+    let mut stripped = status.clone();
+    for condition in stripped["conditions"].as_array_mut().into_iter().flatten() {
         for field in ["lastHeartbeatTime", "lastTransitionTime"] {
             condition[field] = Value::Null;
         }
     }
-    rest
+    stripped
 }

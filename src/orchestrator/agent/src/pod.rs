@@ -12,7 +12,7 @@ pub(crate) mod volumes;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use plan::{Ended, Memory, Ran, Seen, Step};
+use plan::{ContainerExit, ContainerInstance, ObservedPod, Step, WorkerState};
 use probes::Probes;
 use serde_json::{Value, json};
 use tokio::{
@@ -22,54 +22,54 @@ use tokio::{
 use tripod_kube_api::meta::{is_terminating, items, text};
 
 use crate::{
-    Parts, RETRY,
-    cri::{Failed, proto},
+    AgentContext, RETRY_INTERVAL,
+    cri::{CriError, proto},
     log_files,
     network::Network,
 };
 
 /// Labels by which the engine's things are found again.
-pub(crate) const UID: &str = "io.kubernetes.pod.uid";
-pub(crate) const NAME: &str = "io.kubernetes.pod.name";
-pub(crate) const NAMESPACE: &str = "io.kubernetes.pod.namespace";
+pub(crate) const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
+pub(crate) const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
+pub(crate) const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 /// Longest time without a look at the pod.
-const LOOK: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// After this time the engine knows whether a container that failed had run out of memory, in seconds.
-const SETTLED_S: i64 = 3;
+const EXIT_REASON_DELAY_S: i64 = 3;
 /// Time between two looks at ConfigMaps and Secrets in volumes.
-const REFRESH: Duration = Duration::from_secs(60);
+const VOLUME_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The folder of a pod.
-pub(crate) fn dir_of(parts: &Parts, uid: &str) -> PathBuf {
-    parts.options.dir.join("pods").join(uid)
+pub(crate) fn pod_dir(agent: &AgentContext, uid: &str) -> PathBuf {
+    agent.options.dir.join("pods").join(uid)
 }
 
 /// The folder of its containers' logs.
-pub(crate) fn logs_of(parts: &Parts, uid: &str) -> PathBuf {
-    parts.options.dir.join("logs").join(uid)
+pub(crate) fn pod_log_dir(agent: &AgentContext, uid: &str) -> PathBuf {
+    agent.options.dir.join("logs").join(uid)
 }
 
 /// Sees to one pod until it is gone from here.
 pub(crate) struct Worker {
-    pub(crate) parts: Parts,
+    pub(crate) agent: AgentContext,
     pub(crate) network: Network,
     pub(crate) uid: String,
     /// The pod as the cluster wants it; `None` once it is not there any more.
-    pub(crate) wanted: watch::Receiver<Option<Arc<Value>>>,
+    pub(crate) desired: watch::Receiver<Option<Arc<Value>>>,
     /// Told when something changed in the engine.
-    pub(crate) engine: Arc<Notify>,
+    pub(crate) runtime_changed: Arc<Notify>,
 }
 
 impl Worker {
     pub(crate) async fn run(mut self) {
-        let mut memory = Memory::default();
-        let woken = Arc::new(Notify::new());
-        let mut probes = Probes::new(self.parts.clone(), Arc::clone(&woken));
+        let mut worker_state = WorkerState::default();
+        let probe_changed = Arc::new(Notify::new());
+        let mut probes = Probes::new(self.agent.clone(), Arc::clone(&probe_changed));
         let (mut reported, mut refreshed) = (Value::Null, Instant::now());
         loop {
-            let pod = self.wanted.borrow_and_update().clone();
-            let seen = match self.look(&mut memory).await {
-                Ok(seen) => seen,
+            let pod = self.desired.borrow_and_update().clone();
+            let observed = match self.observe(&mut worker_state).await {
+                Ok(observed) => observed,
                 Err(error) => {
                     tracing::debug!(%error, uid = self.uid, "the engine does not say what runs");
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -77,31 +77,34 @@ impl Worker {
                 }
             };
             if let Some(pod) = &pod {
-                probes.follow(pod, &seen);
+                probes.sync(pod, &observed);
             }
             if let Some(pod) = pod.as_deref().filter(|_| reported.is_null()) {
-                self.show_logs(pod, &seen);
+                self.link_logs(pod, &observed);
             }
-            memory.probed = probes.results();
+            worker_state.probes = probes.results();
             let now = crate::client::now();
-            let step = plan::next(pod.as_deref(), &seen, &memory, now);
-            let mut is_told = true;
+            let step = plan::next(pod.as_deref(), &observed, &worker_state, now);
+            let mut is_reported = true;
             if let Some(pod) = &pod {
-                let status = status::of(pod, &seen, &memory, self.parts.address, now);
+                let status = status::build(pod, &observed, &worker_state, self.agent.address, now);
                 // Once its containers are cleared away, what was said of them last stays true.
-                let is_cleared = is_terminating(pod) && seen.containers.is_empty();
-                if status != reported && !is_cleared {
-                    is_told = self.report(pod, &status).await;
-                    if is_told {
-                        self.tell_pauses(pod, &reported, &status);
+                let is_cleaned_up = is_terminating(pod) && observed.containers.is_empty();
+                if status != reported && !is_cleaned_up {
+                    is_reported = self.report_status(pod, &status).await;
+                    if is_reported {
+                        self.record_backoff_events(pod, &reported, &status);
                         reported = status;
                     }
                 }
             }
-            let is_settled = seen.containers.iter().all(|one| has_settled(one, now));
-            let pause = match step {
-                Step::Rest(pause) if is_told && is_settled => pause.unwrap_or(LOOK).min(LOOK),
-                Step::Rest(pause) => pause.unwrap_or(RETRY).min(RETRY),
+            let is_final =
+                observed.containers.iter().all(|container| is_status_final(container, now));
+            let delay = match step {
+                Step::Wait(delay) if is_reported && is_final => {
+                    delay.unwrap_or(RESYNC_INTERVAL).min(RESYNC_INTERVAL)
+                }
+                Step::Wait(delay) => delay.unwrap_or(RETRY_INTERVAL).min(RETRY_INTERVAL),
                 Step::Done => {
                     if self.finish(pod.as_deref()).await {
                         return;
@@ -109,124 +112,138 @@ impl Worker {
                     Duration::from_secs(1)
                 }
                 step => {
-                    self.take(step, pod.as_deref(), &seen, &mut memory).await;
+                    self.execute(step, pod.as_deref(), &observed, &mut worker_state).await;
                     continue;
                 }
             };
-            if let Some(pod) =
-                pod.as_deref().filter(|_| refreshed.elapsed() >= REFRESH && seen.runs())
-            {
+            if let Some(pod) = pod.as_deref().filter(|_| {
+                refreshed.elapsed() >= VOLUME_REFRESH_INTERVAL && observed.has_running_containers()
+            }) {
                 refreshed = Instant::now();
-                if let Err(why) = volumes::mount(&self.parts, pod).await {
-                    tracing::debug!(why, uid = self.uid, "the volumes were not refreshed");
+                if let Err(reason) = volumes::mount(&self.agent, pod).await {
+                    tracing::debug!(reason, uid = self.uid, "the volumes were not refreshed");
                 }
             }
             tokio::select! {
-                changed = self.wanted.changed() => if changed.is_err() { return },
-                () = self.engine.notified() => {}
-                () = woken.notified() => {}
-                () = sleep_until(Instant::now() + pause) => {}
+                changed = self.desired.changed() => if changed.is_err() { return },
+                () = self.runtime_changed.notified() => {}
+                () = probe_changed.notified() => {}
+                () = sleep_until(Instant::now() + delay) => {}
             }
         }
     }
 
     /// What there is of the pod in the engine.
-    async fn look(&self, memory: &mut Memory) -> Result<Seen, Failed> {
-        let engine = &self.parts.engine;
-        let is_ours =
-            |labels: &std::collections::HashMap<String, String>| labels.get(UID) == Some(&self.uid);
-        let mut seen = Seen::default();
-        for sandbox in engine.list_pod_sandbox(proto::ListPodSandboxRequest {}).await?.items {
-            if !is_ours(&sandbox.labels) {
+    async fn observe(&self, worker_state: &mut WorkerState) -> Result<ObservedPod, CriError> {
+        let runtime = &self.agent.runtime;
+        let belongs_to_pod = |labels: &std::collections::HashMap<String, String>| {
+            labels.get(POD_UID_LABEL) == Some(&self.uid)
+        };
+        let mut observed = ObservedPod::default();
+        for sandbox in runtime.list_pod_sandbox(proto::ListPodSandboxRequest {}).await?.items {
+            if !belongs_to_pod(&sandbox.labels) {
                 continue;
             }
             let attempt = sandbox.metadata.map_or(0, |metadata| metadata.attempt);
             let is_ready = sandbox.state == i32::from(proto::PodSandboxState::SandboxReady);
-            let mut ip = memory.addresses.get(&sandbox.id).cloned().unwrap_or_default();
+            let mut ip = worker_state.addresses.get(&sandbox.id).cloned().unwrap_or_default();
             if ip.is_empty() && is_ready {
                 let request = proto::PodSandboxStatusRequest {
                     pod_sandbox_id: sandbox.id.clone(),
                     verbose: false,
                 };
-                let status = engine.pod_sandbox_status(request).await?.status;
+                let status = runtime.pod_sandbox_status(request).await?.status;
                 ip = status
                     .and_then(|status| status.network)
                     .map(|network| network.ip)
                     .unwrap_or_default();
-                memory.addresses.insert(sandbox.id.clone(), ip.clone());
+                worker_state.addresses.insert(sandbox.id.clone(), ip.clone());
             }
-            seen.sandboxes.push(plan::Sandbox { id: sandbox.id, attempt, is_ready, ip });
+            observed.sandboxes.push(plan::Sandbox { id: sandbox.id, attempt, is_ready, ip });
         }
-        seen.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.attempt));
-        for container in engine.list_containers(proto::ListContainersRequest {}).await?.containers {
-            if !is_ours(&container.labels) {
+        observed.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.attempt));
+        for container in runtime.list_containers(proto::ListContainersRequest {}).await?.containers
+        {
+            if !belongs_to_pod(&container.labels) {
                 continue;
             }
-            if let Some(known) = memory.ended.get(&container.id) {
-                seen.containers.push(known.clone());
+            if let Some(cached) = worker_state.exited.get(&container.id) {
+                observed.containers.push(cached.clone());
                 continue;
             }
             let request = proto::ContainerStatusRequest {
                 container_id: container.id.clone(),
                 verbose: false,
             };
-            let status = match engine.container_status(request).await {
-                Ok(answer) => answer.status.unwrap_or_default(),
+            let status = match runtime.container_status(request).await {
+                Ok(response) => response.status.unwrap_or_default(),
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error),
             };
-            let mut ran = ran(&container.pod_sandbox_id, status);
-            if let Some(ended) = &mut ran.ended {
-                let words = self.last_words(&ran.name, ran.attempt);
-                if !words.is_empty() {
-                    ended.message = words;
+            let mut instance = container_from_status(&container.pod_sandbox_id, status);
+            if let Some(exit) = &mut instance.exit {
+                let message = self.termination_message(&instance.name, instance.attempt);
+                if !message.is_empty() {
+                    exit.message = message;
                 }
             }
-            if ran.ended.is_some() && has_settled(&ran, crate::client::now()) {
-                memory.ended.insert(ran.id.clone(), ran.clone());
+            if instance.exit.is_some() && is_status_final(&instance, crate::client::now()) {
+                worker_state.exited.insert(instance.id.clone(), instance.clone());
             }
-            seen.containers.push(ran);
+            observed.containers.push(instance);
         }
-        seen.containers.sort_by(|a, b| (&a.name, b.attempt).cmp(&(&b.name, a.attempt)));
-        Ok(seen)
+        observed.containers.sort_by(|a, b| (&a.name, b.attempt).cmp(&(&b.name, a.attempt)));
+        Ok(observed)
     }
 
     /// Shows the logs of containers that an agent from before has started.
-    fn show_logs(&self, pod: &Value, seen: &Seen) {
-        let Ok(folder) = std::fs::canonicalize(logs_of(&self.parts, &self.uid)) else { return };
-        for one in seen.containers.iter().filter(|one| one.is_running) {
-            log_files::show(&folder, pod, &one.name, one.attempt, &one.id);
+    fn link_logs(&self, pod: &Value, observed: &ObservedPod) {
+        let Ok(dir) = std::fs::canonicalize(pod_log_dir(&self.agent, &self.uid)) else { return };
+        for container in observed.containers.iter().filter(|container| container.is_running) {
+            log_files::link_container_log(
+                &dir,
+                pod,
+                &container.name,
+                container.attempt,
+                &container.id,
+            );
         }
     }
 
     /// Tells people of containers that wait because they failed again.
-    fn tell_pauses(&self, pod: &Value, before: &Value, now: &Value) {
-        let waits = |status: &&Value| text(status, "state.waiting.reason") == "CrashLoopBackOff";
+    fn record_backoff_events(&self, pod: &Value, old_status: &Value, new_status: &Value) {
+        let is_backing_off =
+            |status: &&Value| text(status, "state.waiting.reason") == "CrashLoopBackOff";
         for list in ["initContainerStatuses", "containerStatuses"] {
-            let known: Vec<&str> =
-                items(before, list).filter(waits).map(|one| text(one, "name")).collect();
-            let of = |field| text(pod, field);
-            for name in items(now, list).filter(waits).map(|one| text(one, "name")) {
-                if !known.contains(&name) {
+            let already_reported: Vec<&str> = items(old_status, list)
+                .filter(is_backing_off)
+                .map(|container| text(container, "name"))
+                .collect();
+            let get = |field| text(pod, field);
+            for name in items(new_status, list)
+                .filter(is_backing_off)
+                .map(|container| text(container, "name"))
+            {
+                if !already_reported.contains(&name) {
                     let message = format!(
                         "Back-off restarting failed container {name} in pod {}_{}({})",
-                        of("metadata.name"),
-                        of("metadata.namespace"),
+                        get("metadata.name"),
+                        get("metadata.namespace"),
                         self.uid
                     );
-                    let node = &self.parts.options.name;
-                    self.parts.client.event(pod, true, "BackOff", &message, node);
+                    let node = &self.agent.options.name;
+                    self.agent.client.record_event(pod, true, "BackOff", &message, node);
                 }
             }
         }
     }
 
     /// Tells the cluster how the pod is; whether it arrived.
-    async fn report(&self, pod: &Value, status: &Value) -> bool {
+    async fn report_status(&self, pod: &Value, status: &Value) -> bool {
         let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-        let change = json!({ "metadata": { "uid": self.uid }, "status": status });
-        match self.parts.client.merge(&path, &change).await {
+        let patch = json!({ "metadata": { "uid": self.uid }, "status": status });
+        match self.agent.client.merge_patch(&path, &patch).await {
             Ok(_) => true,
             Err(error) if error.is_not_found() => true,
             Err(error) => {
@@ -238,15 +255,15 @@ impl Worker {
 
     /// Nothing runs any more: clears up and lets the cluster forget the pod. Whether that is done.
     async fn finish(&self, pod: Option<&Value>) -> bool {
-        if let Err(error) = volumes::unmount(&self.parts, &self.uid) {
+        if let Err(error) = volumes::unmount(&self.agent, &self.uid) {
             tracing::warn!(%error, uid = self.uid, "the pod's folder stays");
         }
-        log_files::remove_all(&logs_of(&self.parts, &self.uid));
+        log_files::remove_all(&pod_log_dir(&self.agent, &self.uid));
         let Some(pod) = pod else { return true };
         let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
         let options = json!({ "gracePeriodSeconds": 0, "preconditions": { "uid": self.uid } });
         match self
-            .parts
+            .agent
             .client
             .delete(&format!("/api/v1/namespaces/{namespace}/pods/{name}"), &options)
             .await
@@ -262,45 +279,50 @@ impl Worker {
 }
 
 /// Whether the engine has said all of how a container ended.
-fn has_settled(ran: &Ran, now: i64) -> bool {
-    ran.ended.as_ref().is_none_or(|ended| ended.reason != "Error" || now - ended.at > SETTLED_S)
+fn is_status_final(instance: &ContainerInstance, now: i64) -> bool {
+    instance
+        .exit
+        .as_ref()
+        .is_none_or(|exit| exit.reason != "Error" || now - exit.finished_at > EXIT_REASON_DELAY_S)
 }
 
-fn ran(sandbox: &str, status: proto::ContainerStatus) -> Ran {
+fn container_from_status(sandbox: &str, status: proto::ContainerStatus) -> ContainerInstance {
     let seconds = |nanos: i64| nanos / 1_000_000_000;
     let metadata = status.metadata.unwrap_or_default();
-    let has_ended = status.state == i32::from(proto::ContainerState::ContainerExited)
+    let has_exited = status.state == i32::from(proto::ContainerState::ContainerExited)
         || status.state == i32::from(proto::ContainerState::ContainerUnknown);
     let reason = match status.reason.as_str() {
         "" if status.exit_code == 0 => "Completed",
         "" => "Error",
         other => other,
     };
-    Ran {
+    ContainerInstance {
         id: status.id,
         sandbox: sandbox.to_owned(),
         name: metadata.name,
         attempt: metadata.attempt,
         is_running: status.state == i32::from(proto::ContainerState::ContainerRunning),
-        started: seconds(status.started_at),
+        started_at: seconds(status.started_at),
         image: status.image.map(|image| image.image).unwrap_or_default(),
         image_id: status.image_ref,
-        ended: has_ended.then(|| Ended {
+        exit: has_exited.then(|| ContainerExit {
             code: status.exit_code,
             reason: reason.to_owned(),
             message: status.message,
-            at: seconds(status.finished_at),
+            finished_at: seconds(status.finished_at),
         }),
     }
 }
 
 /// The containers of a pod by name, for those who look one up.
-pub(crate) fn latest(containers: &[Ran]) -> BTreeMap<&str, &Ran> {
-    let mut latest: BTreeMap<&str, &Ran> = BTreeMap::new();
-    for one in containers {
-        let known = latest.entry(&one.name).or_insert(one);
-        if one.attempt > known.attempt {
-            *known = one;
+pub(crate) fn latest_by_name(
+    containers: &[ContainerInstance],
+) -> BTreeMap<&str, &ContainerInstance> {
+    let mut latest: BTreeMap<&str, &ContainerInstance> = BTreeMap::new();
+    for container in containers {
+        let newest = latest.entry(&container.name).or_insert(container);
+        if container.attempt > newest.attempt {
+            *newest = container;
         }
     }
     latest

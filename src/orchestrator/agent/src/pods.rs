@@ -10,129 +10,139 @@ use tokio::{
 use tripod_kube_api::meta::text;
 
 use crate::{
-    Parts,
-    client::Followed,
+    AgentContext,
+    client::WatchEvent,
     cri::proto,
     network::Network,
-    pod::{UID, Worker},
+    pod::{POD_UID_LABEL, Worker},
 };
 
 /// Time between two looks at the engine, which tells nothing by itself.
-const LOOK: Duration = Duration::from_millis(250);
+const RELIST_INTERVAL: Duration = Duration::from_millis(250);
 
-struct Known {
-    wanted: watch::Sender<Option<Arc<Value>>>,
-    engine: Arc<Notify>,
+struct WorkerHandle {
+    desired: watch::Sender<Option<Arc<Value>>>,
+    runtime_changed: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
 /// See the module.
 pub(crate) struct Pods {
-    parts: Parts,
+    agent: AgentContext,
     network: Network,
-    known: HashMap<String, Known>,
+    workers: HashMap<String, WorkerHandle>,
 }
 
 impl Pods {
-    pub(crate) fn new(parts: Parts, network: Network) -> Self {
-        Self { parts, network, known: HashMap::new() }
+    pub(crate) fn new(agent: AgentContext, network: Network) -> Self {
+        Self { agent, network, workers: HashMap::new() }
     }
 
     /// Never returns.
     pub(crate) async fn run(mut self) {
         let path =
-            format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.parts.options.name);
-        let mut pods = self.parts.client.follow(&path);
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut seen = Vec::new();
+            format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.agent.options.name);
+        let mut pods = self.agent.client.watch(&path);
+        let mut ticker = tokio::time::interval(RELIST_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut previous = Vec::new();
         loop {
             tokio::select! {
-                next = pods.next() => match next {
-                    Followed::All(all) => self.take_all(all).await,
-                    Followed::Changed(pod) => self.take(pod),
-                    Followed::Gone(pod) => self.lose(text(&pod, "metadata.uid")),
+                event = pods.next() => match event {
+                    WatchEvent::Listed(listed) => self.replace_all(listed).await,
+                    WatchEvent::Changed(pod) => self.update(pod),
+                    WatchEvent::Deleted(pod) => self.remove(text(&pod, "metadata.uid")),
                 },
-                _ = looks.tick() => self.look(&mut seen).await,
+                _ = ticker.tick() => self.relist(&mut previous).await,
             }
-            self.known.retain(|_, known| !known.task.is_finished());
+            self.workers.retain(|_, handle| !handle.task.is_finished());
         }
     }
 
-    fn worker(&mut self, uid: &str, pod: Option<Arc<Value>>) {
-        let (wanted, receiver) = watch::channel(pod);
-        let engine = Arc::new(Notify::new());
+    fn spawn_worker(&mut self, uid: &str, pod: Option<Arc<Value>>) {
+        let (desired, receiver) = watch::channel(pod);
+        let runtime_changed = Arc::new(Notify::new());
         let worker = Worker {
-            parts: self.parts.clone(),
+            agent: self.agent.clone(),
             network: self.network.clone(),
             uid: uid.to_owned(),
-            wanted: receiver,
-            engine: Arc::clone(&engine),
+            desired: receiver,
+            runtime_changed: Arc::clone(&runtime_changed),
         };
-        self.known
-            .insert(uid.to_owned(), Known { wanted, engine, task: tokio::spawn(worker.run()) });
+        self.workers.insert(
+            uid.to_owned(),
+            WorkerHandle { desired, runtime_changed, task: tokio::spawn(worker.run()) },
+        );
     }
 
-    fn take(&mut self, pod: Value) {
+    fn update(&mut self, pod: Value) {
         let uid = text(&pod, "metadata.uid").to_owned();
         let pod = Arc::new(pod);
-        match self.known.get(&uid).filter(|known| !known.task.is_finished()) {
-            Some(known) => drop(known.wanted.send_replace(Some(pod))),
-            None => self.worker(&uid, Some(pod)),
+        match self.workers.get(&uid).filter(|handle| !handle.task.is_finished()) {
+            Some(handle) => drop(handle.desired.send_replace(Some(pod))),
+            None => self.spawn_worker(&uid, Some(pod)),
         }
     }
 
-    fn lose(&mut self, uid: &str) {
-        if let Some(known) = self.known.get(uid) {
-            known.wanted.send_replace(None);
+    fn remove(&mut self, uid: &str) {
+        if let Some(handle) = self.workers.get(uid) {
+            handle.desired.send_replace(None);
         }
     }
 
     /// The whole list: what runs here and is not in it goes, also what an earlier agent began.
-    async fn take_all(&mut self, all: Vec<Value>) {
+    async fn replace_all(&mut self, listed: Vec<Value>) {
         let uids: Vec<String> =
-            all.iter().map(|pod| text(pod, "metadata.uid").to_owned()).collect();
-        all.into_iter().for_each(|pod| self.take(pod));
-        let lost: Vec<String> =
-            self.known.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
-        lost.iter().for_each(|uid| self.lose(uid));
-        let Ok(found) = self.parts.engine.list_pod_sandbox(proto::ListPodSandboxRequest {}).await
+            listed.iter().map(|pod| text(pod, "metadata.uid").to_owned()).collect();
+        listed.into_iter().for_each(|pod| self.update(pod));
+        let removed: Vec<String> =
+            self.workers.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
+        removed.iter().for_each(|uid| self.remove(uid));
+        let Ok(response) =
+            self.agent.runtime.list_pod_sandbox(proto::ListPodSandboxRequest {}).await
         else {
             return;
         };
-        for sandbox in found.items {
-            if let Some(uid) = sandbox.labels.get(UID).filter(|uid| !self.known.contains_key(*uid))
+        for sandbox in response.items {
+            if let Some(uid) =
+                sandbox.labels.get(POD_UID_LABEL).filter(|uid| !self.workers.contains_key(*uid))
             {
                 tracing::info!(uid, "a pod runs here that the cluster does not want");
-                self.worker(&uid.clone(), None);
+                self.spawn_worker(&uid.clone(), None);
             }
         }
     }
 
     /// Wakes the workers of pods whose containers have changed.
-    async fn look(&mut self, seen: &mut Vec<(String, String, i32)>) {
+    async fn relist(&mut self, previous: &mut Vec<(String, String, i32)>) {
         let (Ok(sandboxes), Ok(containers)) = (
-            self.parts.engine.list_pod_sandbox(proto::ListPodSandboxRequest {}).await,
-            self.parts.engine.list_containers(proto::ListContainersRequest {}).await,
+            self.agent.runtime.list_pod_sandbox(proto::ListPodSandboxRequest {}).await,
+            self.agent.runtime.list_containers(proto::ListContainersRequest {}).await,
         ) else {
             return;
         };
-        let uid = |labels: &HashMap<String, String>| labels.get(UID).cloned().unwrap_or_default();
-        let of_sandboxes =
-            sandboxes.items.iter().map(|one| (uid(&one.labels), one.id.clone(), one.state));
-        let of_containers =
-            containers.containers.iter().map(|one| (uid(&one.labels), one.id.clone(), one.state));
-        let mut now: Vec<_> = of_sandboxes.chain(of_containers).collect();
-        now.sort_unstable();
-        let changed = now
+        let uid = |labels: &HashMap<String, String>| {
+            labels.get(POD_UID_LABEL).cloned().unwrap_or_default()
+        };
+        let sandbox_states = sandboxes
+            .items
             .iter()
-            .filter(|one| !seen.contains(one))
-            .chain(seen.iter().filter(|one| !now.contains(one)));
+            .map(|sandbox| (uid(&sandbox.labels), sandbox.id.clone(), sandbox.state));
+        let container_states = containers
+            .containers
+            .iter()
+            .map(|container| (uid(&container.labels), container.id.clone(), container.state));
+        let mut current: Vec<_> = sandbox_states.chain(container_states).collect();
+        current.sort_unstable();
+        let changed = current
+            .iter()
+            .filter(|entry| !previous.contains(entry))
+            .chain(previous.iter().filter(|entry| !current.contains(entry)));
         for (uid, _, _) in changed {
-            if let Some(known) = self.known.get(uid) {
-                known.engine.notify_one();
+            if let Some(handle) = self.workers.get(uid) {
+                handle.runtime_changed.notify_one();
             }
         }
-        *seen = now;
+        *previous = current;
     }
 }

@@ -24,36 +24,36 @@ use tokio::{
 };
 use tripod_kube_api::meta::text;
 
-use crate::{Parts, Stream, cri::proto, logs, pod::UID};
+use crate::{AgentContext, Stream, cri::proto, logs, pod::POD_UID_LABEL};
 
 /// Time between two looks for new members.
-const LOOK: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Silence after which a member is taken for gone; it says something more often.
-const SILENCE: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest request, in bytes.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// Keeps connections to all members; never returns.
-pub(crate) async fn serve(parts: &Parts) {
-    let mut open: std::collections::BTreeMap<String, JoinHandle<()>> =
+pub(crate) async fn serve(agent: &AgentContext) {
+    let mut tunnels: std::collections::BTreeMap<String, JoinHandle<()>> =
         std::collections::BTreeMap::new();
-    let keep = async {
+    let maintain = async {
         loop {
-            let servers: BTreeSet<String> = parts.client.access().servers.into_iter().collect();
+            let servers: BTreeSet<String> = agent.client.config().servers.into_iter().collect();
             for server in servers {
-                if open.get(&server).is_none_or(JoinHandle::is_finished) {
-                    open.insert(server.clone(), tokio::spawn(listen(parts.clone(), server)));
+                if tunnels.get(&server).is_none_or(JoinHandle::is_finished) {
+                    tunnels.insert(server.clone(), tokio::spawn(run_tunnel(agent.clone(), server)));
                 }
             }
-            sleep(LOOK).await;
+            sleep(RECONNECT_INTERVAL).await;
         }
     };
-    tokio::join!(keep, logs::rotate(parts));
+    tokio::join!(maintain, logs::rotate(agent));
 }
 
 /// Leaves HTTP at a path of a member.
-async fn upgrade(parts: &Parts, server: &str, path: &str) -> io::Result<Box<dyn Stream>> {
-    let stream = timeout(SILENCE, parts.client.dial(server)).await??;
+async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<Box<dyn Stream>> {
+    let stream = timeout(IDLE_TIMEOUT, agent.client.dial(server)).await??;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::spawn(connection.with_upgrades());
@@ -61,12 +61,12 @@ async fn upgrade(parts: &Parts, server: &str, path: &str) -> io::Result<Box<dyn 
         .header(header::HOST, server)
         .header(header::CONNECTION, "upgrade")
         .header(header::UPGRADE, "tripod-tunnel");
-    if let Some(token) = parts.client.access().token {
+    if let Some(token) = agent.client.config().token {
         request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
     let response =
-        timeout(SILENCE, sender.send_request(request)).await?.map_err(io::Error::other)?;
+        timeout(IDLE_TIMEOUT, sender.send_request(request)).await?.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!("{path}: {}", response.status())));
     }
@@ -75,9 +75,9 @@ async fn upgrade(parts: &Parts, server: &str, path: &str) -> io::Result<Box<dyn 
 }
 
 /// Takes the requests of one member.
-async fn listen(parts: Parts, server: String) {
-    let path = format!("/tripod.io/nodes/{}/tunnel", parts.options.name);
-    let stream = match upgrade(&parts, &server, &path).await {
+async fn run_tunnel(agent: AgentContext, server: String) {
+    let path = format!("/tripod.io/nodes/{}/tunnel", agent.options.name);
+    let stream = match upgrade(&agent, &server, &path).await {
         Ok(stream) => stream,
         Err(error) => {
             tracing::debug!(%error, server, "no tunnel to this member yet");
@@ -89,7 +89,7 @@ async fn listen(parts: Parts, server: String) {
     loop {
         line.clear();
         let mut limited = (&mut lines).take(LINE_BYTES_MAX);
-        match timeout(SILENCE, limited.read_line(&mut line)).await {
+        match timeout(IDLE_TIMEOUT, limited.read_line(&mut line)).await {
             Ok(Ok(1..)) => {}
             _ => return,
         }
@@ -97,9 +97,9 @@ async fn listen(parts: Parts, server: String) {
             continue;
         }
         let Ok(request) = serde_json::from_str::<Value>(&line) else { return };
-        let (parts, server) = (parts.clone(), server.clone());
+        let (agent, server) = (agent.clone(), server.clone());
         tokio::spawn(async move {
-            if let Err(error) = answer(&parts, &server, &request).await {
+            if let Err(error) = handle_request(&agent, &server, &request).await {
                 tracing::debug!(%error, kind = text(&request, "kind"), "a stream ended early");
             }
         });
@@ -107,48 +107,48 @@ async fn listen(parts: Parts, server: String) {
 }
 
 /// Serves one request over a connection of its own.
-async fn answer(parts: &Parts, server: &str, request: &Value) -> io::Result<()> {
-    let path = format!("/tripod.io/nodes/{}/streams/{}", parts.options.name, text(request, "id"));
-    let mut stream = upgrade(parts, server, &path).await?;
+async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> io::Result<()> {
+    let path = format!("/tripod.io/nodes/{}/streams/{}", agent.options.name, text(request, "id"));
+    let mut stream = upgrade(agent, server, &path).await?;
     let (uid, container) = (text(request, "uid"), text(request, "container"));
-    let refuse = |why: String| format!("{}\n", json!({ "error": why }));
-    const GOOD: &str = "{}\n";
+    let error_line = |reason: String| format!("{}\n", json!({ "error": reason }));
+    const OK_LINE: &str = "{}\n";
     match text(request, "kind") {
         "log" => {
-            let wish = logs::Wish::of(request);
-            match logs::find(parts, uid, container, &wish) {
-                Ok(found) => {
-                    stream.write_all(GOOD.as_bytes()).await?;
-                    let (mut from, mut to) = tokio::io::split(&mut stream);
+            let options = logs::LogOptions::from_request(request);
+            match logs::find(agent, uid, container, &options) {
+                Ok(log) => {
+                    stream.write_all(OK_LINE.as_bytes()).await?;
+                    let (mut reader, mut writer) = tokio::io::split(&mut stream);
                     tokio::select! {
-                        sent = logs::send(parts, uid, container, found, &wish, &mut to) => sent?,
+                        sent = logs::send(agent, uid, container, log, &options, &mut writer) => sent?,
                         // The reader says nothing: it has gone.
-                        _ = from.read_u8() => {}
+                        _ = reader.read_u8() => {}
                     }
                 }
-                Err(why) => stream.write_all(refuse(why).as_bytes()).await?,
+                Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
             }
         }
-        "portforward" => match connect(parts, uid, request).await {
+        "portforward" => match connect(agent, uid, request).await {
             Ok(mut socket) => {
-                stream.write_all(GOOD.as_bytes()).await?;
+                stream.write_all(OK_LINE.as_bytes()).await?;
                 copy_bidirectional(&mut stream, &mut socket).await?;
             }
-            Err(why) => stream.write_all(refuse(why).as_bytes()).await?,
+            Err(reason) => stream.write_all(error_line(reason).as_bytes()).await?,
         },
-        kind => match running(parts, uid, container).await {
+        kind => match running_container_id(agent, uid, container).await {
             Some(id) => {
-                stream.write_all(GOOD.as_bytes()).await?;
+                stream.write_all(OK_LINE.as_bytes()).await?;
                 if kind == "exec" {
                     exec::run(&id, request, stream).await?;
                 } else {
-                    attach::run(parts, &id, request, stream).await?;
+                    attach::run(agent, &id, request, stream).await?;
                 }
                 return Ok(());
             }
             None => {
-                let why = format!("container not found (\"{container}\")");
-                stream.write_all(refuse(why).as_bytes()).await?;
+                let reason = format!("container not found (\"{container}\")");
+                stream.write_all(error_line(reason).as_bytes()).await?;
             }
         },
     }
@@ -156,41 +156,42 @@ async fn answer(parts: &Parts, server: &str, request: &Value) -> io::Result<()> 
 }
 
 /// The container of a pod that runs now.
-async fn running(parts: &Parts, uid: &str, name: &str) -> Option<String> {
-    let all = parts.engine.list_containers(proto::ListContainersRequest {}).await.ok()?.containers;
-    let is_it = |one: &proto::Container| {
-        one.labels.get(UID).is_some_and(|known| known == uid)
-            && one.metadata.as_ref().is_some_and(|known| known.name == name)
-            && one.state == i32::from(proto::ContainerState::ContainerRunning)
+async fn running_container_id(agent: &AgentContext, uid: &str, name: &str) -> Option<String> {
+    let containers =
+        agent.runtime.list_containers(proto::ListContainersRequest {}).await.ok()?.containers;
+    let is_match = |container: &proto::Container| {
+        container.labels.get(POD_UID_LABEL).is_some_and(|label| label == uid)
+            && container.metadata.as_ref().is_some_and(|metadata| metadata.name == name)
+            && container.state == i32::from(proto::ContainerState::ContainerRunning)
     };
-    all.into_iter().find(is_it).map(|one| one.id)
+    containers.into_iter().find(is_match).map(|container| container.id)
 }
 
 /// Connects to a port as the pod itself would: on its own loopback address.
-async fn connect(parts: &Parts, uid: &str, request: &Value) -> Result<TcpStream, String> {
+async fn connect(agent: &AgentContext, uid: &str, request: &Value) -> Result<TcpStream, String> {
     let port =
         request["port"].as_u64().and_then(|port| u16::try_from(port).ok()).ok_or("no such port")?;
-    let all = parts
-        .engine
+    let sandboxes = agent
+        .runtime
         .list_pod_sandbox(proto::ListPodSandboxRequest {})
         .await
         .map_err(|error| error.message)?;
-    let is_it = |one: &&proto::PodSandbox| {
-        one.labels.get(UID).is_some_and(|known| known == uid)
-            && one.state == i32::from(proto::PodSandboxState::SandboxReady)
+    let is_match = |sandbox: &&proto::PodSandbox| {
+        sandbox.labels.get(POD_UID_LABEL).is_some_and(|label| label == uid)
+            && sandbox.state == i32::from(proto::PodSandboxState::SandboxReady)
     };
-    let sandbox = all.items.iter().find(is_it).ok_or("the pod does not run")?;
-    let process =
-        parts.engine.process_of_sandbox(&sandbox.id).await.ok_or("the pod has no process")?;
+    let sandbox = sandboxes.items.iter().find(is_match).ok_or("the pod does not run")?;
+    let pid = agent.runtime.sandbox_pid(&sandbox.id).await.ok_or("the pod has no process")?;
     let dial = move || -> io::Result<std::net::TcpStream> {
         // This thread ends here: nobody else is moved.
-        let network = std::fs::File::open(format!("/proc/{process}/ns/net"))?;
+        let netns = std::fs::File::open(format!("/proc/{pid}/ns/net"))?;
         rustix::thread::move_into_link_name_space(
-            std::os::fd::AsFd::as_fd(&network),
+            std::os::fd::AsFd::as_fd(&netns),
             Some(rustix::thread::LinkNameSpaceType::Network),
         )?;
-        let socket = std::net::TcpStream::connect(("127.0.0.1", port))
-            .or_else(|first| std::net::TcpStream::connect(("::1", port)).map_err(|_| first))?;
+        let socket = std::net::TcpStream::connect(("127.0.0.1", port)).or_else(|ipv4_error| {
+            std::net::TcpStream::connect(("::1", port)).map_err(|_| ipv4_error)
+        })?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     };

@@ -8,28 +8,29 @@ use std::{collections::BTreeSet, fmt::Write as _, io::Write as _, path::Path};
 use flate2::{Compression, GzBuilder};
 use serde_json::{Map, Value, json};
 
-use super::{Definitions, kinds, short};
+use super::{Definitions, kinds, short_name};
 
 /// Writes each document and the table that names them.
 pub(super) fn write(out: &Path, definitions: &Definitions) {
     let mut table =
-        "/// All of them, by group.\npub static DOCUMENTS: &[Document] = &[\n".to_owned();
-    let all = kinds::GROUPS
+        "/// All OpenAPI documents, ordered by group.\npub static DOCUMENTS: &[Document] = &[\n"
+            .to_owned();
+    let group_versions = kinds::GROUPS
         .iter()
         .flat_map(|group| kinds::versions(group).into_iter().map(move |version| (*group, version)));
-    for (group, version) in all {
+    for (group, version) in group_versions {
         let text = document(group, version, definitions).to_string();
         // A fixed time, so that equal sources give equal bytes.
-        let mut packed = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
-        packed.write_all(text.as_bytes()).expect("memory can be written to");
-        let bytes = packed.finish().expect("memory can be written to");
+        let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
+        encoder.write_all(text.as_bytes()).expect("memory can be written to");
+        let bytes = encoder.finish().expect("memory can be written to");
         let file = if group.is_empty() { "core" } else { group };
         let path = out.join(format!("{file}.{version}.json.gz"));
         std::fs::write(&path, &bytes).expect("the output folder can be written to");
         let hash = fnv(&bytes);
         let _ = writeln!(
             table,
-            "Document {{ group: {group:?}, version: {version:?}, hash: \"{hash:016X}\", packed: include_bytes!({path:?}) }},"
+            "Document {{ group: {group:?}, version: {version:?}, hash: \"{hash:016X}\", gzipped: include_bytes!({path:?}) }},"
         );
     }
     table.push_str("];\n");
@@ -43,29 +44,34 @@ fn fnv(bytes: &[u8]) -> u64 {
 }
 
 fn document(group: &str, version: &str, definitions: &Definitions) -> Value {
-    let resources =
-        || kinds::RESOURCES.iter().filter(|one| one.group == group && one.version == version);
+    let resources = || {
+        kinds::RESOURCES
+            .iter()
+            .filter(|resource| resource.group == group && resource.version == version)
+    };
     let mut paths = Map::new();
-    let mut open: Vec<String> = Vec::new();
+    let mut pending: Vec<String> = Vec::new();
     for resource in resources() {
         add_paths(resource, &mut paths);
-        open.push(resource.shape());
+        pending.push(resource.schema_name());
     }
     let mut schemas = Map::new();
     let mut seen = BTreeSet::new();
-    while let Some(name) = open.pop() {
-        let Some((full, schema)) = definitions.iter().find(|(full, _)| short(full) == name) else {
+    while let Some(name) = pending.pop() {
+        let Some((full_name, schema)) =
+            definitions.iter().find(|(full_name, _)| short_name(full_name) == name)
+        else {
             panic!("{name} is served and has no shape");
         };
-        if !seen.insert(full.clone()) {
+        if !seen.insert(full_name.clone()) {
             continue;
         }
-        references(schema, &mut open);
+        collect_references(schema, &mut pending);
         let mut schema = schema.clone();
-        if let Some(resource) = resources().find(|one| one.shape() == name) {
-            schema["x-kubernetes-group-version-kind"] = json!([kind_of(resource)]);
+        if let Some(resource) = resources().find(|resource| resource.schema_name() == name) {
+            schema["x-kubernetes-group-version-kind"] = json!([group_version_kind(resource)]);
         }
-        schemas.insert(full.clone(), schema);
+        schemas.insert(full_name.clone(), schema);
     }
     json!({
         "openapi": "3.0.0",
@@ -75,20 +81,20 @@ fn document(group: &str, version: &str, definitions: &Definitions) -> Value {
     })
 }
 
-fn references(schema: &Value, found: &mut Vec<String>) {
+fn collect_references(schema: &Value, names: &mut Vec<String>) {
     match schema {
         Value::Object(fields) => {
             if let Some(Value::String(reference)) = fields.get("$ref") {
-                found.push(short(reference.rsplit('/').next().unwrap_or(reference)));
+                names.push(short_name(reference.rsplit('/').next().unwrap_or(reference)));
             }
-            fields.values().for_each(|value| references(value, found));
+            fields.values().for_each(|value| collect_references(value, names));
         }
-        Value::Array(items) => items.iter().for_each(|value| references(value, found)),
+        Value::Array(items) => items.iter().for_each(|value| collect_references(value, names)),
         _ => {}
     }
 }
 
-fn kind_of(resource: &kinds::Resource) -> Value {
+fn group_version_kind(resource: &kinds::Resource) -> Value {
     json!({ "group": resource.group, "version": resource.version, "kind": resource.kind })
 }
 
@@ -99,32 +105,32 @@ fn add_paths(resource: &kinds::Resource, paths: &mut Map<String, Value>) {
     } else {
         format!("/apis/{group}/{version}")
     };
-    let below = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
+    let scope = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
     let operation = |action: &str, takes_validation: bool| {
         let parameter = json!({
             "name": "fieldValidation", "in": "query", "schema": { "type": "string", "uniqueItems": true },
         });
         json!({
             "x-kubernetes-action": action,
-            "x-kubernetes-group-version-kind": kind_of(resource),
+            "x-kubernetes-group-version-kind": group_version_kind(resource),
             "parameters": if takes_validation { vec![parameter] } else { vec![] },
             "responses": { "200": { "description": "OK" } },
         })
     };
-    let mut all = json!({ "post": operation("post", true) });
+    let mut collection = json!({ "post": operation("post", true) });
     if resource.is_stored() {
-        all["get"] = operation("list", false);
-        all["delete"] = operation("deletecollection", false);
-        let one = json!({
+        collection["get"] = operation("list", false);
+        collection["delete"] = operation("deletecollection", false);
+        let item = json!({
             "get": operation("get", false),
             "put": operation("put", true),
             "patch": operation("patch", true),
             "delete": operation("delete", false),
         });
-        paths.insert(format!("{root}{below}/{plural}/{{name}}"), one);
+        paths.insert(format!("{root}{scope}/{plural}/{{name}}"), item);
     }
     if resource.is_stored() && resource.is_namespaced {
         paths.insert(format!("{root}/{plural}"), json!({ "get": operation("list", false) }));
     }
-    paths.insert(format!("{root}{below}/{plural}"), all);
+    paths.insert(format!("{root}{scope}/{plural}"), collection);
 }

@@ -4,21 +4,21 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Schedule {
     /// At times that fit.
-    At(Times),
+    Cron(CronSpec),
     /// So many seconds after the last time.
     Every(i64),
 }
 
 /// Times: one bit for each minute, hour and so on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Times {
+pub struct CronSpec {
     minutes: u64,
     hours: u64,
     days: u64,
     months: u64,
     weekdays: u64,
     /// Days and weekdays are both given: either will do.
-    either: bool,
+    either_day: bool,
 }
 
 const MINUTE_S: i64 = 60;
@@ -32,29 +32,29 @@ const MONTHS: [&str; 12] =
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
 /// One field: `*`, `5`, `1-5`, `*/10`, and lists of those.
-fn field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64, String> {
+fn parse_field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64, String> {
     let mut bits = 0;
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let number = |text: &str| {
             let lower = text.to_ascii_lowercase();
             let named = names.iter().position(|name| *name == lower);
-            let named = named.and_then(|place| u32::try_from(place).ok());
-            named.map(|place| place + first).or_else(|| text.parse().ok()).ok_or_else(|| {
+            let named = named.and_then(|index| u32::try_from(index).ok());
+            named.map(|index| index + first).or_else(|| text.parse().ok()).ok_or_else(|| {
                 format!(
                     "failed to parse int from {text}: strconv.Atoi: parsing {text:?}: invalid syntax"
                 )
             })
         };
-        let pieces: Vec<&str> = part.split('/').collect();
-        let ends: Vec<&str> = pieces[0].split('-').collect();
-        let (from, to) = match ends.as_slice() {
+        let range_and_step: Vec<&str> = part.split('/').collect();
+        let bounds: Vec<&str> = range_and_step[0].split('-').collect();
+        let (from, to) = match bounds.as_slice() {
             ["*" | "?"] => (first, last),
-            [one] if pieces.len() > 1 => (number(one)?, last),
-            [one] => (number(one)?, number(one)?),
+            [value] if range_and_step.len() > 1 => (number(value)?, last),
+            [value] => (number(value)?, number(value)?),
             [from, to] => (number(from)?, number(to)?),
             _ => return Err(format!("too many hyphens: {part}")),
         };
-        let step = match pieces.as_slice() {
+        let step = match range_and_step.as_slice() {
             [_] => 1,
             [_, step] => number(step)?,
             _ => return Err(format!("too many slashes: {part}")),
@@ -71,20 +71,20 @@ fn field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64, Strin
         if step == 0 {
             return Err(format!("step of range should be a positive number: {part}"));
         }
-        for one in (from..=to).step_by(step as usize) {
-            bits |= 1 << one;
+        for value in (from..=to).step_by(step as usize) {
+            bits |= 1 << value;
         }
     }
     Ok(bits)
 }
 
 /// Seconds of `1h30m` or `90s`; parts of a second do not count.
-fn duration(text: &str) -> Option<i64> {
+fn parse_duration(text: &str) -> Option<i64> {
     let (mut rest, mut seconds) = (text, 0.0);
     while !rest.is_empty() {
-        let end = rest.find(|one: char| !one.is_ascii_digit() && one != '.')?;
+        let end = rest.find(|ch: char| !ch.is_ascii_digit() && ch != '.')?;
         let (number, unit) = rest.split_at(end);
-        let end = unit.find(|one: char| one.is_ascii_digit()).unwrap_or(unit.len());
+        let end = unit.find(|ch: char| ch.is_ascii_digit()).unwrap_or(unit.len());
         let factor = match &unit[..end] {
             "h" => 3600.0,
             "m" => 60.0,
@@ -97,26 +97,26 @@ fn duration(text: &str) -> Option<i64> {
         rest = &unit[end..];
     }
     #[expect(clippy::cast_possible_truncation, reason = "whole seconds are wanted")]
-    let whole = seconds as i64;
-    (!text.is_empty()).then_some(whole.clamp(1, EVERY_MAX_S))
+    let truncated = seconds as i64;
+    (!text.is_empty()).then_some(truncated.clamp(1, EVERY_MAX_S))
 }
 
 impl Schedule {
     /// Reads `*/5 * * * *`, a word such as `@hourly`, or `@every 1h30m`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        Self::read(text).ok()
+        Self::try_parse(text).ok()
     }
 
     /// The same; or what is wrong, in the words that Kubernetes takes from its library for this.
     ///
     /// # Errors
     /// The words.
-    pub fn read(text: &str) -> Result<Self, String> {
-        if let Some(pause) = text.strip_prefix("@every ") {
-            let why =
-                || format!("failed to parse duration {text}: time: invalid duration {pause:?}");
-            return duration(pause).map(Self::Every).ok_or_else(why);
+    pub fn try_parse(text: &str) -> Result<Self, String> {
+        if let Some(interval) = text.strip_prefix("@every ") {
+            let message =
+                || format!("failed to parse duration {text}: time: invalid duration {interval:?}");
+            return parse_duration(interval).map(Self::Every).ok_or_else(message);
         }
         let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
@@ -134,23 +134,23 @@ impl Schedule {
             let count = parts.len();
             return Err(format!("expected exactly 5 fields, found {count}: [{}]", parts.join(" ")));
         };
-        let is_open = |text: &str| text.starts_with(['*', '?']);
-        Ok(Self::At(Times {
-            minutes: field(minutes, 0, 59, &[])?,
-            hours: field(hours, 0, 23, &[])?,
-            days: field(days, 1, 31, &[])?,
-            months: field(months, 1, 12, &MONTHS)?,
-            weekdays: field(weekdays, 0, 6, &WEEKDAYS)?,
-            either: !is_open(days) && !is_open(weekdays),
+        let is_wildcard = |text: &str| text.starts_with(['*', '?']);
+        Ok(Self::Cron(CronSpec {
+            minutes: parse_field(minutes, 0, 59, &[])?,
+            hours: parse_field(hours, 0, 23, &[])?,
+            days: parse_field(days, 1, 31, &[])?,
+            months: parse_field(months, 1, 12, &MONTHS)?,
+            weekdays: parse_field(weekdays, 0, 6, &WEEKDAYS)?,
+            either_day: !is_wildcard(days) && !is_wildcard(weekdays),
         }))
     }
 
     /// The first time after `seconds` since 1970 at which it is due; none for a date that never comes.
     #[must_use]
-    pub fn after(&self, seconds: i64) -> Option<i64> {
+    pub fn next_after(&self, seconds: i64) -> Option<i64> {
         match self {
-            Self::At(times) => times.after(seconds),
-            Self::Every(pause) => seconds.checked_add(*pause),
+            Self::Cron(spec) => spec.next_after(seconds),
+            Self::Every(interval) => seconds.checked_add(*interval),
         }
     }
 }
@@ -160,52 +160,58 @@ impl Schedule {
     #[must_use]
     pub fn latest(&self, since: i64, now: i64) -> Option<i64> {
         match self {
-            Self::At(times) => times.latest(since, now),
-            Self::Every(pause) => {
-                let missed = now.saturating_sub(since).div_euclid(*pause);
-                (missed > 0).then(|| since + missed * pause)
+            Self::Cron(spec) => spec.latest(since, now),
+            Self::Every(interval) => {
+                let missed = now.saturating_sub(since).div_euclid(*interval);
+                (missed > 0).then(|| since + missed * interval)
             }
         }
     }
 }
 
-impl Times {
-    fn is_on(&self, day: i64) -> bool {
+impl CronSpec {
+    fn matches_day(&self, day: i64) -> bool {
         let date = crate::time::format(day * DAY_S);
         let part =
             |range| date.get(range).and_then(|text: &str| text.parse::<u32>().ok()).unwrap_or(0);
         // The first of January 1970 was a Thursday.
         let weekday = (day + 4).rem_euclid(7);
-        let (of_month, of_week) =
+        let (month_day_matches, weekday_matches) =
             (self.days >> part(8..10) & 1 == 1, self.weekdays >> weekday & 1 == 1);
-        let is_day = if self.either { of_month || of_week } else { of_month && of_week };
+        let is_day = if self.either_day {
+            month_day_matches || weekday_matches
+        } else {
+            month_day_matches && weekday_matches
+        };
         self.months >> part(5..7) & 1 == 1 && is_day
     }
 
-    fn is_due(&self, minute: i64) -> bool {
+    fn matches_minute(&self, minute: i64) -> bool {
         self.hours >> (minute / 60) & 1 == 1 && self.minutes >> (minute % 60) & 1 == 1
     }
 
     fn latest(&self, since: i64, now: i64) -> Option<i64> {
         let last = now.div_euclid(DAY_S);
         let first = since.div_euclid(DAY_S).max(last - DAYS_MAX);
-        let days = (first..=last).rev().filter(|day| self.is_on(*day));
+        let days = (first..=last).rev().filter(|day| self.matches_day(*day));
         let mut times = days.flat_map(|day| {
-            let minutes = (0..DAY_S / MINUTE_S).rev().filter(|minute| self.is_due(*minute));
+            let minutes = (0..DAY_S / MINUTE_S).rev().filter(|minute| self.matches_minute(*minute));
             minutes.map(move |minute| day * DAY_S + minute * MINUTE_S)
         });
-        times.find(|at| *at <= now).filter(|at| *at > since)
+        times.find(|time| *time <= now).filter(|time| *time > since)
     }
 
-    fn after(&self, seconds: i64) -> Option<i64> {
+    fn next_after(&self, seconds: i64) -> Option<i64> {
         let start = (seconds.div_euclid(MINUTE_S) + 1) * MINUTE_S;
         let first = start.div_euclid(DAY_S);
         for day in first..first + DAYS_MAX {
-            if !self.is_on(day) {
+            if !self.matches_day(day) {
                 continue;
             }
             let from = if day == first { start.rem_euclid(DAY_S) / MINUTE_S } else { 0 };
-            if let Some(minute) = (from..DAY_S / MINUTE_S).find(|minute| self.is_due(*minute)) {
+            if let Some(minute) =
+                (from..DAY_S / MINUTE_S).find(|minute| self.matches_minute(*minute))
+            {
                 return Some(day * DAY_S + minute * MINUTE_S);
             }
         }
@@ -219,7 +225,7 @@ mod tests {
     use crate::time::{format, parse};
 
     #[test]
-    fn the_next_time_is_found() {
+    fn parses_and_evaluates_schedules() {
         for (schedule, after, want) in [
             ("*/5 * * * *", "2026-12-19T00:45:04Z", "2026-12-19T00:50:00Z"),
             ("0 0 1 1 *", "2026-12-19T00:45:04Z", "2027-01-01T00:00:00Z"),
@@ -230,10 +236,10 @@ mod tests {
             ("0 0 * * 0", "2026-12-19T00:45:04Z", "2026-12-20T00:00:00Z"),
             ("@every 1h30m", "2026-12-19T00:45:04Z", "2026-12-19T02:15:04Z"),
         ] {
-            let next = Schedule::parse(schedule).unwrap().after(parse(after).unwrap());
+            let next = Schedule::parse(schedule).unwrap().next_after(parse(after).unwrap());
             assert_eq!(next.map(format).as_deref(), Some(want), "{schedule}");
         }
-        assert_eq!(Schedule::parse("0 0 30 2 *").unwrap().after(0), None);
+        assert_eq!(Schedule::parse("0 0 30 2 *").unwrap().next_after(0), None);
         for (schedule, since, want) in [
             ("* * * * *", "2026-12-01T00:00:00Z", Some("2026-12-19T00:45:00Z")),
             ("0 12 * * *", "2026-12-01T00:00:00Z", Some("2026-12-18T12:00:00Z")),
@@ -245,7 +251,7 @@ mod tests {
             let latest = Schedule::parse(schedule).unwrap().latest(parse(since).unwrap(), now);
             assert_eq!(latest.map(format).as_deref(), want, "{schedule} since {since}");
         }
-        for (wrong, why) in [
+        for (invalid, message) in [
             ("", "expected exactly 5 fields, found 0: []"),
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),
@@ -259,7 +265,7 @@ mod tests {
             ("@often", "unrecognized descriptor: @often"),
             ("@every day", "failed to parse duration @every day: time: invalid duration \"day\""),
         ] {
-            assert_eq!(Schedule::read(wrong), Err(why.to_owned()), "{wrong}");
+            assert_eq!(Schedule::try_parse(invalid), Err(message.to_owned()), "{invalid}");
         }
     }
 }

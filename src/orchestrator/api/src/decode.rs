@@ -12,33 +12,35 @@ use serde_json::{Map, Value};
 
 use crate::{
     quantity::Quantity,
-    schema::{Field, Shape, Type},
+    schema::{Field, FieldType, Schema},
 };
 
 /// Deepest nesting of a body.
 const DEPTH_MAX: usize = 100;
 /// Unknown and repeated fields named; more are counted only.
-const FINDINGS_MAX: usize = 100;
+const WARNINGS_MAX: usize = 100;
 
 /// A body that cannot be the object it should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum DecodeError {
     /// No JSON.
     #[error("{0}")]
     Syntax(String),
     /// A text that cannot be what it should be, such as an amount.
     #[error("{0}")]
-    Text(String),
+    InvalidValue(String),
     /// Something else where a type of its own stands.
-    #[error("json: cannot unmarshal {found} into Go value of type {wanted}")]
+    #[error("json: cannot unmarshal {found} into Go value of type {expected}")]
     Value {
         /// What stands there.
         found: &'static str,
         /// What should stand there, in Go's words.
-        wanted: &'static str,
+        expected: &'static str,
     },
     /// A value of another type. Go's text: clients show it.
-    #[error("json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {wanted}")]
+    #[error(
+        "json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {expected}"
+    )]
     Type {
         /// What stands there.
         found: String,
@@ -47,22 +49,22 @@ pub enum Malformed {
         /// Way to the field from the object's root.
         path: String,
         /// What should stand there, in Go's words.
-        wanted: String,
+        expected: String,
     },
 }
 
-impl Malformed {
+impl DecodeError {
     /// What strategic merge patches say instead: they convert values that are decoded already.
     #[must_use]
-    pub fn converted(&self) -> String {
-        let Self::Type { found, wanted, .. } = self else { return self.to_string() };
+    pub fn to_patch_message(&self) -> String {
+        let Self::Type { found, expected, .. } = self else { return self.to_string() };
         let found = match found.as_str() {
             "array" => "slice",
             "object" => "map",
             number if number.starts_with("number") => "int64",
             other => other,
         };
-        match wanted.as_str() {
+        match expected.as_str() {
             "string" if found == "int64" => "cannot convert int64 to string".to_owned(),
             list if list.starts_with("[]") => format!("cannot restore slice from {found}"),
             map if map.starts_with("map[") => format!("cannot restore map from {found}"),
@@ -73,29 +75,29 @@ impl Malformed {
 }
 
 /// What is wrong with a body that can be used all the same.
-pub type Findings = Vec<String>;
+pub type FieldWarnings = Vec<String>;
 
 /// Reads JSON and finds repeated fields, of which the last one counts.
 ///
 /// # Errors
-/// [`Malformed::Syntax`].
-pub fn json(body: &[u8]) -> Result<(Value, Findings), Malformed> {
-    let mut repeated = Vec::new();
+/// [`DecodeError::Syntax`].
+pub fn json(body: &[u8]) -> Result<(Value, FieldWarnings), DecodeError> {
+    let mut duplicates = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(body);
-    let seed = Node { repeated: &mut repeated, path: String::new(), depth: 0 };
-    let wrong = |error: serde_json::Error| Malformed::Syntax(error.to_string());
-    let value = seed.deserialize(&mut reader).map_err(wrong)?;
-    reader.end().map_err(wrong)?;
-    Ok((value, repeated))
+    let seed = ValueSeed { duplicates: &mut duplicates, path: String::new(), depth: 0 };
+    let syntax_error = |error: serde_json::Error| DecodeError::Syntax(error.to_string());
+    let value = seed.deserialize(&mut reader).map_err(syntax_error)?;
+    reader.end().map_err(syntax_error)?;
+    Ok((value, duplicates))
 }
 
-struct Node<'a> {
-    repeated: &'a mut Findings,
+struct ValueSeed<'a> {
+    duplicates: &'a mut FieldWarnings,
     path: String,
     depth: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Node<'_> {
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -103,7 +105,7 @@ impl<'de> DeserializeSeed<'de> for Node<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Node<'_> {
+impl<'de> Visitor<'de> for ValueSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -138,7 +140,7 @@ impl<'de> Visitor<'de> for Node<'_> {
         let mut list = Vec::new();
         loop {
             let path = format!("{}[{}]", self.path, list.len());
-            let next = Node { repeated: self.repeated, path, depth: self.depth + 1 };
+            let next = ValueSeed { duplicates: self.duplicates, path, depth: self.depth + 1 };
             match items.next_element_seed(next)? {
                 Some(item) => list.push(item),
                 None => return Ok(Value::Array(list)),
@@ -153,10 +155,10 @@ impl<'de> Visitor<'de> for Node<'_> {
         let mut map = Map::new();
         while let Some(key) = entries.next_key::<Key>()? {
             let path = join(&self.path, &key.0);
-            if map.contains_key(&key.0) && self.repeated.len() < FINDINGS_MAX {
-                self.repeated.push(format!("duplicate field \"{path}\""));
+            if map.contains_key(&key.0) && self.duplicates.len() < WARNINGS_MAX {
+                self.duplicates.push(format!("duplicate field \"{path}\""));
             }
-            let next = Node { repeated: self.repeated, path, depth: self.depth + 1 };
+            let next = ValueSeed { duplicates: self.duplicates, path, depth: self.depth + 1 };
             map.insert(key.0, entries.next_value_seed(next)?);
         }
         Ok(Value::Object(map))
@@ -174,23 +176,26 @@ fn join(path: &str, field: &str) -> String {
 /// out. Returns the unknown fields, which are dropped.
 ///
 /// # Errors
-/// [`Malformed::Type`] for the first value that cannot stand where it stands.
-pub fn conform(object: &mut Value, shape: &'static Type) -> Result<Findings, Malformed> {
+/// [`DecodeError::Type`] for the first value that cannot stand where it stands.
+pub fn normalize(
+    object: &mut Value,
+    schema: &'static Schema,
+) -> Result<FieldWarnings, DecodeError> {
     let mut unknown = Vec::new();
     let mut path = String::new();
     let Value::Object(fields) = object else {
-        return Err(Malformed::Syntax("the body is no object".to_owned()));
+        return Err(DecodeError::Syntax("the body is no object".to_owned()));
     };
-    fields_of(fields, shape, &mut path, &mut unknown)?;
+    normalize_fields(fields, schema, &mut path, &mut unknown)?;
     Ok(unknown)
 }
 
-fn fields_of(
+fn normalize_fields(
     fields: &mut Map<String, Value>,
-    shape: &'static Type,
+    schema: &'static Schema,
     path: &mut String,
-    unknown: &mut Findings,
-) -> Result<(), Malformed> {
+    unknown: &mut FieldWarnings,
+) -> Result<(), DecodeError> {
     let mut dropped = Vec::new();
     let length = path.len();
     for (name, value) in fields.iter_mut() {
@@ -199,8 +204,8 @@ fn fields_of(
             path.push('.');
         }
         path.push_str(name);
-        let Some(field) = shape.field(name) else {
-            if unknown.len() < FINDINGS_MAX {
+        let Some(field) = schema.field(name) else {
+            if unknown.len() < WARNINGS_MAX {
                 unknown.push(format!("unknown field \"{path}\""));
             }
             dropped.push(name.clone());
@@ -210,8 +215,8 @@ fn fields_of(
             dropped.push(name.clone());
             continue;
         }
-        value_of(value, field.shape, shape, path, unknown)?;
-        if field.omits_zero && is_zero(value, field) {
+        normalize_value(value, field.field_type, schema, path, unknown)?;
+        if field.omit_empty && is_zero(value, field) {
             dropped.push(name.clone());
         }
     }
@@ -230,34 +235,34 @@ fn is_zero(value: &Value, field: &Field) -> bool {
         Value::Number(number) => number.as_f64() == Some(0.0),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty() && matches!(field.shape, Shape::Map(_)),
+        Value::Object(fields) => fields.is_empty() && matches!(field.field_type, FieldType::Map(_)),
     }
 }
 
-fn value_of(
+fn normalize_value(
     value: &mut Value,
-    wanted: Shape,
-    owner: &'static Type,
+    expected: FieldType,
+    owner: &'static Schema,
     path: &mut String,
-    unknown: &mut Findings,
-) -> Result<(), Malformed> {
-    let fits = match (wanted, &mut *value) {
-        (Shape::Any | Shape::Fields, _) => true,
-        (Shape::Object(place), Value::Object(fields)) => {
-            fields_of(fields, Type::at(place), path, unknown)?;
+    unknown: &mut FieldWarnings,
+) -> Result<(), DecodeError> {
+    let is_valid = match (expected, &mut *value) {
+        (FieldType::Any | FieldType::FieldsV1, _) => true,
+        (FieldType::Object(index), Value::Object(fields)) => {
+            normalize_fields(fields, Schema::by_index(index), path, unknown)?;
             true
         }
-        (Shape::List(inner), Value::Array(items)) => {
+        (FieldType::List(inner), Value::Array(items)) => {
             let length = path.len();
             for (index, item) in items.iter_mut().enumerate() {
                 path.truncate(length);
                 let _ = write!(path, "[{index}]");
-                value_of(item, *inner, owner, path, unknown)?;
+                normalize_value(item, *inner, owner, path, unknown)?;
             }
             path.truncate(length);
             true
         }
-        (Shape::Map(inner), Value::Object(entries)) => {
+        (FieldType::Map(inner), Value::Object(entries)) => {
             let length = path.len();
             for (name, entry) in entries.iter_mut() {
                 path.truncate(length);
@@ -265,61 +270,63 @@ fn value_of(
                 let _ = write!(path, "[{name}]");
                 // Go reads null as the zero of its type.
                 match inner {
-                    Shape::Text | Shape::Bytes if entry.is_null() => *entry = "".into(),
-                    Shape::Quantity if entry.is_null() => *entry = "0".into(),
+                    FieldType::String | FieldType::Bytes if entry.is_null() => *entry = "".into(),
+                    FieldType::Quantity if entry.is_null() => *entry = "0".into(),
                     _ => {}
                 }
-                value_of(entry, *inner, owner, path, unknown)?;
+                normalize_value(entry, *inner, owner, path, unknown)?;
             }
             path.truncate(length);
             true
         }
-        (Shape::Integer { bits: 32 }, Value::Number(number)) => {
+        (FieldType::Integer { bits: 32 }, Value::Number(number)) => {
             number.as_i64().is_some_and(|number| i32::try_from(number).is_ok())
         }
-        (Shape::Integer { .. }, Value::Number(number)) => number.is_i64(),
-        (Shape::Number, Value::Number(_)) | (Shape::Boolean, Value::Bool(_)) => true,
-        (Shape::Text | Shape::Time | Shape::MicroTime, Value::String(_)) => true,
-        (Shape::Bytes, Value::String(text)) => {
-            text.retain(|one| !['\r', '\n'].contains(&one));
-            if let Some(place) = not_base64(text) {
-                let why = format!("illegal base64 data at input byte {place}");
-                return Err(Malformed::Text(why));
+        (FieldType::Integer { .. }, Value::Number(number)) => number.is_i64(),
+        (FieldType::Number, Value::Number(_)) | (FieldType::Boolean, Value::Bool(_)) => true,
+        (FieldType::String | FieldType::Time | FieldType::MicroTime, Value::String(_)) => true,
+        (FieldType::Bytes, Value::String(text)) => {
+            text.retain(|ch| !['\r', '\n'].contains(&ch));
+            if let Some(offset) = invalid_base64_offset(text) {
+                let message = format!("illegal base64 data at input byte {offset}");
+                return Err(DecodeError::InvalidValue(message));
             }
             true
         }
-        (Shape::IntOrText, Value::String(_)) => true,
-        (Shape::IntOrText, Value::Number(number)) if number.is_i64() => true,
-        (Shape::IntOrText, other) => {
-            return Err(Malformed::Value { found: name_of(other), wanted: "int32" });
+        (FieldType::IntOrString, Value::String(_)) => true,
+        (FieldType::IntOrString, Value::Number(number)) if number.is_i64() => true,
+        (FieldType::IntOrString, other) => {
+            return Err(DecodeError::Value { found: json_type_name(other), expected: "int32" });
         }
-        (Shape::Quantity, amount) => {
-            let text =
-                amount.as_str().map_or_else(|| amount.to_string(), |text| text.trim().to_owned());
-            let kept = Quantity::canonical(&text);
+        (FieldType::Quantity, quantity) => {
+            let text = quantity
+                .as_str()
+                .map_or_else(|| quantity.to_string(), |text| text.trim().to_owned());
+            let canonical = Quantity::canonical(&text);
             // Written as a number or a text, kept as the text that everybody reads back.
-            *amount =
-                kept.ok_or_else(|| Malformed::Text(Quantity::fault(&text).to_owned()))?.into();
+            *quantity = canonical
+                .ok_or_else(|| DecodeError::InvalidValue(Quantity::parse_error(&text).to_owned()))?
+                .into();
             true
         }
         _ => false,
     };
-    if fits {
+    if is_valid {
         return Ok(());
     }
-    let found = match (&*value, wanted) {
-        (Value::Number(number), Shape::Integer { .. }) => format!("number {number}"),
-        (other, _) => name_of(other).to_owned(),
+    let found = match (&*value, expected) {
+        (Value::Number(number), FieldType::Integer { .. }) => format!("number {number}"),
+        (other, _) => json_type_name(other).to_owned(),
     };
-    let path = without_places(path);
-    Err(Malformed::Type { found, owner: owner.go_name(), path, wanted: go_type(wanted) })
+    let path = strip_subscripts(path);
+    Err(DecodeError::Type { found, owner: owner.go_name(), path, expected: go_type(expected) })
 }
 
 /// The first byte at which a text is no base64, as Go counts.
-fn not_base64(text: &str) -> Option<usize> {
+fn invalid_base64_offset(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
-    let is_digit = |one: &u8| one.is_ascii_alphanumeric() || [b'+', b'/'].contains(one);
-    let digits = bytes.iter().take_while(|one| is_digit(one)).count();
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || [b'+', b'/'].contains(byte);
+    let digits = bytes.iter().take_while(|byte| is_digit(byte)).count();
     let (full, part) = (digits - digits % 4, digits % 4);
     match (&bytes[digits..], part) {
         ([], 0) | ([b'='], 3) | ([b'=', b'='], 2) => None,
@@ -332,21 +339,21 @@ fn not_base64(text: &str) -> Option<usize> {
 }
 
 /// Go names fields without the places in lists and maps.
-fn without_places(path: &str) -> String {
+fn strip_subscripts(path: &str) -> String {
     let mut text = String::new();
     let mut depth = 0_usize;
-    for one in path.chars() {
-        match one {
+    for ch in path.chars() {
+        match ch {
             '[' => depth += 1,
             ']' => depth = depth.saturating_sub(1),
-            _ if depth == 0 => text.push(one),
+            _ if depth == 0 => text.push(ch),
             _ => {}
         }
     }
     text
 }
 
-fn name_of(value: &Value) -> &'static str {
+fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -357,25 +364,25 @@ fn name_of(value: &Value) -> &'static str {
     }
 }
 
-fn go_type(shape: Shape) -> String {
-    match shape {
-        Shape::Text => "string".to_owned(),
-        Shape::Integer { bits } => format!("int{bits}"),
-        Shape::Number => "float64".to_owned(),
-        Shape::Boolean => "bool".to_owned(),
-        Shape::Bytes => "[]uint8".to_owned(),
-        Shape::Time => "v1.Time".to_owned(),
-        Shape::MicroTime => "v1.MicroTime".to_owned(),
-        Shape::Quantity => "resource.Quantity".to_owned(),
-        Shape::IntOrText => "intstr.IntOrString".to_owned(),
-        Shape::Any | Shape::Fields => "interface {}".to_owned(),
-        Shape::Object(place) => {
-            let mut parts = Type::at(place).name.rsplit('.');
+fn go_type(field_type: FieldType) -> String {
+    match field_type {
+        FieldType::String => "string".to_owned(),
+        FieldType::Integer { bits } => format!("int{bits}"),
+        FieldType::Number => "float64".to_owned(),
+        FieldType::Boolean => "bool".to_owned(),
+        FieldType::Bytes => "[]uint8".to_owned(),
+        FieldType::Time => "v1.Time".to_owned(),
+        FieldType::MicroTime => "v1.MicroTime".to_owned(),
+        FieldType::Quantity => "resource.Quantity".to_owned(),
+        FieldType::IntOrString => "intstr.IntOrString".to_owned(),
+        FieldType::Any | FieldType::FieldsV1 => "interface {}".to_owned(),
+        FieldType::Object(index) => {
+            let mut parts = Schema::by_index(index).name.rsplit('.');
             let (name, version) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
             format!("{version}.{name}")
         }
-        Shape::List(inner) => format!("[]{}", go_type(*inner)),
-        Shape::Map(inner) => format!("map[string]{}", go_type(*inner)),
+        FieldType::List(inner) => format!("[]{}", go_type(*inner)),
+        FieldType::Map(inner) => format!("map[string]{}", go_type(*inner)),
     }
 }
 
@@ -385,24 +392,24 @@ mod tests {
 
     use super::*;
 
-    fn deployment(mut object: Value) -> Result<(Value, Findings), Malformed> {
-        let shape = Type::named("apps.v1.Deployment").unwrap();
-        let unknown = conform(&mut object, shape)?;
+    fn deployment(mut object: Value) -> Result<(Value, FieldWarnings), DecodeError> {
+        let schema = Schema::by_name("apps.v1.Deployment").unwrap();
+        let unknown = normalize(&mut object, schema)?;
         Ok((object, unknown))
     }
 
     #[test]
-    fn unknown_and_repeated_fields_are_found_with_their_way() {
+    fn reports_unknown_and_duplicate_fields() {
         let body = br#"{"spec":{"replicas":1,"replicas":2,"template":{"spec":{"containers":[{"imag":"x"}]}}}}"#;
-        let (object, repeated) = json(body).unwrap();
-        assert_eq!(repeated, ["duplicate field \"spec.replicas\""]);
+        let (object, duplicates) = json(body).unwrap();
+        assert_eq!(duplicates, ["duplicate field \"spec.replicas\""]);
         let (object, unknown) = deployment(object).unwrap();
         assert_eq!(unknown, ["unknown field \"spec.template.spec.containers[0].imag\""]);
         assert_eq!(object["spec"]["replicas"], 2);
     }
 
     #[test]
-    fn wrong_types_are_told_as_go_does() {
+    fn type_errors_match_go() {
         let error = deployment(json!({"spec": {"replicas": "three"}})).unwrap_err().to_string();
         assert_eq!(
             error,
@@ -411,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_be_are_told_as_go_does() {
+    fn value_errors_match_go() {
         let cases = [
             (
                 "core.v1.ConfigMap",
@@ -444,18 +451,18 @@ mod tests {
                 "illegal base64 data at input byte 3",
             ),
         ];
-        for (shape, mut object, decoded, converted) in cases {
-            let error = conform(&mut object, Type::named(shape).unwrap()).unwrap_err();
+        for (schema, mut object, decoded, converted) in cases {
+            let error = normalize(&mut object, Schema::by_name(schema).unwrap()).unwrap_err();
             assert_eq!(
-                (error.to_string().as_str(), error.converted().as_str()),
+                (error.to_string().as_str(), error.to_patch_message().as_str()),
                 (decoded, converted)
             );
         }
     }
 
     #[test]
-    fn the_place_where_base64_ends_is_found() {
-        for (text, place) in [
+    fn reports_invalid_base64_offset() {
+        for (text, offset) in [
             ("", None),
             ("YWJj", None),
             ("YWI=", None),
@@ -466,12 +473,12 @@ mod tests {
             ("a b", Some(1)),
             ("=", Some(0)),
         ] {
-            assert_eq!(not_base64(text), place, "{text}");
+            assert_eq!(invalid_base64_offset(text), offset, "{text}");
         }
     }
 
     #[test]
-    fn amounts_are_kept_in_one_form_wherever_they_stand() {
+    fn canonicalizes_quantities() {
         let container = json!({"name": "a", "resources": {"limits": {"cpu": 0.5, "memory": "1024Mi", "a/b": null}}});
         let (object, _) =
             deployment(json!({"spec": {"template": {"spec": {"containers": [container]}}}}))
@@ -481,21 +488,21 @@ mod tests {
     }
 
     #[test]
-    fn zeros_that_go_leaves_out_go_and_others_stay() {
+    fn drops_only_omitempty_zeros() {
         let (object, _) = deployment(json!({
             "metadata": {"name": "a", "labels": {}, "creationTimestamp": null},
             "spec": {"replicas": 0, "minReadySeconds": 0, "template": {"spec": {"volumes": [{"emptyDir": {}}]}}},
         }))
         .unwrap();
-        let left = json!({
+        let expected = json!({
             "metadata": {"name": "a"},
             "spec": {"replicas": 0, "template": {"spec": {"volumes": [{"emptyDir": {}}]}}},
         });
-        assert_eq!(object, left);
+        assert_eq!(object, expected);
     }
 
     #[test]
-    fn a_body_too_deep_is_refused() {
+    fn rejects_deeply_nested_body() {
         let body = format!("{}1{}", "{\"a\":".repeat(120), "}".repeat(120));
         assert!(json(body.as_bytes()).is_err());
     }

@@ -7,20 +7,20 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     kinds::Resource,
-    meta::{fields, inner},
+    meta::{child_object_mut, object_mut},
 };
 
 pub use pod::image_pull_policy;
 
 /// Sets a field that is not there.
-pub(crate) fn or(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {
+pub(crate) fn set_default(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.to_owned(), value.into());
     }
 }
 
 /// The objects of a list in `map`.
-pub(crate) fn each<'a>(
+pub(crate) fn objects_mut<'a>(
     map: &'a mut Map<String, Value>,
     key: &str,
 ) -> impl Iterator<Item = &'a mut Map<String, Value>> + use<'a> {
@@ -32,128 +32,144 @@ pub(crate) fn each<'a>(
 }
 
 /// Fills in what is missing in an object of `resource`.
-pub fn fill(resource: &Resource, object: &mut Value) {
+pub fn apply_defaults(resource: &Resource, object: &mut Value) {
     match resource.kind {
-        "Pod" => pod::pod(inner(object, "spec")),
-        "PodTemplate" => template(fields(object)),
-        "Deployment" => deployment(inner(object, "spec")),
-        "ReplicaSet" => replicas(inner(object, "spec")),
+        "Pod" => pod::pod(child_object_mut(object, "spec")),
+        "PodTemplate" => template(object_mut(object)),
+        "Deployment" => deployment(child_object_mut(object, "spec")),
+        "ReplicaSet" => replicas(child_object_mut(object, "spec")),
         "ReplicationController" => replication_controller(object),
-        "DaemonSet" => daemon_set(inner(object, "spec")),
-        "StatefulSet" => stateful_set(inner(object, "spec")),
-        "HorizontalPodAutoscaler" => autoscaler(inner(object, "spec")),
-        "PersistentVolumeClaim" => or(inner(object, "spec"), "volumeMode", "Filesystem"),
+        "DaemonSet" => daemon_set(child_object_mut(object, "spec")),
+        "StatefulSet" => stateful_set(child_object_mut(object, "spec")),
+        "HorizontalPodAutoscaler" => autoscaler(child_object_mut(object, "spec")),
+        "PersistentVolumeClaim" => {
+            set_default(child_object_mut(object, "spec"), "volumeMode", "Filesystem")
+        }
         "PersistentVolume" => {
-            let spec = inner(object, "spec");
-            or(spec, "volumeMode", "Filesystem");
-            or(spec, "persistentVolumeReclaimPolicy", "Retain");
+            let spec = child_object_mut(object, "spec");
+            set_default(spec, "volumeMode", "Filesystem");
+            set_default(spec, "persistentVolumeReclaimPolicy", "Retain");
         }
         "StorageClass" => {
-            let fields = fields(object);
-            or(fields, "reclaimPolicy", "Delete");
-            or(fields, "volumeBindingMode", "Immediate");
+            let fields = object_mut(object);
+            set_default(fields, "reclaimPolicy", "Delete");
+            set_default(fields, "volumeBindingMode", "Immediate");
         }
-        "Job" => job(inner(object, "spec")),
-        "CronJob" => cron_job(inner(object, "spec")),
-        "Service" => service(inner(object, "spec")),
+        "Job" => job(child_object_mut(object, "spec")),
+        "CronJob" => cron_job(child_object_mut(object, "spec")),
+        "Service" => service(child_object_mut(object, "spec")),
         "Secret" => {
-            take_text(object);
-            or(fields(object), "type", "Opaque");
+            merge_string_data(object);
+            set_default(object_mut(object), "type", "Opaque");
         }
-        "LimitRange" => each(inner(object, "spec"), "limits").for_each(limits),
+        "LimitRange" => objects_mut(child_object_mut(object, "spec"), "limits").for_each(limits),
         "Endpoints" => endpoints(object),
-        "EndpointSlice" => each(fields(object), "ports").for_each(|port| {
-            or(port, "name", "");
-            or(port, "protocol", "TCP");
+        "EndpointSlice" => objects_mut(object_mut(object), "ports").for_each(|port| {
+            set_default(port, "name", "");
+            set_default(port, "protocol", "TCP");
         }),
         "Namespace" => namespace(object),
-        "PriorityClass" => or(fields(object), "preemptionPolicy", "PreemptLowerPriority"),
-        "NetworkPolicy" => network_policy(inner(object, "spec")),
+        "PriorityClass" => {
+            set_default(object_mut(object), "preemptionPolicy", "PreemptLowerPriority")
+        }
+        "NetworkPolicy" => network_policy(child_object_mut(object, "spec")),
         "RoleBinding" | "ClusterRoleBinding" => binding(object),
         "CertificateSigningRequest" => {
-            or(inner(object, "spec"), "usages", json!(["digital signature", "key encipherment"]));
+            set_default(
+                child_object_mut(object, "spec"),
+                "usages",
+                json!(["digital signature", "key encipherment"]),
+            );
         }
         _ => {}
     }
 }
 
 /// Secrets may be written as text; they are kept as bytes, and whoever writes the one has the other.
-pub fn take_text(secret: &mut Value) {
-    let Some(Value::Object(texts)) = fields(secret).remove("stringData") else { return };
-    let data = inner(secret, "data");
-    for (key, text) in texts {
+pub fn merge_string_data(secret: &mut Value) {
+    let Some(Value::Object(string_data)) = object_mut(secret).remove("stringData") else { return };
+    let data = child_object_mut(secret, "data");
+    for (key, text) in string_data {
         data.insert(key, STANDARD.encode(text.as_str().unwrap_or_default()).into());
     }
 }
 
 fn template(owner: &mut Map<String, Value>) {
     let template = owner.entry("template").or_insert_with(|| json!({}));
-    inner(template, "metadata");
-    pod::spec(inner(template, "spec"));
+    child_object_mut(template, "metadata");
+    pod::spec(child_object_mut(template, "spec"));
 }
 
 fn deployment(spec: &mut Map<String, Value>) {
     replicas(spec);
-    or(spec, "revisionHistoryLimit", 10);
-    or(spec, "progressDeadlineSeconds", 600);
-    let strategy = fields(spec.entry("strategy").or_insert_with(|| json!({})));
-    or(strategy, "type", "RollingUpdate");
+    set_default(spec, "revisionHistoryLimit", 10);
+    set_default(spec, "progressDeadlineSeconds", 600);
+    let strategy = object_mut(spec.entry("strategy").or_insert_with(|| json!({})));
+    set_default(strategy, "type", "RollingUpdate");
     if strategy["type"] == "RollingUpdate" {
-        let rolling = fields(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
-        or(rolling, "maxUnavailable", "25%");
-        or(rolling, "maxSurge", "25%");
+        let rolling = object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
+        set_default(rolling, "maxUnavailable", "25%");
+        set_default(rolling, "maxSurge", "25%");
     }
 }
 
 fn replicas(spec: &mut Map<String, Value>) {
-    or(spec, "replicas", 1);
+    set_default(spec, "replicas", 1);
     template(spec);
 }
 
 fn replication_controller(object: &mut Value) {
-    replicas(inner(object, "spec"));
+    replicas(child_object_mut(object, "spec"));
     let labels = object["spec"]["template"]["metadata"]["labels"].clone();
     if labels.as_object().is_some_and(|labels| !labels.is_empty()) {
-        or(inner(object, "spec"), "selector", labels.clone());
-        or(inner(object, "metadata"), "labels", labels);
+        set_default(child_object_mut(object, "spec"), "selector", labels.clone());
+        set_default(child_object_mut(object, "metadata"), "labels", labels);
     }
 }
 
 fn daemon_set(spec: &mut Map<String, Value>) {
     template(spec);
-    or(spec, "revisionHistoryLimit", 10);
-    let strategy = fields(spec.entry("updateStrategy").or_insert_with(|| json!({})));
-    or(strategy, "type", "RollingUpdate");
+    set_default(spec, "revisionHistoryLimit", 10);
+    let strategy = object_mut(spec.entry("updateStrategy").or_insert_with(|| json!({})));
+    set_default(strategy, "type", "RollingUpdate");
     if strategy["type"] == "RollingUpdate" {
-        let rolling = fields(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
-        or(rolling, "maxUnavailable", 1);
-        or(rolling, "maxSurge", 0);
+        let rolling = object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({})));
+        set_default(rolling, "maxUnavailable", 1);
+        set_default(rolling, "maxSurge", 0);
     }
 }
 
 fn stateful_set(spec: &mut Map<String, Value>) {
     replicas(spec);
-    or(spec, "revisionHistoryLimit", 10);
-    or(spec, "podManagementPolicy", "OrderedReady");
-    let strategy = fields(spec.entry("updateStrategy").or_insert_with(|| json!({})));
-    or(strategy, "type", "RollingUpdate");
+    set_default(spec, "revisionHistoryLimit", 10);
+    set_default(spec, "podManagementPolicy", "OrderedReady");
+    let strategy = object_mut(spec.entry("updateStrategy").or_insert_with(|| json!({})));
+    set_default(strategy, "type", "RollingUpdate");
     if strategy["type"] == "RollingUpdate" {
-        or(fields(strategy.entry("rollingUpdate").or_insert_with(|| json!({}))), "partition", 0);
+        set_default(
+            object_mut(strategy.entry("rollingUpdate").or_insert_with(|| json!({}))),
+            "partition",
+            0,
+        );
     }
-    let kept =
-        fields(spec.entry("persistentVolumeClaimRetentionPolicy").or_insert_with(|| json!({})));
-    or(kept, "whenDeleted", "Retain");
-    or(kept, "whenScaled", "Retain");
-    for claim in each(spec, "volumeClaimTemplates") {
+    let retention =
+        object_mut(spec.entry("persistentVolumeClaimRetentionPolicy").or_insert_with(|| json!({})));
+    set_default(retention, "whenDeleted", "Retain");
+    set_default(retention, "whenScaled", "Retain");
+    for claim in objects_mut(spec, "volumeClaimTemplates") {
         claim.insert("apiVersion".to_owned(), "v1".into());
         claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
         claim.insert("status".to_owned(), json!({ "phase": "Pending" }));
-        or(fields(claim.entry("spec").or_insert_with(|| json!({}))), "volumeMode", "Filesystem");
+        set_default(
+            object_mut(claim.entry("spec").or_insert_with(|| json!({}))),
+            "volumeMode",
+            "Filesystem",
+        );
     }
 }
 
 fn autoscaler(spec: &mut Map<String, Value>) {
-    or(spec, "minReplicas", 1);
+    set_default(spec, "minReplicas", 1);
     if spec.get("metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         let target = json!({ "type": "Utilization", "averageUtilization": 80 });
         spec.insert(
@@ -166,81 +182,81 @@ fn autoscaler(spec: &mut Map<String, Value>) {
 fn job(spec: &mut Map<String, Value>) {
     template(spec);
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
-        or(spec, "completions", 1);
+        set_default(spec, "completions", 1);
     }
-    or(spec, "parallelism", 1);
+    set_default(spec, "parallelism", 1);
     // Where each index has a limit of its own, all together have none.
     let limit = if spec.contains_key("backoffLimitPerIndex") { i64::from(i32::MAX) } else { 6 };
-    or(spec, "backoffLimit", limit);
-    or(spec, "completionMode", "NonIndexed");
-    or(spec, "suspend", false);
+    set_default(spec, "backoffLimit", limit);
+    set_default(spec, "completionMode", "NonIndexed");
+    set_default(spec, "suspend", false);
     let policy =
         if spec.contains_key("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" };
-    or(spec, "podReplacementPolicy", policy);
+    set_default(spec, "podReplacementPolicy", policy);
 }
 
 fn cron_job(spec: &mut Map<String, Value>) {
-    or(spec, "concurrencyPolicy", "Allow");
-    or(spec, "suspend", false);
-    or(spec, "successfulJobsHistoryLimit", 3);
-    or(spec, "failedJobsHistoryLimit", 1);
-    let jobs = spec.entry("jobTemplate").or_insert_with(|| json!({}));
-    inner(jobs, "metadata");
+    set_default(spec, "concurrencyPolicy", "Allow");
+    set_default(spec, "suspend", false);
+    set_default(spec, "successfulJobsHistoryLimit", 3);
+    set_default(spec, "failedJobsHistoryLimit", 1);
+    let job_template = spec.entry("jobTemplate").or_insert_with(|| json!({}));
+    child_object_mut(job_template, "metadata");
     // A job's own defaults are filled in when it is made; its pods' are, here too.
-    template(inner(jobs, "spec"));
+    template(child_object_mut(job_template, "spec"));
 }
 
 fn service(spec: &mut Map<String, Value>) {
-    or(spec, "type", "ClusterIP");
-    or(spec, "sessionAffinity", "None");
+    set_default(spec, "type", "ClusterIP");
+    set_default(spec, "sessionAffinity", "None");
     if spec["sessionAffinity"] == "ClientIP" {
-        or(spec, "sessionAffinityConfig", json!({"clientIP": {"timeoutSeconds": 10800}}));
+        set_default(spec, "sessionAffinityConfig", json!({"clientIP": {"timeoutSeconds": 10800}}));
     }
-    for port in each(spec, "ports") {
-        or(port, "protocol", "TCP");
-        let same = port.get("port").cloned().unwrap_or_default();
+    for port in objects_mut(spec, "ports") {
+        set_default(port, "protocol", "TCP");
+        let port_number = port.get("port").cloned().unwrap_or_default();
         if port.get("targetPort").is_none_or(|target| *target == 0 || *target == "") {
-            port.insert("targetPort".to_owned(), same);
+            port.insert("targetPort".to_owned(), port_number);
         }
     }
-    let of_type = spec["type"].as_str().unwrap_or_default().to_owned();
-    if of_type != "ExternalName" {
-        or(spec, "internalTrafficPolicy", "Cluster");
-        or(spec, "ipFamilies", json!(["IPv4"]));
-        or(spec, "ipFamilyPolicy", "SingleStack");
+    let service_type = spec["type"].as_str().unwrap_or_default().to_owned();
+    if service_type != "ExternalName" {
+        set_default(spec, "internalTrafficPolicy", "Cluster");
+        set_default(spec, "ipFamilies", json!(["IPv4"]));
+        set_default(spec, "ipFamilyPolicy", "SingleStack");
     }
-    if of_type == "NodePort" || of_type == "LoadBalancer" {
-        or(spec, "externalTrafficPolicy", "Cluster");
+    if service_type == "NodePort" || service_type == "LoadBalancer" {
+        set_default(spec, "externalTrafficPolicy", "Cluster");
     }
-    if of_type == "LoadBalancer" {
-        or(spec, "allocateLoadBalancerNodePorts", true);
+    if service_type == "LoadBalancer" {
+        set_default(spec, "allocateLoadBalancerNodePorts", true);
     }
 }
 
 /// A container's limit is the most it may have, its request the limit, or the least.
 fn limits(limit: &mut Map<String, Value>) {
-    if limit.get("type").is_none_or(|of_type| of_type != "Container") {
+    if limit.get("type").is_none_or(|limit_type| limit_type != "Container") {
         return;
     }
     for (from, to) in [("max", "default"), ("default", "defaultRequest"), ("min", "defaultRequest")]
     {
-        let Some(Value::Object(amounts)) = limit.get(from).cloned() else { continue };
-        let given = fields(limit.entry(to).or_insert_with(|| json!({})));
-        amounts.into_iter().for_each(|(name, amount)| or(given, &name, amount));
+        let Some(Value::Object(quantities)) = limit.get(from).cloned() else { continue };
+        let target = object_mut(limit.entry(to).or_insert_with(|| json!({})));
+        quantities.into_iter().for_each(|(name, quantity)| set_default(target, &name, quantity));
     }
 }
 
 fn endpoints(object: &mut Value) {
-    for subset in each(fields(object), "subsets") {
-        each(subset, "ports").for_each(|port| or(port, "protocol", "TCP"));
+    for subset in objects_mut(object_mut(object), "subsets") {
+        objects_mut(subset, "ports").for_each(|port| set_default(port, "protocol", "TCP"));
     }
 }
 
 fn namespace(object: &mut Value) {
     let name = object["metadata"]["name"].clone();
-    let labels = inner(object, "metadata").entry("labels").or_insert_with(|| json!({}));
-    fields(labels).insert("kubernetes.io/metadata.name".to_owned(), name);
-    or(inner(object, "status"), "phase", "Active");
+    let labels = child_object_mut(object, "metadata").entry("labels").or_insert_with(|| json!({}));
+    object_mut(labels).insert("kubernetes.io/metadata.name".to_owned(), name);
+    set_default(child_object_mut(object, "status"), "phase", "Active");
 }
 
 fn network_policy(spec: &mut Map<String, Value>) {
@@ -248,18 +264,18 @@ fn network_policy(spec: &mut Map<String, Value>) {
     if spec.get("egress").and_then(Value::as_array).is_some_and(|rules| !rules.is_empty()) {
         types.push("Egress");
     }
-    or(spec, "policyTypes", types);
-    each(spec, "ingress").chain([]).for_each(|rule| {
-        each(rule, "ports").for_each(|port| or(port, "protocol", "TCP"));
+    set_default(spec, "policyTypes", types);
+    objects_mut(spec, "ingress").chain([]).for_each(|rule| {
+        objects_mut(rule, "ports").for_each(|port| set_default(port, "protocol", "TCP"));
     });
 }
 
 fn binding(object: &mut Value) {
     const GROUP: &str = "rbac.authorization.k8s.io";
-    or(inner(object, "roleRef"), "apiGroup", GROUP);
-    for subject in each(fields(object), "subjects") {
+    set_default(child_object_mut(object, "roleRef"), "apiGroup", GROUP);
+    for subject in objects_mut(object_mut(object), "subjects") {
         if subject.get("kind").is_some_and(|kind| kind != "ServiceAccount") {
-            or(subject, "apiGroup", GROUP);
+            set_default(subject, "apiGroup", GROUP);
         }
     }
 }
@@ -267,23 +283,23 @@ fn binding(object: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::of_kind;
+    use crate::kinds::find_by_kind;
 
-    fn filled(api_version: &str, kind: &str, mut object: Value) -> Value {
-        let resource = of_kind(api_version, kind).unwrap();
-        fill(resource, &mut object);
+    fn with_defaults(api_version: &str, kind: &str, mut object: Value) -> Value {
+        let resource = find_by_kind(api_version, kind).unwrap();
+        apply_defaults(resource, &mut object);
         let once = object.clone();
-        fill(resource, &mut object);
+        apply_defaults(resource, &mut object);
         assert_eq!(object, once, "filling in twice changes nothing");
         object
     }
 
     #[test]
-    fn a_short_deployment_becomes_a_whole_one() {
+    fn defaults_deployment() {
         let spec = json!({"template": {"spec": {"containers": [{"name": "a", "image": "nginx"}]}}});
-        let whole = filled("apps/v1", "Deployment", json!({"spec": spec}));
-        assert_eq!(whole["spec"]["strategy"]["rollingUpdate"]["maxSurge"], "25%");
-        let pod = &whole["spec"]["template"]["spec"];
+        let defaulted = with_defaults("apps/v1", "Deployment", json!({"spec": spec}));
+        assert_eq!(defaulted["spec"]["strategy"]["rollingUpdate"]["maxSurge"], "25%");
+        let pod = &defaulted["spec"]["template"]["spec"];
         assert_eq!(
             (&pod["restartPolicy"], &pod["dnsPolicy"]),
             (&json!("Always"), &json!("ClusterFirst"))
@@ -293,25 +309,25 @@ mod tests {
     }
 
     #[test]
-    fn limits_follow_from_bounds() {
+    fn defaults_limit_range() {
         let limit =
             json!({"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1", "memory": "1Gi"}});
-        let whole = filled("v1", "LimitRange", json!({"spec": {"limits": [limit]}}));
-        let limit = &whole["spec"]["limits"][0];
+        let defaulted = with_defaults("v1", "LimitRange", json!({"spec": {"limits": [limit]}}));
+        let limit = &defaulted["spec"]["limits"][0];
         assert_eq!(limit["default"], json!({"cpu": "2"}));
         assert_eq!(limit["defaultRequest"], json!({"cpu": "2", "memory": "1Gi"}));
     }
 
     #[test]
-    fn services_and_namespaces_are_completed() {
-        let service = filled("v1", "Service", json!({"spec": {"ports": [{"port": 80}]}}));
+    fn defaults_service_secret_and_namespace() {
+        let service = with_defaults("v1", "Service", json!({"spec": {"ports": [{"port": 80}]}}));
         assert_eq!(
             service["spec"]["ports"][0],
             json!({"port": 80, "protocol": "TCP", "targetPort": 80})
         );
-        let secret = filled("v1", "Secret", json!({"stringData": {"a": "b"}}));
+        let secret = with_defaults("v1", "Secret", json!({"stringData": {"a": "b"}}));
         assert_eq!(secret, json!({"data": {"a": "Yg=="}, "type": "Opaque"}));
-        let namespace = filled("v1", "Namespace", json!({"metadata": {"name": "a"}}));
+        let namespace = with_defaults("v1", "Namespace", json!({"metadata": {"name": "a"}}));
         assert_eq!(namespace["metadata"]["labels"]["kubernetes.io/metadata.name"], "a");
     }
 }

@@ -4,7 +4,7 @@
 //! folders are those of a Kubernetes API server, so that either can read what the other has stored.
 
 /// Another group's kind that a subresource speaks: group, version, kind.
-type Foreign = (&'static str, &'static str, &'static str);
+type GroupVersionKind = (&'static str, &'static str, &'static str);
 
 /// Something below an object's path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub struct Subresource {
     /// Last part of the path.
     pub name: &'static str,
     /// What it takes and answers, where that is not the object itself.
-    pub kind: Option<Foreign>,
+    pub kind: Option<GroupVersionKind>,
     /// Verbs in discovery's order.
     pub verbs: &'static [&'static str],
 }
@@ -35,21 +35,21 @@ pub struct Resource {
     /// Its objects lie in namespaces.
     pub is_namespaced: bool,
     /// Its folder below `/registry/`; empty where nothing is stored.
-    pub folder: &'static str,
+    pub key_prefix: &'static str,
     /// What lies below an object.
     pub subresources: &'static [Subresource],
     /// Fields that a field selector may name besides name and namespace.
     pub fields: &'static [&'static str],
 }
 
-const CHANGE: &[&str] = &["get", "patch", "update"];
-const STATUS: Subresource = Subresource { name: "status", kind: None, verbs: CHANGE };
+const UPDATE_VERBS: &[&str] = &["get", "patch", "update"];
+const STATUS: Subresource = Subresource { name: "status", kind: None, verbs: UPDATE_VERBS };
 const SCALE: Subresource =
-    Subresource { name: "scale", kind: Some(("autoscaling", "v1", "Scale")), verbs: CHANGE };
+    Subresource { name: "scale", kind: Some(("autoscaling", "v1", "Scale")), verbs: UPDATE_VERBS };
 
 const fn sub(
     name: &'static str,
-    kind: Option<Foreign>,
+    kind: Option<GroupVersionKind>,
     verbs: &'static [&'static str],
 ) -> Subresource {
     Subresource { name, kind, verbs }
@@ -59,7 +59,7 @@ const fn resource(
     group: &'static str,
     kind: &'static str,
     plural: &'static str,
-    folder: &'static str,
+    key_prefix: &'static str,
 ) -> Resource {
     Resource {
         group,
@@ -69,7 +69,7 @@ const fn resource(
         short_names: &[],
         is_in_all: false,
         is_namespaced: true,
-        folder,
+        key_prefix,
         subresources: &[],
         fields: &[],
     }
@@ -91,17 +91,17 @@ impl Resource {
         self
     }
 
-    const fn of_cluster(mut self) -> Self {
+    const fn cluster_scoped(mut self) -> Self {
         self.is_namespaced = false;
         self
     }
 
-    const fn with(mut self, subresources: &'static [Subresource]) -> Self {
+    const fn with_subresources(mut self, subresources: &'static [Subresource]) -> Self {
         self.subresources = subresources;
         self
     }
 
-    const fn selected_by(mut self, fields: &'static [&'static str]) -> Self {
+    const fn with_selectable_fields(mut self, fields: &'static [&'static str]) -> Self {
         self.fields = fields;
         self
     }
@@ -118,7 +118,7 @@ impl Resource {
 
     /// The name in error messages: `pods` or `deployments.apps`.
     #[must_use]
-    pub fn qualified(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         if self.group.is_empty() {
             self.plural.to_owned()
         } else {
@@ -128,34 +128,35 @@ impl Resource {
 
     /// Its name in the tables of shapes: `core.v1.Pod`.
     #[must_use]
-    pub fn shape(&self) -> String {
-        shape_of(self.group, self.version, self.kind)
+    pub fn schema_name(&self) -> String {
+        schema_name(self.group, self.version, self.kind)
     }
 
     /// Something is stored; else it is only asked, as a review is.
     #[must_use]
     pub fn is_stored(&self) -> bool {
-        !self.folder.is_empty()
+        !self.key_prefix.is_empty()
     }
 
     /// The resource in whose form its objects are stored: the first of those that share a folder.
     #[must_use]
-    pub fn stored(&self) -> &'static Self {
-        let found =
-            RESOURCES.iter().find(|one| one.folder == self.folder && one.plural == self.plural);
+    pub fn storage_resource(&self) -> &'static Self {
+        let found = RESOURCES.iter().find(|resource| {
+            resource.key_prefix == self.key_prefix && resource.plural == self.plural
+        });
         found.expect("it is one of them")
     }
 
     /// It has the subresource.
     #[must_use]
-    pub fn has(&self, subresource: &str) -> bool {
+    pub fn has_subresource(&self, subresource: &str) -> bool {
         self.subresources.iter().any(|sub| sub.name == subresource)
     }
 }
 
 /// The name of a kind in the tables of shapes.
 #[must_use]
-pub fn shape_of(group: &str, version: &str, kind: &str) -> String {
+pub fn schema_name(group: &str, version: &str, kind: &str) -> String {
     let group = group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
     format!("{group}.{version}.{kind}")
 }
@@ -183,9 +184,9 @@ pub static GROUPS: &[&str] = &[
 #[must_use]
 pub fn versions(group: &str) -> Vec<&'static str> {
     let mut versions: Vec<&str> = Vec::new();
-    for one in RESOURCES.iter().filter(|one| one.group == group) {
-        if !versions.contains(&one.version) {
-            versions.push(one.version);
+    for resource in RESOURCES.iter().filter(|resource| resource.group == group) {
+        if !versions.contains(&resource.version) {
+            versions.push(resource.version);
         }
     }
     versions
@@ -196,39 +197,39 @@ pub static RESOURCES: &[Resource] = &[
     resource("", "Binding", "bindings", ""),
     resource("", "ConfigMap", "configmaps", "configmaps").short(&["cm"]),
     resource("", "Endpoints", "endpoints", "services/endpoints").short(&["ep"]),
-    resource("", "Event", "events", "events").short(&["ev"]).selected_by(EVENT_FIELDS),
+    resource("", "Event", "events", "events").short(&["ev"]).with_selectable_fields(EVENT_FIELDS),
     resource("", "LimitRange", "limitranges", "limitranges").short(&["limits"]),
     resource("", "Namespace", "namespaces", "namespaces")
         .short(&["ns"])
-        .of_cluster()
-        .with(&[sub("finalize", None, &["update"]), STATUS])
-        .selected_by(&["status.phase"]),
+        .cluster_scoped()
+        .with_subresources(&[sub("finalize", None, &["update"]), STATUS])
+        .with_selectable_fields(&["status.phase"]),
     resource("", "Node", "nodes", "minions")
         .short(&["no"])
-        .of_cluster()
-        .with(&[STATUS])
-        .selected_by(&["spec.unschedulable"]),
+        .cluster_scoped()
+        .with_subresources(&[STATUS])
+        .with_selectable_fields(&["spec.unschedulable"]),
     resource("", "PersistentVolumeClaim", "persistentvolumeclaims", "persistentvolumeclaims")
         .short(&["pvc"])
-        .with(&[STATUS]),
+        .with_subresources(&[STATUS]),
     resource("", "PersistentVolume", "persistentvolumes", "persistentvolumes")
         .short(&["pv"])
-        .of_cluster()
-        .with(&[STATUS]),
+        .cluster_scoped()
+        .with_subresources(&[STATUS]),
     resource("", "Pod", "pods", "pods")
         .short(&["po"])
         .in_all()
-        .with(&[
+        .with_subresources(&[
             sub("attach", Some(("", "v1", "PodAttachOptions")), &["create", "get"]),
             sub("binding", Some(("", "v1", "Binding")), &["create"]),
-            sub("ephemeralcontainers", None, CHANGE),
+            sub("ephemeralcontainers", None, UPDATE_VERBS),
             sub("eviction", Some(("policy", "v1", "Eviction")), &["create"]),
             sub("exec", Some(("", "v1", "PodExecOptions")), &["create", "get"]),
             sub("log", None, &["get"]),
             sub("portforward", Some(("", "v1", "PodPortForwardOptions")), &["create", "get"]),
             STATUS,
         ])
-        .selected_by(&[
+        .with_selectable_fields(&[
             "spec.hostNetwork",
             "spec.nodeName",
             "spec.restartPolicy",
@@ -242,54 +243,62 @@ pub static RESOURCES: &[Resource] = &[
     resource("", "ReplicationController", "replicationcontrollers", "controllers")
         .short(&["rc"])
         .in_all()
-        .with(&[SCALE, STATUS])
-        .selected_by(&["status.replicas"]),
+        .with_subresources(&[SCALE, STATUS])
+        .with_selectable_fields(&["status.replicas"]),
     resource("", "ResourceQuota", "resourcequotas", "resourcequotas")
         .short(&["quota"])
-        .with(&[STATUS]),
-    resource("", "Secret", "secrets", "secrets").selected_by(&["type"]),
+        .with_subresources(&[STATUS]),
+    resource("", "Secret", "secrets", "secrets").with_selectable_fields(&["type"]),
     resource("", "ServiceAccount", "serviceaccounts", "serviceaccounts")
         .short(&["sa"])
-        .with(&[sub("token", Some(("authentication.k8s.io", "v1", "TokenRequest")), &["create"])]),
+        .with_subresources(&[sub(
+            "token",
+            Some(("authentication.k8s.io", "v1", "TokenRequest")),
+            &["create"],
+        )]),
     resource("", "Service", "services", "services/specs")
         .short(&["svc"])
         .in_all()
-        .with(&[STATUS])
-        .selected_by(&["spec.clusterIP", "spec.type"]),
+        .with_subresources(&[STATUS])
+        .with_selectable_fields(&["spec.clusterIP", "spec.type"]),
     resource("apps", "ControllerRevision", "controllerrevisions", "controllerrevisions"),
     resource("apps", "DaemonSet", "daemonsets", "daemonsets")
         .short(&["ds"])
         .in_all()
-        .with(&[STATUS]),
+        .with_subresources(&[STATUS]),
     resource("apps", "Deployment", "deployments", "deployments")
         .short(&["deploy"])
         .in_all()
-        .with(&[SCALE, STATUS]),
+        .with_subresources(&[SCALE, STATUS]),
     resource("apps", "ReplicaSet", "replicasets", "replicasets")
         .short(&["rs"])
         .in_all()
-        .with(&[SCALE, STATUS])
-        .selected_by(&["status.replicas"]),
+        .with_subresources(&[SCALE, STATUS])
+        .with_selectable_fields(&["status.replicas"]),
     resource("apps", "StatefulSet", "statefulsets", "statefulsets")
         .short(&["sts"])
         .in_all()
-        .with(&[SCALE, STATUS]),
-    resource("authentication.k8s.io", "SelfSubjectReview", "selfsubjectreviews", "").of_cluster(),
-    resource("authentication.k8s.io", "TokenReview", "tokenreviews", "").of_cluster(),
+        .with_subresources(&[SCALE, STATUS]),
+    resource("authentication.k8s.io", "SelfSubjectReview", "selfsubjectreviews", "")
+        .cluster_scoped(),
+    resource("authentication.k8s.io", "TokenReview", "tokenreviews", "").cluster_scoped(),
     resource("authorization.k8s.io", "LocalSubjectAccessReview", "localsubjectaccessreviews", ""),
     resource("authorization.k8s.io", "SelfSubjectAccessReview", "selfsubjectaccessreviews", "")
-        .of_cluster(),
+        .cluster_scoped(),
     resource("authorization.k8s.io", "SelfSubjectRulesReview", "selfsubjectrulesreviews", "")
-        .of_cluster(),
+        .cluster_scoped(),
     resource("authorization.k8s.io", "SubjectAccessReview", "subjectaccessreviews", "")
-        .of_cluster(),
+        .cluster_scoped(),
     autoscaler("v2"),
     autoscaler("v1"),
-    resource("batch", "CronJob", "cronjobs", "cronjobs").short(&["cj"]).in_all().with(&[STATUS]),
+    resource("batch", "CronJob", "cronjobs", "cronjobs")
+        .short(&["cj"])
+        .in_all()
+        .with_subresources(&[STATUS]),
     resource("batch", "Job", "jobs", "jobs")
         .in_all()
-        .with(&[STATUS])
-        .selected_by(&["status.successful"]),
+        .with_subresources(&[STATUS])
+        .with_selectable_fields(&["status.successful"]),
     resource(
         "certificates.k8s.io",
         "CertificateSigningRequest",
@@ -297,38 +306,41 @@ pub static RESOURCES: &[Resource] = &[
         "certificatesigningrequests",
     )
     .short(&["csr"])
-    .of_cluster()
-    .with(&[sub("approval", None, CHANGE), STATUS])
-    .selected_by(&["spec.signerName"]),
+    .cluster_scoped()
+    .with_subresources(&[sub("approval", None, UPDATE_VERBS), STATUS])
+    .with_selectable_fields(&["spec.signerName"]),
     resource("coordination.k8s.io", "Lease", "leases", "leases"),
     resource("discovery.k8s.io", "EndpointSlice", "endpointslices", "endpointslices"),
-    resource("events.k8s.io", "Event", "events", "events").short(&["ev"]).selected_by(EVENT_FIELDS),
+    resource("events.k8s.io", "Event", "events", "events")
+        .short(&["ev"])
+        .with_selectable_fields(EVENT_FIELDS),
     resource("networking.k8s.io", "Ingress", "ingresses", "ingress")
         .short(&["ing"])
-        .with(&[STATUS]),
-    resource("networking.k8s.io", "IngressClass", "ingressclasses", "ingressclasses").of_cluster(),
+        .with_subresources(&[STATUS]),
+    resource("networking.k8s.io", "IngressClass", "ingressclasses", "ingressclasses")
+        .cluster_scoped(),
     resource("networking.k8s.io", "NetworkPolicy", "networkpolicies", "networkpolicies")
         .short(&["netpol"]),
     resource("policy", "PodDisruptionBudget", "poddisruptionbudgets", "poddisruptionbudgets")
         .short(&["pdb"])
-        .with(&[STATUS]),
+        .with_subresources(&[STATUS]),
     resource(
         "rbac.authorization.k8s.io",
         "ClusterRoleBinding",
         "clusterrolebindings",
         "clusterrolebindings",
     )
-    .of_cluster(),
+    .cluster_scoped(),
     resource("rbac.authorization.k8s.io", "ClusterRole", "clusterroles", "clusterroles")
-        .of_cluster(),
+        .cluster_scoped(),
     resource("rbac.authorization.k8s.io", "RoleBinding", "rolebindings", "rolebindings"),
     resource("rbac.authorization.k8s.io", "Role", "roles", "roles"),
     resource("scheduling.k8s.io", "PriorityClass", "priorityclasses", "priorityclasses")
         .short(&["pc"])
-        .of_cluster(),
+        .cluster_scoped(),
     resource("storage.k8s.io", "StorageClass", "storageclasses", "storageclasses")
         .short(&["sc"])
-        .of_cluster(),
+        .cluster_scoped(),
 ];
 
 const fn autoscaler(version: &'static str) -> Resource {
@@ -337,7 +349,7 @@ const fn autoscaler(version: &'static str) -> Resource {
         .version(version)
         .short(&["hpa"])
         .in_all()
-        .with(&[STATUS])
+        .with_subresources(&[STATUS])
 }
 
 const EVENT_FIELDS: &[&str] = &[
@@ -357,15 +369,18 @@ const EVENT_FIELDS: &[&str] = &[
 /// The resource of a group, version and plural name.
 #[must_use]
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
-    let is_it =
-        |one: &&Resource| one.group == group && one.version == version && one.plural == plural;
-    RESOURCES.iter().find(is_it)
+    let is_match = |resource: &&Resource| {
+        resource.group == group && resource.version == version && resource.plural == plural
+    };
+    RESOURCES.iter().find(is_match)
 }
 
 /// The stored resource of an `apiVersion` and a kind.
 #[must_use]
-pub fn of_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
+pub fn find_by_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-    let is_it = |one: &&Resource| one.group == group && one.version == version && one.kind == kind;
-    RESOURCES.iter().find(is_it)
+    let is_match = |resource: &&Resource| {
+        resource.group == group && resource.version == version && resource.kind == kind
+    };
+    RESOURCES.iter().find(is_match)
 }

@@ -1,21 +1,21 @@
 //! Kubernetes' objects as plain data: what they look like, what is filled in, what is refused, how they are patched
 //! and printed. No I/O, no clock, no runtime: time and names come in as arguments.
 //!
-//! | module | holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `kinds` | what is served: names, folders, subresources |
-//! | `schema` | the shape of each type, made by `build.rs` from `k8s-openapi` and `facts.txt` |
-//! | `decode`, `protobuf` | bodies in: unknown fields, wrong types, Go's way with zeros |
-//! | `defaults`, `validate` | what Kubernetes fills in, and what it refuses, in its words |
-//! | `managed` | who wrote which field; server-side apply |
-//! | `convert` | objects that are shown in two forms |
+//! | `kinds` | served resources: names, key prefixes, subresources |
+//! | `schema` | type schemas, generated from `k8s-openapi` and `facts.txt` |
+//! | `decode`, `protobuf` | request decoding: unknown fields, type errors, `omitempty` |
+//! | `defaults`, `validate` | defaulting; validation with Kubernetes-compatible messages |
+//! | `managed_fields` | field ownership; server-side apply |
+//! | `convert` | conversion between API versions |
 //! | `patch` | JSON, merge and strategic merge patches |
 //! | `table` | the columns of `kubectl get` |
-//! | `selector`, `quantity`, `time`, `cron` | the small languages inside fields |
-//! | `status` | errors as the API words them |
-//! | `names` | how things may be called |
-//! | `meta` | short ways to fields that every object has |
-//! | `openapi` | the documents that kubectl reads |
+//! | `selector`, `quantity`, `time`, `cron` | parsers for field values |
+//! | `status` | API errors |
+//! | `names` | name syntax rules |
+//! | `meta` | accessors for common fields |
+//! | `openapi` | OpenAPI documents |
 //!
 //! Objects are JSON values: they are stored as JSON, and a field that this version does not know must survive.
 
@@ -24,7 +24,7 @@ pub mod cron;
 pub mod decode;
 pub mod defaults;
 pub mod kinds;
-pub mod managed;
+pub mod managed_fields;
 pub mod meta;
 pub mod names;
 pub mod openapi;

@@ -4,25 +4,25 @@ use serde_json::{Map, Value};
 
 /// The value at a path such as `spec.nodeName`; null where there is none.
 #[must_use]
-pub fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
+pub fn value_at<'a>(object: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(object, |value, part| &value[part])
 }
 
 /// Text at a path; empty where there is none.
 #[must_use]
 pub fn text<'a>(object: &'a Value, path: &str) -> &'a str {
-    at(object, path).as_str().unwrap_or_default()
+    value_at(object, path).as_str().unwrap_or_default()
 }
 
 /// A whole number at a path, if there is one.
 #[must_use]
 pub fn number(object: &Value, path: &str) -> Option<i64> {
-    at(object, path).as_i64()
+    value_at(object, path).as_i64()
 }
 
 /// The items of a list at a path.
 pub fn items<'a>(object: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    at(object, path).as_array().map(Vec::as_slice).unwrap_or_default().iter()
+    value_at(object, path).as_array().map(Vec::as_slice).unwrap_or_default().iter()
 }
 
 /// `metadata.name`.
@@ -46,23 +46,23 @@ pub fn uid(object: &Value) -> &str {
 /// It is on its way out.
 #[must_use]
 pub fn is_terminating(object: &Value) -> bool {
-    at(object, "metadata.deletionTimestamp").is_string()
+    value_at(object, "metadata.deletionTimestamp").is_string()
 }
 
 /// The fields of an object at a key, made where they are missing.
-pub fn inner<'a>(object: &'a mut Value, key: &str) -> &'a mut Map<String, Value> {
+pub fn child_object_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
-    let place = &mut object[key];
-    if !place.is_object() {
-        *place = Value::Object(Map::new());
+    let child = &mut object[key];
+    if !child.is_object() {
+        *child = Value::Object(Map::new());
     }
-    place.as_object_mut().expect("it was just made one")
+    child.as_object_mut().expect("it was just made one")
 }
 
 /// The fields of an object that is one.
-pub fn fields(object: &mut Value) -> &mut Map<String, Value> {
+pub fn object_mut(object: &mut Value) -> &mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
@@ -71,34 +71,37 @@ pub fn fields(object: &mut Value) -> &mut Map<String, Value> {
 
 /// The condition of a type in `status.conditions`.
 #[must_use]
-pub fn condition<'a>(object: &'a Value, of_type: &str) -> Option<&'a Value> {
-    items(object, "status.conditions").find(|one| one["type"] == of_type)
+pub fn condition<'a>(object: &'a Value, condition_type: &str) -> Option<&'a Value> {
+    items(object, "status.conditions").find(|entry| entry["type"] == condition_type)
 }
 
 /// A condition is there and true.
 #[must_use]
-pub fn is_true(object: &Value, of_type: &str) -> bool {
-    condition(object, of_type).is_some_and(|one| one["status"] == "True")
+pub fn is_condition_true(object: &Value, condition_type: &str) -> bool {
+    condition(object, condition_type).is_some_and(|entry| entry["status"] == "True")
 }
 
 /// Puts a condition in its place; its transition time stays while its status does.
 pub fn set_condition(object: &mut Value, mut condition: Value) {
-    let conditions =
-        inner(object, "status").entry("conditions").or_insert_with(|| Value::Array(vec![]));
+    let conditions = child_object_mut(object, "status")
+        .entry("conditions")
+        .or_insert_with(|| Value::Array(vec![]));
     let Value::Array(list) = conditions else { return };
-    match list.iter_mut().find(|one| one["type"] == condition["type"]) {
-        Some(known) => {
-            if known["status"] == condition["status"] && known["lastTransitionTime"].is_string() {
-                condition["lastTransitionTime"] = known["lastTransitionTime"].clone();
+    match list.iter_mut().find(|entry| entry["type"] == condition["type"]) {
+        Some(existing) => {
+            if existing["status"] == condition["status"]
+                && existing["lastTransitionTime"].is_string()
+            {
+                condition["lastTransitionTime"] = existing["lastTransitionTime"].clone();
             }
-            *known = condition;
+            *existing = condition;
         }
         None => list.push(condition),
     }
 }
 
 /// Notes in a pod why it is deleted though nothing is wrong with it, at a time in seconds since 1970.
-pub fn disrupt(pod: &mut Value, reason: &str, message: &str, now: i64) {
+pub fn set_disruption_target(pod: &mut Value, reason: &str, message: &str, now: i64) {
     let condition = serde_json::json!({
         "type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
         "lastProbeTime": null, "lastTransitionTime": crate::time::format(now),

@@ -10,7 +10,7 @@ pub struct Document {
     /// Changes with the content, for caches.
     pub hash: &'static str,
     /// JSON, compressed by gzip.
-    pub packed: &'static [u8],
+    pub gzipped: &'static [u8],
 }
 
 include!(concat!(env!("OUT_DIR"), "/documents.rs"));
@@ -30,5 +30,5 @@ impl Document {
 /// The document at a path below `/openapi/v3/`.
 #[must_use]
 pub fn document(path: &str) -> Option<&'static Document> {
-    DOCUMENTS.iter().find(|one| one.path() == path)
+    DOCUMENTS.iter().find(|document| document.path() == path)
 }

@@ -7,8 +7,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
 
 use crate::{
-    kinds::shape_of,
-    schema::{Shape, Type},
+    kinds::schema_name,
+    schema::{FieldType, Schema},
     time,
 };
 
@@ -19,18 +19,18 @@ const DEPTH_MAX: usize = 100;
 
 /// Bytes that are not what they should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum DecodeError {
     /// The first bytes are others.
     #[error(
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
     )]
-    Magic,
+    BadMagic,
     /// A message ends too early or has a field of another type.
     #[error("the protobuf message is damaged")]
-    Damaged,
+    Corrupt,
     /// A kind that is not served.
     #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
-    Kind {
+    UnknownKind {
         /// Such as `apps/v1`.
         api_version: String,
         /// Such as `Deployment`.
@@ -40,7 +40,7 @@ pub enum Malformed {
 
 /// A field as it lies on the wire.
 #[derive(Clone, Copy)]
-enum Wire<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
@@ -63,55 +63,55 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(length)?;
+        let (bytes, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        Some(taken)
+        Some(bytes)
     }
 
-    fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, Malformed> {
+    fn next(&mut self) -> Result<Option<(u32, WireValue<'a>)>, DecodeError> {
         if self.0.is_empty() {
             return Ok(None);
         }
-        self.field().map(Some).ok_or(Malformed::Damaged)
+        self.field().map(Some).ok_or(DecodeError::Corrupt)
     }
 
-    fn field(&mut self) -> Option<(u32, Wire<'a>)> {
+    fn field(&mut self) -> Option<(u32, WireValue<'a>)> {
         let key = self.varint()?;
         let number = u32::try_from(key >> 3).ok()?;
         let value = match key & 7 {
-            0 => Wire::Number(self.varint()?),
-            1 => Wire::Number(u64::from_le_bytes(self.take(8)?.try_into().ok()?)),
+            0 => WireValue::Number(self.varint()?),
+            1 => WireValue::Number(u64::from_le_bytes(self.take(8)?.try_into().ok()?)),
             2 => {
                 let length = usize::try_from(self.varint()?).ok()?;
-                Wire::Bytes(self.take(length)?)
+                WireValue::Bytes(self.take(length)?)
             }
-            5 => Wire::Number(u32::from_le_bytes(self.take(4)?.try_into().ok()?).into()),
+            5 => WireValue::Number(u32::from_le_bytes(self.take(4)?.try_into().ok()?).into()),
             _ => return None,
         };
         Some((number, value))
     }
 }
 
-fn text(bytes: &[u8]) -> Result<&str, Malformed> {
-    std::str::from_utf8(bytes).map_err(|_| Malformed::Damaged)
+fn text(bytes: &[u8]) -> Result<&str, DecodeError> {
+    std::str::from_utf8(bytes).map_err(|_| DecodeError::Corrupt)
 }
 
 /// One field of a small message.
-fn part(message: &[u8], wanted: u32) -> Result<Option<Wire<'_>>, Malformed> {
+fn find_field(message: &[u8], field_number: u32) -> Result<Option<WireValue<'_>>, DecodeError> {
     let mut reader = Reader(message);
     let mut found = None;
     while let Some((number, value)) = reader.next()? {
-        if number == wanted {
+        if number == field_number {
             found = Some(value);
         }
     }
     Ok(found)
 }
 
-fn text_part(message: &[u8], wanted: u32) -> Result<String, Malformed> {
-    match part(message, wanted)? {
-        Some(Wire::Bytes(bytes)) => Ok(text(bytes)?.to_owned()),
-        Some(Wire::Number(_)) => Err(Malformed::Damaged),
+fn string_field(message: &[u8], field_number: u32) -> Result<String, DecodeError> {
+    match find_field(message, field_number)? {
+        Some(WireValue::Bytes(bytes)) => Ok(text(bytes)?.to_owned()),
+        Some(WireValue::Number(_)) => Err(DecodeError::Corrupt),
         None => Ok(String::new()),
     }
 }
@@ -119,77 +119,81 @@ fn text_part(message: &[u8], wanted: u32) -> Result<String, Malformed> {
 /// An object as JSON, with `apiVersion` and `kind`.
 ///
 /// # Errors
-/// [`Malformed`].
-pub fn decode(body: &[u8]) -> Result<Value, Malformed> {
-    let envelope = body.strip_prefix(MAGIC).ok_or(Malformed::Magic)?;
-    let Some(Wire::Bytes(of_type)) = part(envelope, 1)? else { return Err(Malformed::Damaged) };
-    let (api_version, kind) = (text_part(of_type, 1)?, text_part(of_type, 2)?);
-    let object = match part(envelope, 2)? {
-        Some(Wire::Bytes(object)) => object,
-        Some(Wire::Number(_)) => return Err(Malformed::Damaged),
+/// [`DecodeError`].
+pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
+    let envelope = body.strip_prefix(MAGIC).ok_or(DecodeError::BadMagic)?;
+    let Some(WireValue::Bytes(type_meta)) = find_field(envelope, 1)? else {
+        return Err(DecodeError::Corrupt);
+    };
+    let (api_version, kind) = (string_field(type_meta, 1)?, string_field(type_meta, 2)?);
+    let object = match find_field(envelope, 2)? {
+        Some(WireValue::Bytes(object)) => object,
+        Some(WireValue::Number(_)) => return Err(DecodeError::Corrupt),
         None => &[],
     };
-    let Some(shape) = shape(&api_version, &kind) else {
-        return Err(Malformed::Kind { api_version, kind });
+    let Some(schema) = find_schema(&api_version, &kind) else {
+        return Err(DecodeError::UnknownKind { api_version, kind });
     };
-    let mut fields = message(object, shape, 0, 0)?;
+    let mut fields = decode_message(object, schema, 0, 0)?;
     fields.insert("apiVersion".to_owned(), api_version.into());
     fields.insert("kind".to_owned(), kind.into());
     Ok(Value::Object(fields))
 }
 
-fn shape(api_version: &str, kind: &str) -> Option<&'static Type> {
+fn find_schema(api_version: &str, kind: &str) -> Option<&'static Schema> {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-    let of_group = Type::named(&shape_of(group, version, kind));
+    let group_schema = Schema::by_name(&schema_name(group, version, kind));
     // Options are sent under the group whose object they are about.
-    of_group
-        .or_else(|| kind.ends_with("Options").then(|| Type::named(&format!("meta.v1.{kind}")))?)
+    group_schema.or_else(|| {
+        kind.ends_with("Options").then(|| Schema::by_name(&format!("meta.v1.{kind}")))?
+    })
 }
 
 /// The fields of a message; `within` is the number of an inner message whose fields JSON has among its owner's.
-fn message(
+fn decode_message(
     bytes: &[u8],
-    shape: &'static Type,
-    within: u32,
+    schema: &'static Schema,
+    inline_number: u32,
     depth: usize,
-) -> Result<Map<String, Value>, Malformed> {
+) -> Result<Map<String, Value>, DecodeError> {
     if depth > DEPTH_MAX {
-        return Err(Malformed::Damaged);
+        return Err(DecodeError::Corrupt);
     }
     let mut fields = Map::new();
     let mut reader = Reader(bytes);
     while let Some((number, wire)) = reader.next()? {
-        let known = |field: &&_| {
+        let is_match = |field: &&_| {
             let field: &crate::schema::Field = field;
-            field.number == number && field.within == within && field.number != 0
+            field.number == number && field.inline_number == inline_number && field.number != 0
         };
-        let Some(field) = shape.fields.iter().find(known) else {
-            let is_inner = within == 0 && shape.fields.iter().any(|field| field.within == number);
-            if let (true, Wire::Bytes(inner)) = (is_inner, wire) {
-                fields.append(&mut message(inner, shape, number, depth + 1)?);
+        let Some(field) = schema.fields.iter().find(is_match) else {
+            let is_inlined = inline_number == 0
+                && schema.fields.iter().any(|field| field.inline_number == number);
+            if let (true, WireValue::Bytes(inner)) = (is_inlined, wire) {
+                fields.append(&mut decode_message(inner, schema, number, depth + 1)?);
             }
             continue;
         };
-        match field.shape {
-            Shape::List(inner) => {
-                let item = value(wire, *inner, depth)?;
+        match field.field_type {
+            FieldType::List(inner) => {
+                let item = decode_value(wire, *inner, depth)?;
                 let list = fields.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
                 if let (Value::Array(items), Some(item)) = (list, item) {
                     items.push(item);
                 }
             }
-            Shape::Map(inner) => {
-                let Wire::Bytes(entry) = wire else { return Err(Malformed::Damaged) };
-                let name = text_part(entry, 1)?;
-                let wire = part(entry, 2)?.unwrap_or(Wire::Bytes(&[]));
-                let item = value(wire, *inner, depth)?.unwrap_or_else(|| "".into());
+            FieldType::Map(inner) => {
+                let WireValue::Bytes(entry) = wire else { return Err(DecodeError::Corrupt) };
+                let name = string_field(entry, 1)?;
+                let wire = find_field(entry, 2)?.unwrap_or(WireValue::Bytes(&[]));
+                let item = decode_value(wire, *inner, depth)?.unwrap_or_else(|| "".into());
                 let map = fields.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
                 if let Value::Object(entries) = map {
                     entries.insert(name, item);
                 }
             }
-            shape => {
-                if let Some(value) = value(wire, shape, depth)? {
+            field_type => {
+                if let Some(value) = decode_value(wire, field_type, depth)? {
                     fields.insert(field.name.to_owned(), value);
                 }
             }
@@ -199,55 +203,61 @@ fn message(
 }
 
 /// One value; `None` for a time that is not set.
-fn value(wire: Wire<'_>, shape: Shape, depth: usize) -> Result<Option<Value>, Malformed> {
-    Ok(Some(match (shape, wire) {
-        (Shape::Integer { .. }, Wire::Number(number)) => number.cast_signed().into(),
-        (Shape::Boolean, Wire::Number(number)) => (number != 0).into(),
-        (Shape::Number, Wire::Number(number)) => f64::from_bits(number).into(),
-        (Shape::Text, Wire::Bytes(bytes)) => text(bytes)?.into(),
-        (Shape::Bytes, Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-        (Shape::Quantity, Wire::Bytes(bytes)) => text_part(bytes, 1)?.into(),
-        (Shape::Time | Shape::MicroTime, Wire::Bytes(bytes)) => {
+fn decode_value(
+    wire: WireValue<'_>,
+    field_type: FieldType,
+    depth: usize,
+) -> Result<Option<Value>, DecodeError> {
+    Ok(Some(match (field_type, wire) {
+        (FieldType::Integer { .. }, WireValue::Number(number)) => number.cast_signed().into(),
+        (FieldType::Boolean, WireValue::Number(number)) => (number != 0).into(),
+        (FieldType::Number, WireValue::Number(number)) => f64::from_bits(number).into(),
+        (FieldType::String, WireValue::Bytes(bytes)) => text(bytes)?.into(),
+        (FieldType::Bytes, WireValue::Bytes(bytes)) => STANDARD.encode(bytes).into(),
+        (FieldType::Quantity, WireValue::Bytes(bytes)) => string_field(bytes, 1)?.into(),
+        (FieldType::Time | FieldType::MicroTime, WireValue::Bytes(bytes)) => {
             if bytes.is_empty() {
                 return Ok(None);
             }
-            let number = |wanted| match part(bytes, wanted) {
-                Ok(Some(Wire::Number(number))) => Ok(number.cast_signed()),
+            let number = |field_number| match find_field(bytes, field_number) {
+                Ok(Some(WireValue::Number(number))) => Ok(number.cast_signed()),
                 Ok(None) => Ok(0),
-                _ => Err(Malformed::Damaged),
+                _ => Err(DecodeError::Corrupt),
             };
             let (seconds, nanos) = (number(1)?, number(2)?);
-            match shape {
-                Shape::Time => time::format(seconds).into(),
+            match field_type {
+                FieldType::Time => time::format(seconds).into(),
                 _ => time::format_micro(seconds * 1_000_000 + nanos / 1000).into(),
             }
         }
-        (Shape::IntOrText, Wire::Bytes(bytes)) => match part(bytes, 1)? {
-            Some(Wire::Number(1)) => text_part(bytes, 3)?.into(),
-            _ => match part(bytes, 2)? {
-                Some(Wire::Number(number)) => number.cast_signed().into(),
+        (FieldType::IntOrString, WireValue::Bytes(bytes)) => match find_field(bytes, 1)? {
+            Some(WireValue::Number(1)) => string_field(bytes, 3)?.into(),
+            _ => match find_field(bytes, 2)? {
+                Some(WireValue::Number(number)) => number.cast_signed().into(),
                 _ => 0.into(),
             },
         },
-        (Shape::Any | Shape::Fields, Wire::Bytes(bytes)) => match part(bytes, 1)? {
-            Some(Wire::Bytes(raw)) => {
-                serde_json::from_slice(raw).map_err(|_| Malformed::Damaged)?
+        (FieldType::Any | FieldType::FieldsV1, WireValue::Bytes(bytes)) => {
+            match find_field(bytes, 1)? {
+                Some(WireValue::Bytes(raw)) => {
+                    serde_json::from_slice(raw).map_err(|_| DecodeError::Corrupt)?
+                }
+                _ => return Ok(None),
             }
-            _ => return Ok(None),
-        },
-        (Shape::Object(place), Wire::Bytes(bytes)) => {
-            Value::Object(message(bytes, Type::at(place), 0, depth + 1)?)
+        }
+        (FieldType::Object(index), WireValue::Bytes(bytes)) => {
+            Value::Object(decode_message(bytes, Schema::by_index(index), 0, depth + 1)?)
         }
         // Only values of maps are lists here: a message around the items.
-        (Shape::List(inner), Wire::Bytes(bytes)) => {
+        (FieldType::List(inner), WireValue::Bytes(bytes)) => {
             let mut reader = Reader(bytes);
             let mut items = Vec::new();
             while let Some((_, wire)) = reader.next()? {
-                items.extend(value(wire, *inner, depth + 1)?);
+                items.extend(decode_value(wire, *inner, depth + 1)?);
             }
             Value::Array(items)
         }
-        _ => return Err(Malformed::Damaged),
+        _ => return Err(DecodeError::Corrupt),
     }))
 }
 
@@ -259,18 +269,18 @@ mod tests {
 
     /// A field with bytes.
     fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
-        let mut all = vec![number << 3 | 2, u8::try_from(bytes.len()).unwrap()];
-        all.extend_from_slice(bytes);
-        all
+        let mut encoded = vec![number << 3 | 2, u8::try_from(bytes.len()).unwrap()];
+        encoded.extend_from_slice(bytes);
+        encoded
     }
 
     fn body(api_version: &str, kind: &str, object: &[u8]) -> Vec<u8> {
-        let of_type = [field(1, api_version.as_bytes()), field(2, kind.as_bytes())].concat();
-        [MAGIC.to_vec(), field(1, &of_type), field(2, object)].concat()
+        let type_meta = [field(1, api_version.as_bytes()), field(2, kind.as_bytes())].concat();
+        [MAGIC.to_vec(), field(1, &type_meta), field(2, object)].concat()
     }
 
     #[test]
-    fn a_config_map_and_a_secret_are_read() {
+    fn decodes_config_map_and_secret() {
         let metadata = field(1, &[field(1, b"a"), field(8, b"")].concat());
         let entry = field(2, &[field(1, b"k"), field(2, b"v")].concat());
         let map = decode(&body("v1", "ConfigMap", &[metadata.clone(), entry.clone()].concat()));
@@ -281,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_json_inlines_are_found_in_their_message() {
+    fn decodes_inlined_fields() {
         let source = field(2, &field(2, b""));
         let volume = field(1, &[field(1, b"tmp"), source].concat());
         let pod = decode(&body("v1", "Pod", &field(2, &volume))).unwrap();
@@ -289,10 +299,10 @@ mod tests {
     }
 
     #[test]
-    fn damaged_bodies_are_refused() {
-        assert_eq!(decode(b"{}"), Err(Malformed::Magic));
-        assert_eq!(decode(b"k8s\0\x0a\x7f"), Err(Malformed::Damaged));
+    fn rejects_malformed_bodies() {
+        assert_eq!(decode(b"{}"), Err(DecodeError::BadMagic));
+        assert_eq!(decode(b"k8s\0\x0a\x7f"), Err(DecodeError::Corrupt));
         let unknown = decode(&body("v1", "Nothing", b""));
-        assert!(matches!(unknown, Err(Malformed::Kind { .. })));
+        assert!(matches!(unknown, Err(DecodeError::UnknownKind { .. })));
     }
 }

@@ -26,44 +26,44 @@ const DECIMAL: [(&str, i32); 9] = [
 impl Quantity {
     /// So many thousandths.
     #[must_use]
-    pub fn of_milli(milli: i64) -> Self {
+    pub fn from_milli(milli: i64) -> Self {
         Self { nanos: i128::from(milli) * (NANOS / 1000) }
     }
 
     /// So many whole ones.
     #[must_use]
-    pub fn of(units: i64) -> Self {
+    pub fn from_units(units: i64) -> Self {
         Self { nanos: i128::from(units) * NANOS }
     }
 
     /// Reads an amount; `None` for what is none.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.find(|one: char| !(one.is_ascii_digit() || "+-.".contains(one)));
+        let digits = text.find(|ch: char| !(ch.is_ascii_digit() || "+-.".contains(ch)));
         let (number, suffix) = text.split_at(digits.unwrap_or(text.len()));
         let (sign, number) = match number.strip_prefix('-') {
             Some(rest) => (-1, rest),
             None => (1, number.strip_prefix('+').unwrap_or(number)),
         };
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() || number.contains(['+', '-']) {
+        let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+        if integer.is_empty() && fraction.is_empty() || number.contains(['+', '-']) {
             return None;
         }
         let fraction = fraction.get(..fraction.len().min(15))?;
-        let digits: i128 = format!("0{whole}{fraction}").parse().ok()?;
-        let places = i32::try_from(fraction.len()).ok()?;
+        let digits: i128 = format!("0{integer}{fraction}").parse().ok()?;
+        let decimals = i32::try_from(fraction.len()).ok()?;
         let nanos = if let Some((_, power)) = BINARY.iter().find(|(name, _)| *name == suffix) {
             let scaled = digits.checked_mul(1 << power)?.checked_mul(NANOS)?;
-            round_up(scaled, 10_i128.checked_pow(places.unsigned_abs())?)
+            div_ceil(scaled, 10_i128.checked_pow(decimals.unsigned_abs())?)
         } else {
             let power = match DECIMAL.iter().find(|(name, _)| *name == suffix) {
                 Some((_, power)) => *power,
                 None if suffix.is_empty() => 0,
                 None => suffix.strip_prefix(['e', 'E'])?.parse().ok()?,
             };
-            let power = power - places + 9;
+            let power = power - decimals + 9;
             let factor = 10_i128.checked_pow(power.unsigned_abs())?;
-            if power >= 0 { digits.checked_mul(factor)? } else { round_up(digits, factor) }
+            if power >= 0 { digits.checked_mul(factor)? } else { div_ceil(digits, factor) }
         };
         Some(Self { nanos: sign * nanos })
     }
@@ -76,12 +76,11 @@ impl Quantity {
         if nanos == 0 {
             return Some("0".to_owned());
         }
-        let suffix =
-            text.trim_start_matches(|one: char| one.is_ascii_digit() || "+-.".contains(one));
+        let suffix = text.trim_start_matches(|ch: char| ch.is_ascii_digit() || "+-.".contains(ch));
         let is_binary = BINARY.iter().any(|(name, _)| *name == suffix);
         // Little amounts and fractions have no binary form.
         if is_binary && nanos % NANOS == 0 && nanos.abs() >= 1024 * NANOS {
-            return Some(Self { nanos }.text(true));
+            return Some(Self { nanos }.format(true));
         }
         let (mut digits, mut power) = (nanos, -9);
         while digits % 1000 == 0 && power < 18 {
@@ -92,18 +91,19 @@ impl Quantity {
             let exponent = if power == 0 { String::new() } else { format!("e{power}") };
             return Some(format!("{digits}{exponent}"));
         }
-        let name = DECIMAL.iter().find(|(_, known)| *known == power).map_or("", |(name, _)| name);
+        let name =
+            DECIMAL.iter().find(|(_, exponent)| *exponent == power).map_or("", |(name, _)| name);
         Some(format!("{digits}{name}"))
     }
 
     /// Why a text is no amount, in Go's words.
     #[must_use]
-    pub fn fault(text: &str) -> &'static str {
+    pub fn parse_error(text: &str) -> &'static str {
         let rest = text.trim_start_matches(['+', '-']);
-        let rest = rest.trim_start_matches(|one: char| one.is_ascii_digit() || one == '.');
-        let end = rest.trim_start_matches(|one| "eEinumkKMGTP".contains(one));
+        let rest = rest.trim_start_matches(|ch: char| ch.is_ascii_digit() || ch == '.');
+        let end = rest.trim_start_matches(|ch| "eEinumkKMGTP".contains(ch));
         let end = end.strip_prefix(['+', '-']).unwrap_or(end);
-        if !rest.is_empty() && end.bytes().all(|one| one.is_ascii_digit()) {
+        if !rest.is_empty() && end.bytes().all(|ch| ch.is_ascii_digit()) {
             "unable to parse quantity's suffix"
         } else {
             "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
@@ -113,13 +113,13 @@ impl Quantity {
     /// Whole units, rounded up.
     #[must_use]
     pub fn value(self) -> i64 {
-        i64::try_from(round_up(self.nanos, NANOS)).unwrap_or(i64::MAX)
+        i64::try_from(div_ceil(self.nanos, NANOS)).unwrap_or(i64::MAX)
     }
 
     /// Thousandths, rounded up: how processor time is counted.
     #[must_use]
     pub fn milli(self) -> i64 {
-        i64::try_from(round_up(self.nanos, NANOS / 1000)).unwrap_or(i64::MAX)
+        i64::try_from(div_ceil(self.nanos, NANOS / 1000)).unwrap_or(i64::MAX)
     }
 
     /// Less than nothing.
@@ -130,34 +130,34 @@ impl Quantity {
 
     /// What it is more than another one; nothing where it is not.
     #[must_use]
-    pub fn beyond(self, other: Self) -> Self {
+    pub fn saturating_sub(self, other: Self) -> Self {
         Self { nanos: self.nanos.saturating_sub(other.nanos).max(0) }
     }
 
     /// The sum of two.
     #[must_use]
-    pub fn plus(self, other: Self) -> Self {
+    pub fn saturating_add(self, other: Self) -> Self {
         Self { nanos: self.nanos.saturating_add(other.nanos) }
     }
 
     /// In the shortest exact form; `binary` prefers powers of 1024, as for memory.
     #[must_use]
-    pub fn text(self, binary: bool) -> String {
+    pub fn format(self, binary: bool) -> String {
         if binary && self.nanos != 0 && self.nanos % NANOS == 0 {
             let value = self.nanos / NANOS;
-            let fits = BINARY.iter().find(|(_, power)| value % (1 << power) == 0);
-            return fits
+            let suffix = BINARY.iter().find(|(_, power)| value % (1 << power) == 0);
+            return suffix
                 .map_or(value.to_string(), |(name, power)| format!("{}{name}", value >> power));
         }
         if self.nanos % NANOS == 0 {
             return (self.nanos / NANOS).to_string();
         }
-        format!("{}m", round_up(self.nanos, NANOS / 1000))
+        format!("{}m", div_ceil(self.nanos, NANOS / 1000))
     }
 }
 
-fn round_up(number: i128, by: i128) -> i128 {
-    number.div_euclid(by) + i128::from(number.rem_euclid(by) != 0)
+fn div_ceil(number: i128, divisor: i128) -> i128 {
+    number.div_euclid(divisor) + i128::from(number.rem_euclid(divisor) != 0)
 }
 
 #[cfg(test)]
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_read_in_all_their_forms() {
+    fn parses_all_formats() {
         for (text, milli) in [
             ("100m", 100),
             ("1", 1000),
@@ -178,17 +178,17 @@ mod tests {
             ("100u", 1),
             ("-1", -1000),
         ] {
-            let read = Quantity::parse(text).unwrap();
-            assert_eq!(i128::from(read.milli()), milli.min(i64::MAX.into()), "{text}");
+            let parsed = Quantity::parse(text).unwrap();
+            assert_eq!(i128::from(parsed.milli()), milli.min(i64::MAX.into()), "{text}");
         }
-        for wrong in ["", "m", "1x", "1.2.3x", "--1", "1 Gi", "ten"] {
-            assert_eq!(Quantity::parse(wrong), None, "{wrong}");
+        for invalid in ["", "m", "1x", "1.2.3x", "--1", "1 Gi", "ten"] {
+            assert_eq!(Quantity::parse(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn what_is_typed_is_kept_in_one_form() {
-        for (typed, kept) in [
+    fn canonicalizes_input() {
+        for (input, expected) in [
             ("0.5", "500m"),
             ("1000m", "1"),
             ("1024Mi", "1Gi"),
@@ -204,17 +204,21 @@ mod tests {
             ("+1.50", "1500m"),
             ("100000Ei", "100000Ei"),
         ] {
-            assert_eq!(Quantity::canonical(typed).as_deref(), Some(kept), "{typed}");
-            assert_eq!(Quantity::canonical(kept).as_deref(), Some(kept), "{kept} stays");
+            assert_eq!(Quantity::canonical(input).as_deref(), Some(expected), "{input}");
+            assert_eq!(
+                Quantity::canonical(expected).as_deref(),
+                Some(expected),
+                "{expected} stays"
+            );
         }
-        assert_eq!(Quantity::fault("100mi"), "unable to parse quantity's suffix");
-        assert!(Quantity::fault("1GB").starts_with("quantities must match"));
+        assert_eq!(Quantity::parse_error("100mi"), "unable to parse quantity's suffix");
+        assert!(Quantity::parse_error("1GB").starts_with("quantities must match"));
     }
 
     #[test]
-    fn equal_amounts_are_equal_and_written_shortly() {
+    fn compares_and_formats() {
         assert_eq!(Quantity::parse("1000m"), Quantity::parse("1"));
-        let text = |text, binary| Quantity::parse(text).unwrap().text(binary);
+        let text = |text, binary| Quantity::parse(text).unwrap().format(binary);
         assert_eq!(text("1024Mi", true), "1Gi");
         assert_eq!((text("1500m", false), text("2000m", false)), ("1500m".into(), "2".into()));
         assert_eq!(text("0", true), "0");

@@ -2,9 +2,9 @@
 
 /// What stands in a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum FieldType {
     /// Text.
-    Text,
+    String,
     /// A whole number of so many bits.
     Integer {
         /// 32 or 64.
@@ -23,17 +23,17 @@ pub enum Shape {
     /// An amount such as `100m` or `1Gi`.
     Quantity,
     /// A number or a text.
-    IntOrText,
+    IntOrString,
     /// Anything at all.
     Any,
     /// Fields of somebody (`FieldsV1`).
-    Fields,
+    FieldsV1,
     /// Another type, by its place in the table.
     Object(usize),
     /// Many of one shape.
-    List(&'static Shape),
+    List(&'static FieldType),
     /// Values of one shape by name.
-    Map(&'static Shape),
+    Map(&'static FieldType),
 }
 
 /// What a strategic merge patch does to a field.
@@ -42,7 +42,7 @@ pub enum Merge {
     /// Objects merge, everything else is replaced.
     Plain,
     /// A list merges: by this field of its objects, or by value where it is empty.
-    By(&'static str),
+    ByKey(&'static str),
     /// It is replaced as a whole.
     Replace,
 }
@@ -53,13 +53,13 @@ pub struct Field {
     /// Its name in JSON.
     pub name: &'static str,
     /// What stands in it.
-    pub shape: Shape,
+    pub field_type: FieldType,
     /// Its number in protobuf.
     pub number: u32,
     /// The number of the message around it in protobuf, where JSON has none; else 0.
-    pub within: u32,
+    pub inline_number: u32,
     /// JSON leaves it out where it is zero or empty.
-    pub omits_zero: bool,
+    pub omit_empty: bool,
     /// It must be there.
     pub is_required: bool,
     /// How patches merge it.
@@ -76,7 +76,7 @@ pub struct Field {
 
 /// One type.
 #[derive(Debug)]
-pub struct Type {
+pub struct Schema {
     /// Such as `core.v1.Pod`.
     pub name: &'static str,
     /// Server-side apply takes it as a whole.
@@ -87,25 +87,25 @@ pub struct Type {
 
 include!(concat!(env!("OUT_DIR"), "/types.rs"));
 
-impl Type {
+impl Schema {
     /// The type of this name.
     #[must_use]
-    pub fn named(name: &str) -> Option<&'static Self> {
-        let place = TYPES.binary_search_by(|one| one.name.cmp(name)).ok()?;
-        TYPES.get(place)
+    pub fn by_name(name: &str) -> Option<&'static Self> {
+        let index = TYPES.binary_search_by(|schema| schema.name.cmp(name)).ok()?;
+        TYPES.get(index)
     }
 
-    /// The type at a place that [`Shape::Object`] names.
+    /// The type at a place that [`FieldType::Object`] names.
     #[must_use]
-    pub fn at(place: usize) -> &'static Self {
-        &TYPES[place]
+    pub fn by_index(index: usize) -> &'static Self {
+        &TYPES[index]
     }
 
     /// The field of this name.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&'static Field> {
-        let place = self.fields.binary_search_by(|field| field.name.cmp(name)).ok()?;
-        self.fields.get(place)
+        let index = self.fields.binary_search_by(|field| field.name.cmp(name)).ok()?;
+        self.fields.get(index)
     }
 
     /// The name that Go's messages have for it: the last part.
@@ -121,31 +121,35 @@ mod tests {
     use crate::kinds::RESOURCES;
 
     #[test]
-    fn every_resource_has_a_shape_and_fields_are_in_order() {
+    fn every_resource_has_a_sorted_schema() {
         for resource in RESOURCES {
-            let found = Type::named(&resource.shape());
-            assert!(found.is_some_and(|one| one.field("metadata").is_some()), "{resource:?}");
+            let found = Schema::by_name(&resource.schema_name());
+            assert!(found.is_some_and(|schema| schema.field("metadata").is_some()), "{resource:?}");
         }
-        for one in &TYPES {
-            assert!(one.fields.is_sorted_by_key(|field| field.name), "{}", one.name);
+        for schema in &TYPES {
+            assert!(schema.fields.is_sorted_by_key(|field| field.name), "{}", schema.name);
         }
     }
 
     #[test]
-    fn what_the_crate_leaves_out_is_there() {
-        let spec = Type::named("core.v1.PodSpec").unwrap();
+    fn includes_merge_and_protobuf_metadata() {
+        let spec = Schema::by_name("core.v1.PodSpec").unwrap();
         let containers = spec.field("containers").unwrap();
-        assert_eq!((containers.merge, containers.number), (Merge::By("name"), 2));
+        assert_eq!((containers.merge, containers.number), (Merge::ByKey("name"), 2));
         assert!(containers.is_required);
-        for (of_type, field) in [
+        for (type_name, field) in [
             ("Pod", "metadata"),
             ("ConfigMapKeySelector", "name"),
             ("LocalObjectReference", "name"),
         ] {
-            let of_type = Type::named(&format!("core.v1.{of_type}")).unwrap();
-            assert!(!of_type.field(field).unwrap().is_required, "{} {field}", of_type.name);
+            let schema = Schema::by_name(&format!("core.v1.{type_name}")).unwrap();
+            assert!(!schema.field(field).unwrap().is_required, "{} {field}", schema.name);
         }
-        let volume = Type::named("core.v1.Volume").unwrap();
-        assert_eq!(volume.field("emptyDir").unwrap().within, 2, "protobuf has a message around it");
+        let volume = Schema::by_name("core.v1.Volume").unwrap();
+        assert_eq!(
+            volume.field("emptyDir").unwrap().inline_number,
+            2,
+            "protobuf has a message around it"
+        );
     }
 }

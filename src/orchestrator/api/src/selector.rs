@@ -62,7 +62,7 @@ pub struct Selector(pub Vec<Requirement>);
 /// A selector that cannot be understood.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unable to parse requirement: {0}")]
-pub struct Malformed(String);
+pub struct ParseError(String);
 
 impl Selector {
     /// Everything is meant.
@@ -73,7 +73,7 @@ impl Selector {
 
     /// Whether an object with these labels is meant.
     pub fn matches<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.0.iter().all(|one| one.allows(label(&one.key)))
+        self.0.iter().all(|requirement| requirement.allows(label(&requirement.key)))
     }
 
     /// Whether an object is meant, given its labels as JSON.
@@ -82,64 +82,64 @@ impl Selector {
         self.matches(|key| labels[key].as_str())
     }
 
-    /// Reads `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
+    /// Parses `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
     ///
     /// # Errors
-    /// [`Malformed`].
-    pub fn parse(text: &str) -> Result<Self, Malformed> {
+    /// [`ParseError`].
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
         let requirement = |part: &str| match part.trim() {
-            "" => Err(Malformed(format!("found ',', expected: identifier in {text:?}"))),
-            part => requirement(part),
+            "" => Err(ParseError(format!("found ',', expected: identifier in {text:?}"))),
+            part => parse_requirement(part),
         };
-        Ok(Self(parts(text).into_iter().map(requirement).collect::<Result<_, _>>()?))
+        Ok(Self(split_terms(text).into_iter().map(requirement).collect::<Result<_, _>>()?))
     }
 
     /// From the selector inside an object; `None` selects nothing there, as where there is none.
     #[must_use]
-    pub fn of_object(selector: &Value) -> Option<Self> {
+    pub fn from_label_selector(selector: &Value) -> Option<Self> {
         if selector.is_null() {
             return None;
         }
-        let mut requirements = of_labels(&selector["matchLabels"]);
+        let mut requirements = label_requirements(&selector["matchLabels"]);
         for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
-            requirements.push(expression_of(expression)?);
+            requirements.push(parse_expression(expression)?);
         }
         Some(Self(requirements))
     }
 
     /// From plain labels, as Services and ReplicationControllers have them.
     #[must_use]
-    pub fn of_labels(labels: &Value) -> Self {
-        Self(of_labels(labels))
+    pub fn from_labels(labels: &Value) -> Self {
+        Self(label_requirements(labels))
     }
 }
 
 /// The selector inside an object as [`Selector::parse`] reads it.
 #[must_use]
-pub fn written(selector: &Value) -> String {
+pub fn format_selector(selector: &Value) -> String {
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
-    let mut all: Vec<String> = labels
+    let mut terms: Vec<String> = labels
         .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
         .collect();
-    for one in items(selector, "matchExpressions") {
-        let values: Vec<&str> = items(one, "values").filter_map(Value::as_str).collect();
-        let key = text(one, "key");
-        all.push(match text(one, "operator") {
+    for expression in items(selector, "matchExpressions") {
+        let values: Vec<&str> = items(expression, "values").filter_map(Value::as_str).collect();
+        let key = text(expression, "key");
+        terms.push(match text(expression, "operator") {
             "In" => format!("{key} in ({})", values.join(",")),
             "NotIn" => format!("{key} notin ({})", values.join(",")),
             "DoesNotExist" => format!("!{key}"),
             _ => key.to_owned(),
         });
     }
-    all.join(",")
+    terms.join(",")
 }
 
 /// One expression of a selector or of a node affinity.
 #[must_use]
-pub fn expression_of(expression: &Value) -> Option<Requirement> {
+pub fn parse_expression(expression: &Value) -> Option<Requirement> {
     let operator = match expression["operator"].as_str()? {
         "In" => Operator::In,
         "NotIn" => Operator::NotIn,
@@ -154,7 +154,7 @@ pub fn expression_of(expression: &Value) -> Option<Requirement> {
     Some(Requirement { key: expression["key"].as_str()?.to_owned(), operator, values })
 }
 
-fn of_labels(labels: &Value) -> Vec<Requirement> {
+fn label_requirements(labels: &Value) -> Vec<Requirement> {
     let equal = |(key, value): (&String, &Value)| Requirement {
         key: key.clone(),
         operator: Operator::In,
@@ -164,15 +164,15 @@ fn of_labels(labels: &Value) -> Vec<Requirement> {
 }
 
 /// Splits at commas outside parentheses.
-fn parts(text: &str) -> Vec<&str> {
+fn split_terms(text: &str) -> Vec<&str> {
     let (mut depth, mut start, mut parts) = (0_i32, 0, Vec::new());
-    for (at, one) in text.char_indices() {
-        match one {
+    for (index, ch) in text.char_indices() {
+        match ch {
             '(' => depth += 1,
             ')' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(&text[start..at]);
-                start = at + 1;
+                parts.push(&text[start..index]);
+                start = index + 1;
             }
             _ => {}
         }
@@ -181,73 +181,73 @@ fn parts(text: &str) -> Vec<&str> {
     parts
 }
 
-fn requirement(part: &str) -> Result<Requirement, Malformed> {
-    let wrong = |why: &str| Malformed(format!("{why} in {part:?}"));
-    let make = |key: &str, operator, values: BTreeSet<String>| {
+fn parse_requirement(part: &str) -> Result<Requirement, ParseError> {
+    let invalid = |reason: &str| ParseError(format!("{reason} in {part:?}"));
+    let build = |key: &str, operator, values: BTreeSet<String>| {
         let key = key.trim();
         if !crate::names::is_qualified(key) {
-            return Err(Malformed(format!(
+            return Err(ParseError(format!(
                 "<nil>: Invalid value: {key:?}: name part must consist of alphanumeric characters, '-', '_' or '.'"
             )));
         }
         if let Some(value) = values.iter().find(|value| !crate::names::is_label_value(value)) {
-            return Err(Malformed(format!(
+            return Err(ParseError(format!(
                 "values[0][{key}]: Invalid value: {value:?}: a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.'"
             )));
         }
         Ok(Requirement { key: key.to_owned(), operator, values })
     };
     if let Some(key) = part.strip_prefix('!') {
-        return make(key, Operator::DoesNotExist, BTreeSet::new());
+        return build(key, Operator::DoesNotExist, BTreeSet::new());
     }
     if let Some((left, list)) = part.split_once('(') {
-        let list = list.trim_end().strip_suffix(')').ok_or_else(|| wrong("found no ')'"))?;
+        let list = list.trim_end().strip_suffix(')').ok_or_else(|| invalid("found no ')'"))?;
         let values = list.split(',').map(|value| value.trim().to_owned()).collect();
         let (key, word) = left
             .trim()
             .rsplit_once(char::is_whitespace)
-            .ok_or_else(|| wrong("found no operator"))?;
+            .ok_or_else(|| invalid("found no operator"))?;
         let operator = match word {
             "in" => Operator::In,
             "notin" => Operator::NotIn,
-            _ => return Err(wrong("expected in or notin")),
+            _ => return Err(invalid("expected in or notin")),
         };
-        return make(key, operator, values);
+        return build(key, operator, values);
     }
-    let one = |value: &str| BTreeSet::from([value.trim().to_owned()]);
-    for (sign, operator) in [("!=", Operator::NotIn), ("==", Operator::In), ("=", Operator::In)] {
-        if let Some((key, value)) = part.split_once(sign) {
-            return make(key, operator, one(value));
+    let singleton = |value: &str| BTreeSet::from([value.trim().to_owned()]);
+    for (token, operator) in [("!=", Operator::NotIn), ("==", Operator::In), ("=", Operator::In)] {
+        if let Some((key, value)) = part.split_once(token) {
+            return build(key, operator, singleton(value));
         }
     }
-    for (sign, operator) in [(">", Operator::GreaterThan), ("<", Operator::LessThan)] {
-        if let Some((key, value)) = part.split_once(sign) {
+    for (token, operator) in [(">", Operator::GreaterThan), ("<", Operator::LessThan)] {
+        if let Some((key, value)) = part.split_once(token) {
             if value.trim().parse::<i64>().is_err() {
-                return Err(wrong("expected a number"));
+                return Err(invalid("expected a number"));
             }
-            return make(key, operator, one(value));
+            return build(key, operator, singleton(value));
         }
     }
-    make(part, Operator::Exists, BTreeSet::new())
+    build(part, Operator::Exists, BTreeSet::new())
 }
 
 /// Conditions on fields: name, whether they are to be equal, value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fields(pub Vec<(String, bool, String)>);
+pub struct FieldSelector(pub Vec<(String, bool, String)>);
 
-impl Fields {
-    /// Reads `metadata.name=a,status.phase!=Running`.
+impl FieldSelector {
+    /// Parses `metadata.name=a,status.phase!=Running`.
     ///
     /// # Errors
-    /// [`Malformed`].
-    pub fn parse(text: &str) -> Result<Self, Malformed> {
+    /// [`ParseError`].
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         let mut conditions = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let found = [("!=", false), ("==", true), ("=", true)]
                 .into_iter()
-                .find_map(|(sign, equal)| Some((part.split_once(sign)?, equal)));
+                .find_map(|(token, equal)| Some((part.split_once(token)?, equal)));
             let Some(((field, value), equal)) = found else {
-                return Err(Malformed(format!("invalid field selector {part:?}")));
+                return Err(ParseError(format!("invalid field selector {part:?}")));
             };
             conditions.push((field.to_owned(), equal, value.to_owned()));
         }
@@ -257,8 +257,8 @@ impl Fields {
     /// The one value that a field may have, if there is one.
     #[must_use]
     pub fn exact(&self, field: &str) -> Option<&str> {
-        let is_it = |one: &&(String, bool, String)| one.0 == field && one.1;
-        self.0.iter().find(is_it).map(|(_, _, value)| value.as_str())
+        let is_match = |term: &&(String, bool, String)| term.0 == field && term.1;
+        self.0.iter().find(is_match).map(|(_, _, value)| value.as_str())
     }
 }
 
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn label_selectors_mean_what_kubernetes_means() {
+    fn parses_and_matches_label_selectors() {
         let labels = json!({"app": "web", "tier": "front", "n": "5"});
         for (text, want) in [
             ("", true),
@@ -287,7 +287,7 @@ mod tests {
         ] {
             assert_eq!(Selector::parse(text).unwrap().matches_labels(&labels), want, "{text}");
         }
-        for wrong in [
+        for invalid in [
             "app!=a env=prod",
             "a=b=c",
             "app=-x",
@@ -301,30 +301,32 @@ mod tests {
             "=x",
             "app=web=x y(",
         ] {
-            assert!(Selector::parse(wrong).is_err(), "{wrong}");
+            assert!(Selector::parse(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn selectors_inside_objects_are_read() {
-        assert_eq!(Selector::of_object(&Value::Null), None);
-        assert_eq!(Selector::of_object(&json!({})), Some(Selector::default()));
-        let selector = Selector::of_object(&json!({
+    fn converts_label_selector_objects() {
+        assert_eq!(Selector::from_label_selector(&Value::Null), None);
+        assert_eq!(Selector::from_label_selector(&json!({})), Some(Selector::default()));
+        let selector = Selector::from_label_selector(&json!({
             "matchLabels": {"app": "web"},
             "matchExpressions": [{"key": "tier", "operator": "NotIn", "values": ["back"]}],
         }));
         assert!(selector.unwrap().matches_labels(&json!({"app": "web"})));
         assert_eq!(
-            Selector::of_object(&json!({"matchExpressions": [{"key": "a", "operator": "?"}]})),
+            Selector::from_label_selector(
+                &json!({"matchExpressions": [{"key": "a", "operator": "?"}]})
+            ),
             None
         );
     }
 
     #[test]
-    fn field_selectors_are_read() {
-        let fields = Fields::parse("spec.nodeName=a,status.phase!=Failed").unwrap();
+    fn parses_field_selectors() {
+        let fields = FieldSelector::parse("spec.nodeName=a,status.phase!=Failed").unwrap();
         assert_eq!(fields.exact("spec.nodeName"), Some("a"));
         assert_eq!(fields.exact("status.phase"), None);
-        assert!(Fields::parse("x").is_err());
+        assert!(FieldSelector::parse("x").is_err());
     }
 }

@@ -35,18 +35,18 @@ fn error(field: impl Into<String>, reason: &'static str, message: String) -> Fie
 
 impl FieldError {
     /// It must be there.
-    pub fn required(field: impl Into<String>, why: &str) -> Self {
+    pub fn required(field: impl Into<String>, detail: &str) -> Self {
         let mut message = "Required value".to_owned();
-        if !why.is_empty() {
-            let _ = write!(message, ": {why}");
+        if !detail.is_empty() {
+            let _ = write!(message, ": {detail}");
         }
         error(field, "FieldValueRequired", message)
     }
 
     /// Its value cannot be.
-    pub fn invalid(field: impl Into<String>, value: impl Into<Value>, why: &str) -> Self {
+    pub fn invalid(field: impl Into<String>, value: impl Into<Value>, detail: &str) -> Self {
         let value = value.into();
-        error(field, "FieldValueInvalid", format!("Invalid value: {value}: {why}"))
+        error(field, "FieldValueInvalid", format!("Invalid value: {value}: {detail}"))
     }
 
     /// Only some values can be.
@@ -56,7 +56,7 @@ impl FieldError {
 
     /// The same of a value that is no text.
     pub fn unsupported_value(field: impl Into<String>, value: &Value, supported: &[&str]) -> Self {
-        let list: Vec<String> = supported.iter().map(|one| format!("{one:?}")).collect();
+        let list: Vec<String> = supported.iter().map(|option| format!("{option:?}")).collect();
         let message = format!("Unsupported value: {value}: supported values: {}", list.join(", "));
         error(field, "FieldValueNotSupported", message)
     }
@@ -72,8 +72,8 @@ impl FieldError {
     }
 
     /// It must not be there, or not change.
-    pub fn forbidden(field: impl Into<String>, why: &str) -> Self {
-        error(field, "FieldValueForbidden", format!("Forbidden: {why}"))
+    pub fn forbidden(field: impl Into<String>, detail: &str) -> Self {
+        error(field, "FieldValueForbidden", format!("Forbidden: {detail}"))
     }
 
     /// It is too long.
@@ -94,7 +94,7 @@ impl Status {
         Self { code, reason, message: message.into(), details: Value::Null }
     }
 
-    fn about(mut self, resource: &Resource, name: &str) -> Self {
+    fn with_details(mut self, resource: &Resource, name: &str) -> Self {
         let mut details = Map::new();
         if !name.is_empty() {
             details.insert("name".to_owned(), name.into());
@@ -110,8 +110,8 @@ impl Status {
     /// An object that is not there.
     #[must_use]
     pub fn not_found(resource: &Resource, name: &str) -> Self {
-        let message = format!("{} \"{name}\" not found", resource.qualified());
-        Self::new(404, "NotFound", message).about(resource, name)
+        let message = format!("{} \"{name}\" not found", resource.qualified_name());
+        Self::new(404, "NotFound", message).with_details(resource, name)
     }
 
     /// A path that leads nowhere.
@@ -124,15 +124,15 @@ impl Status {
     /// An object of that name is there.
     #[must_use]
     pub fn already_exists(resource: &Resource, name: &str) -> Self {
-        let message = format!("{} \"{name}\" already exists", resource.qualified());
-        Self::new(409, "AlreadyExists", message).about(resource, name)
+        let message = format!("{} \"{name}\" already exists", resource.qualified_name());
+        Self::new(409, "AlreadyExists", message).with_details(resource, name)
     }
 
     /// Somebody else has changed the object.
     #[must_use]
     pub fn modified(resource: &Resource, name: &str) -> Self {
-        const WHY: &str = "the object has been modified; please apply your changes to the latest version and try again";
-        Self::conflict(resource, name, WHY)
+        const MESSAGE: &str = "the object has been modified; please apply your changes to the latest version and try again";
+        Self::conflict(resource, name, MESSAGE)
     }
 
     /// Fields that others manage: each with who it is.
@@ -150,7 +150,7 @@ impl Status {
                 lines.extend(
                     conflicts
                         .iter()
-                        .filter(|(one, _)| one == manager)
+                        .filter(|(owner, _)| owner == manager)
                         .map(|(_, path)| format!("- {path}")),
                 );
             }
@@ -163,10 +163,12 @@ impl Status {
 
     /// The object is not what the request says it is.
     #[must_use]
-    pub fn conflict(resource: &Resource, name: &str, why: &str) -> Self {
-        let message =
-            format!("Operation cannot be fulfilled on {} \"{name}\": {why}", resource.qualified());
-        Self::new(409, "Conflict", message).about(resource, name)
+    pub fn conflict(resource: &Resource, name: &str, detail: &str) -> Self {
+        let message = format!(
+            "Operation cannot be fulfilled on {} \"{name}\": {detail}",
+            resource.qualified_name()
+        );
+        Self::new(409, "Conflict", message).with_details(resource, name)
     }
 
     /// Fields that cannot be as they are.
@@ -178,12 +180,13 @@ impl Status {
     /// The same of something that is sent and not stored.
     #[must_use]
     pub fn invalid_kind(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
-        let full = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
-        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        let text = if let [only] = texts.as_slice() {
+        let qualified_kind =
+            if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let text = if let [only] = messages.as_slice() {
             only.clone()
         } else {
-            format!("[{}]", texts.join(", "))
+            format!("[{}]", messages.join(", "))
         };
         let cause = |error: &FieldError| json!({ "reason": error.reason, "message": error.message, "field": error.field });
         let causes: Vec<Value> = errors.iter().map(cause).collect();
@@ -195,15 +198,15 @@ impl Status {
         }
         Self {
             details,
-            ..Self::new(422, "Invalid", format!("{full} \"{name}\" is invalid: {text}"))
+            ..Self::new(422, "Invalid", format!("{qualified_kind} \"{name}\" is invalid: {text}"))
         }
     }
 
     /// A patch that makes an object no object of its kind: `patched` is what it makes of it, `why` what is wrong.
     #[must_use]
-    pub fn unfit_patch(patched: &str, why: &str) -> Self {
+    pub fn invalid_patch(patched: &str, detail: &str) -> Self {
         let mut status =
-            Self::invalid_kind("", "", "", &[FieldError::invalid("patch", patched, why)]);
+            Self::invalid_kind("", "", "", &[FieldError::invalid("patch", patched, detail)]);
         // kubectl says "the request" where no kind is named.
         if let Value::Object(details) = &mut status.details {
             details.remove("kind");
@@ -232,10 +235,10 @@ impl Status {
 
     /// Something that must not be done to an object; without a name, to any.
     #[must_use]
-    pub fn forbidden(resource: &Resource, name: &str, why: &str) -> Self {
-        let named = if name.is_empty() { String::new() } else { format!(" \"{name}\"") };
-        let message = format!("{}{named} is forbidden: {why}", resource.qualified());
-        Self::new(403, "Forbidden", message).about(resource, name)
+    pub fn forbidden(resource: &Resource, name: &str, detail: &str) -> Self {
+        let quoted_name = if name.is_empty() { String::new() } else { format!(" \"{name}\"") };
+        let message = format!("{}{quoted_name} is forbidden: {detail}", resource.qualified_name());
+        Self::new(403, "Forbidden", message).with_details(resource, name)
     }
 
     /// A path that the caller must not ask.
@@ -255,9 +258,9 @@ impl Status {
     /// None of the forms that the client takes can be made.
     #[must_use]
     pub fn not_acceptable() -> Self {
-        const WHY: &str =
+        const MESSAGE: &str =
             "only the following media types are accepted: application/json, application/yaml";
-        Self::new(406, "NotAcceptable", WHY)
+        Self::new(406, "NotAcceptable", MESSAGE)
     }
 
     /// History that is gone.
@@ -269,13 +272,13 @@ impl Status {
     /// A body that is too long.
     #[must_use]
     pub fn too_large(bytes_max: usize) -> Self {
-        Self::too_many(&format!("limit is {bytes_max}"))
+        Self::entity_too_large(&format!("limit is {bytes_max}"))
     }
 
     /// More than a request may hold.
     #[must_use]
-    pub fn too_many(why: &str) -> Self {
-        Self::new(413, "RequestEntityTooLarge", format!("Request entity too large: {why}"))
+    pub fn entity_too_large(detail: &str) -> Self {
+        Self::new(413, "RequestEntityTooLarge", format!("Request entity too large: {detail}"))
     }
 
     /// A body in a form that is not read here.
@@ -297,7 +300,7 @@ impl Status {
 
     /// A revision that the store has not reached.
     #[must_use]
-    pub fn too_new(revision: i64, current: i64) -> Self {
+    pub fn resource_version_too_large(revision: i64, current: i64) -> Self {
         let message = format!("Too large resource version: {revision}, current: {current}");
         let cause = json!([{ "reason": "ResourceVersionTooLarge", "message": "Too large resource version" }]);
         let details = json!({ "causes": cause, "retryAfterSeconds": 1 });
@@ -330,7 +333,7 @@ impl Status {
 
     /// An object of that name is there.
     #[must_use]
-    pub fn is_taken(&self) -> bool {
+    pub fn is_already_exists(&self) -> bool {
         self.reason == "AlreadyExists"
     }
 
@@ -342,7 +345,7 @@ impl Status {
 
     /// As the JSON object that clients read.
     #[must_use]
-    pub fn object(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mut object = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": self.message, "reason": self.reason, "code": self.code,
@@ -357,7 +360,7 @@ impl Status {
 /// The answer of a deletion that is done.
 #[must_use]
 pub fn deleted(resource: &Resource, name: &str, uid: &str) -> Value {
-    let details = Status::new(200, "", "").about(resource, name).details;
+    let details = Status::new(200, "", "").with_details(resource, name).details;
     let mut object = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details,
     });
@@ -371,7 +374,7 @@ mod tests {
     use crate::kinds;
 
     #[test]
-    fn errors_read_as_in_kubernetes() {
+    fn messages_match_kubernetes() {
         let deployments = kinds::find("apps", "v1", "deployments").unwrap();
         let invalid = Status::invalid(
             deployments,
@@ -387,14 +390,14 @@ mod tests {
              must be greater than or equal to 0]"
         );
         assert_eq!(invalid.details["causes"][0]["field"], "spec.selector");
-        let patch = Status::unfit_patch("map[a:1]", "unrecognized type: string");
+        let patch = Status::invalid_patch("map[a:1]", "unrecognized type: string");
         assert_eq!(
             patch.message,
             " \"\" is invalid: patch: Invalid value: \"map[a:1]\": unrecognized type: string"
         );
         assert_eq!(patch.details["kind"], Value::Null, "kubectl then speaks of the request");
-        let gone = Status::not_found(deployments, "web");
-        assert_eq!(gone.message, "deployments.apps \"web\" not found");
-        assert_eq!(gone.object()["details"]["kind"], "deployments");
+        let missing = Status::not_found(deployments, "web");
+        assert_eq!(missing.message, "deployments.apps \"web\" not found");
+        assert_eq!(missing.to_json()["details"]["kind"], "deployments");
     }
 }

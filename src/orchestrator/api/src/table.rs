@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::{
     kinds::Resource,
-    meta::{at, items, text},
-    selector::written,
+    meta::{items, text, value_at},
+    selector::format_selector,
     time,
 };
 
@@ -80,12 +80,12 @@ pub fn columns(resource: &Resource) -> Value {
     let names = found.map_or("Name|Age", |(_, names)| names);
     let column = |name: &str| {
         let (name, priority) = name.strip_suffix('+').map_or((name, 0), |name| (name, 1));
-        let of_type = match name {
+        let column_type = match name {
             "Desired" | "Current" | "Up-to-date" | "Available" | "Data" | "Value" => "integer",
             _ => "string",
         };
         let format = if name == "Name" && priority == 0 { "name" } else { "" };
-        json!({ "name": name, "type": of_type, "format": format, "description": "", "priority": priority })
+        json!({ "name": name, "type": column_type, "format": format, "description": "", "priority": priority })
     };
     names.split('|').map(column).collect()
 }
@@ -105,7 +105,12 @@ pub fn cells(resource: &Resource, object: &Value, now: i64) -> Vec<Value> {
         "Pod" => core::pod(object, now),
         "PodTemplate" => {
             let [names, images] = containers(&object["template"]["spec"]);
-            vec![name(object), names, images, pairs(&object["template"]["metadata"]["labels"])]
+            vec![
+                name(object),
+                names,
+                images,
+                format_labels(&object["template"]["metadata"]["labels"]),
+            ]
         }
         "ResourceQuota" => others::quota(object, now),
         "Secret" => {
@@ -145,7 +150,7 @@ pub fn cells(resource: &Resource, object: &Value, now: i64) -> Vec<Value> {
         "NetworkPolicy" => {
             vec![name(object), selector(&object["spec"]["podSelector"]), age(object, now)]
         }
-        "PodDisruptionBudget" => others::budget(object, now),
+        "PodDisruptionBudget" => others::disruption_budget(object, now),
         "ClusterRoleBinding" | "RoleBinding" => others::binding(object, now),
         "PriorityClass" => vec![
             name(object),
@@ -167,8 +172,9 @@ pub(crate) fn or_none(text: &str) -> Value {
 }
 
 /// Time since a moment in an object.
-pub(crate) fn since(moment: &str, now: i64) -> String {
-    time::parse(moment).map_or_else(|| UNKNOWN.to_owned(), |moment| time::age(now - moment))
+pub(crate) fn since(timestamp: &str, now: i64) -> String {
+    time::parse(timestamp)
+        .map_or_else(|| UNKNOWN.to_owned(), |timestamp| time::age(now - timestamp))
 }
 
 pub(crate) fn age(object: &Value, now: i64) -> Value {
@@ -178,27 +184,28 @@ pub(crate) fn age(object: &Value, now: i64) -> Value {
 /// Names and images of the containers of a pod's `spec`.
 pub(crate) fn containers(spec: &Value) -> [Value; 2] {
     ["name", "image"].map(|field| {
-        let all: Vec<&str> = items(spec, "containers").map(|one| text(one, field)).collect();
-        all.join(",").into()
+        let values: Vec<&str> =
+            items(spec, "containers").map(|container| text(container, field)).collect();
+        values.join(",").into()
     })
 }
 
 /// Labels as `a=b,c=d`.
-pub(crate) fn pairs(labels: &Value) -> Value {
+pub(crate) fn format_labels(labels: &Value) -> Value {
     let pair =
         |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
-    let all: Vec<String> = labels.as_object().into_iter().flatten().map(pair).collect();
-    or_none(&all.join(","))
+    let values: Vec<String> = labels.as_object().into_iter().flatten().map(pair).collect();
+    or_none(&values.join(","))
 }
 
 /// A selector as people write it.
 pub(crate) fn selector(selector: &Value) -> Value {
-    or_none(&written(selector))
+    or_none(&format_selector(selector))
 }
 
 /// A number in `status`, 0 where it is missing.
 pub(crate) fn count(object: &Value, path: &str) -> i64 {
-    at(object, path).as_i64().unwrap_or(0)
+    value_at(object, path).as_i64().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -208,7 +215,7 @@ mod tests {
 
     #[test]
     fn every_kind_has_as_many_cells_as_columns() {
-        for resource in RESOURCES.iter().filter(|one| one.is_stored()) {
+        for resource in RESOURCES.iter().filter(|resource| resource.is_stored()) {
             let columns = columns(resource);
             let cells = cells(resource, &json!({"metadata": {"name": "a"}}), 0);
             assert_eq!(columns.as_array().unwrap().len(), cells.len(), "{}", resource.kind);

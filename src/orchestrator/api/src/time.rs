@@ -11,7 +11,7 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// `2026-12-19T00:45:04Z`, from seconds since 1970.
 #[must_use]
 pub fn format(seconds: i64) -> String {
-    let mut text = moment(seconds);
+    let mut text = format_date_time(seconds);
     text.push('Z');
     text
 }
@@ -19,12 +19,12 @@ pub fn format(seconds: i64) -> String {
 /// With six digits of the second, from microseconds since 1970.
 #[must_use]
 pub fn format_micro(micros: i64) -> String {
-    let mut text = moment(micros.div_euclid(1_000_000));
+    let mut text = format_date_time(micros.div_euclid(1_000_000));
     let _ = write!(text, ".{:06}Z", micros.rem_euclid(1_000_000));
     text
 }
 
-fn moment(seconds: i64) -> String {
+fn format_date_time(seconds: i64) -> String {
     // RFC 3339 years have four digits; clients fail to decode a list that contains a later time.
     format!("{:.0}", EPOCH.saturating_add(SignedDuration::from_secs(seconds)))
 }
@@ -52,7 +52,7 @@ pub fn parse(text: &str) -> Option<i64> {
 #[must_use]
 pub fn age(seconds: i64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / DAY_S);
-    let two = |large: i64, large_unit: char, small: i64, small_unit: char| {
+    let two_units = |large: i64, large_unit: char, small: i64, small_unit: char| {
         if small == 0 {
             format!("{large}{large_unit}")
         } else {
@@ -63,13 +63,13 @@ pub fn age(seconds: i64) -> String {
         ..=-2 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         0..120 => format!("{seconds}s"),
-        120..600 => two(minutes, 'm', seconds % 60, 's'),
+        120..600 => two_units(minutes, 'm', seconds % 60, 's'),
         600..10_800 => format!("{minutes}m"),
-        10_800..28_800 => two(hours, 'h', minutes % 60, 'm'),
+        10_800..28_800 => two_units(hours, 'h', minutes % 60, 'm'),
         28_800..172_800 => format!("{hours}h"),
-        172_800..691_200 => two(days, 'd', hours % 24, 'h'),
+        172_800..691_200 => two_units(days, 'd', hours % 24, 'h'),
         691_200..63_072_000 => format!("{days}d"),
-        63_072_000..252_288_000 => two(days / 365, 'y', days % 365, 'd'),
+        63_072_000..252_288_000 => two_units(days / 365, 'y', days % 365, 'd'),
         _ => format!("{}y", days / 365),
     }
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_and_read_back() {
+    fn timestamps_round_trip() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_400, "2000-02-29T00:00:00Z"),
@@ -90,15 +90,15 @@ mod tests {
         }
         assert_eq!(format_micro(1_500_000), "1970-01-01T00:00:01.500000Z");
         assert_eq!(parse_micro("1970-01-01T01:00:01.5+01:00"), Some(1_500_000));
-        for wrong in
+        for invalid in
             ["", "today", "2026-13-01T00:00:00Z", "2026-01-01T25:00:00Z", "2026-01-01T00:00:00"]
         {
-            assert_eq!(parse(wrong), None, "{wrong}");
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn ages_are_short() {
+    fn formats_ages() {
         for (seconds, want) in [
             (5, "5s"),
             (119, "119s"),

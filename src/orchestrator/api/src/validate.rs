@@ -27,8 +27,8 @@ use crate::{
     status::FieldError,
 };
 
-pub use ephemeral::added_containers;
-pub use update::replaced;
+pub use ephemeral::ephemeral_containers;
+pub use update::on_update;
 pub use warnings::warnings;
 
 /// Bytes that all annotations of an object may have.
@@ -41,11 +41,11 @@ const SYSTEM_CLASSES: [(&str, i64); 2] =
 
 /// Largest TCP or UDP port.
 const PORT_MAX: i64 = 65_535;
-const PORT: &str = "must be between 1 and 65535, inclusive";
-const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
+const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
+const NEGATIVE_ERROR: &str = "must be greater than or equal to 0";
 
 /// Finalizers without a domain.
-const FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
+const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
 /// Everything found so far.
 pub(crate) type Errors = Vec<FieldError>;
@@ -72,7 +72,7 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
         "PersistentVolume" => storage::volume(&object["spec"], &mut errors),
         "PersistentVolumeClaim" => storage::claim(&object["spec"], &mut errors),
         "StorageClass" => storage::class(object, &mut errors),
-        "PodDisruptionBudget" => workload::budget(&object["spec"], &mut errors),
+        "PodDisruptionBudget" => workload::disruption_budget(&object["spec"], &mut errors),
         "Ingress" => network::ingress(&object["spec"], &mut errors),
         "NetworkPolicy" => network::policy(&object["spec"], &mut errors),
         "ResourceQuota" => resources::quota(&object["spec"], &mut errors),
@@ -81,8 +81,8 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
         "Lease" => lease(&object["spec"], &mut errors),
         "CertificateSigningRequest" => signing_request(&object["spec"], &mut errors),
         "EndpointSlice" => {
-            let of_type = text(object, "addressType");
-            if of_type.is_empty() {
+            let address_type = text(object, "addressType");
+            if address_type.is_empty() {
                 errors.push(FieldError::required("addressType", ""));
             }
         }
@@ -93,22 +93,22 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
 
 /// What is wrong with a new object only: later it may be so. It comes here as its maker wants it.
 #[must_use]
-pub fn created(resource: &Resource, object: &Value) -> Vec<FieldError> {
+pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let name = text(object, "metadata.name");
     match resource.kind {
         "CronJob" if name.len() > CRON_JOB_NAME_MAX => {
-            let why = format!("must be no more than {CRON_JOB_NAME_MAX} characters");
-            errors.push(FieldError::invalid("metadata.name", name, &why));
+            let detail = format!("must be no more than {CRON_JOB_NAME_MAX} characters");
+            errors.push(FieldError::invalid("metadata.name", name, &detail));
         }
         // Its selector is made of its uid, which nobody knows before.
         "Job"
             if !object["spec"]["selector"].is_null()
                 && object["spec"]["manualSelector"] != true =>
         {
-            let (shown, why) =
+            let (selector, detail) =
                 (object["spec"]["selector"].clone(), "`selector` not auto-generated");
-            errors.push(FieldError::invalid("spec.selector", shown, why));
+            errors.push(FieldError::invalid("spec.selector", selector, detail));
         }
         "Pod" if items(object, "spec.ephemeralContainers").next().is_some() => {
             errors
@@ -125,29 +125,29 @@ fn signing_request(spec: &Value, errors: &mut Errors) {
     }
     let request = STANDARD.decode(text(spec, "request")).unwrap_or_default();
     if !request.trim_ascii_start().starts_with(b"-----BEGIN CERTIFICATE REQUEST-----") {
-        let why = "PEM block type must be CERTIFICATE REQUEST";
-        errors.push(FieldError::invalid("spec.request", text(spec, "request"), why));
+        let detail = "PEM block type must be CERTIFICATE REQUEST";
+        errors.push(FieldError::invalid("spec.request", text(spec, "request"), detail));
     }
 }
 
 /// Tells each fault of a text.
-fn faults(at: &str, value: &str, why: Vec<String>, errors: &mut Errors) {
-    errors.extend(why.iter().map(|why| FieldError::invalid(at, value, why)));
+fn add_invalid(path: &str, value: &str, details: Vec<String>, errors: &mut Errors) {
+    errors.extend(details.iter().map(|detail| FieldError::invalid(path, value, detail)));
 }
 
 /// A field that may have one of a few values, or none.
-fn one_of(object: &Value, at: &str, field: &str, supported: &[&str], errors: &mut Errors) {
+fn one_of(object: &Value, path: &str, field: &str, supported: &[&str], errors: &mut Errors) {
     let value = text(object, field);
     if !value.is_empty() && !supported.contains(&value) {
-        errors.push(FieldError::unsupported(format!("{at}.{field}"), value, supported));
+        errors.push(FieldError::unsupported(format!("{path}.{field}"), value, supported));
     }
 }
 
 /// Numbers that must not be negative.
-fn natural(object: &Value, at: &str, fields: &[&str], errors: &mut Errors) {
+fn non_negative(object: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         if let Some(number) = object[*field].as_i64().filter(|number| *number < 0) {
-            errors.push(FieldError::invalid(format!("{at}.{field}"), number, NOT_NEGATIVE));
+            errors.push(FieldError::invalid(format!("{path}.{field}"), number, NEGATIVE_ERROR));
         }
     }
 }
@@ -156,29 +156,29 @@ fn taints(spec: &Value, errors: &mut Errors) {
     let mut seen = std::collections::BTreeSet::new();
     for (index, taint) in items(spec, "taints").enumerate() {
         // Kubernetes looks for them in `metadata` when it words this.
-        let at = format!("metadata.taints[{index}]");
+        let path = format!("metadata.taints[{index}]");
         let (key, value, effect) =
             (text(taint, "key"), text(taint, "value"), text(taint, "effect"));
-        faults(&format!("{at}.key"), key, names::of_key(key), errors);
-        faults(&format!("{at}.value"), value, names::of_value(value), errors);
+        add_invalid(&format!("{path}.key"), key, names::validate_qualified_name(key), errors);
+        add_invalid(&format!("{path}.value"), value, names::validate_label_value(value), errors);
         let effects = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
         if effect.is_empty() {
-            errors.push(FieldError::required(format!("{at}.effect"), ""));
+            errors.push(FieldError::required(format!("{path}.effect"), ""));
         } else if !effects.contains(&effect) {
-            errors.push(FieldError::unsupported(format!("{at}.effect"), effect, &effects));
+            errors.push(FieldError::unsupported(format!("{path}.effect"), effect, &effects));
         }
         if !seen.insert((key, effect)) {
-            errors.push(FieldError::duplicate(at, taint.clone()));
+            errors.push(FieldError::duplicate(path, taint.clone()));
         }
     }
 }
 
 fn lease(spec: &Value, errors: &mut Errors) {
     if let Some(seconds) = spec["leaseDurationSeconds"].as_i64().filter(|seconds| *seconds <= 0) {
-        let at = "spec.leaseDurationSeconds";
-        errors.push(FieldError::invalid(at, seconds, "must be greater than 0"));
+        let path = "spec.leaseDurationSeconds";
+        errors.push(FieldError::invalid(path, seconds, "must be greater than 0"));
     }
-    natural(spec, "spec", &["leaseTransitions"], errors);
+    non_negative(spec, "spec", &["leaseTransitions"], errors);
 }
 
 fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
@@ -186,24 +186,29 @@ fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
     if name.is_empty() {
         errors.push(FieldError::required("metadata.name", "name or generateName is required"));
     }
-    for why in names::of_object(resource.kind, name).iter().filter(|_| !name.is_empty()) {
-        errors.push(FieldError::invalid("metadata.name", name, why));
+    for detail in
+        names::validate_object_name(resource.kind, name).iter().filter(|_| !name.is_empty())
+    {
+        errors.push(FieldError::invalid("metadata.name", name, detail));
     }
     labels(&object["metadata"]["labels"], "metadata.labels", errors);
     annotations(&object["metadata"]["annotations"], "metadata.annotations", errors);
     owners(object, errors);
     let finalizers = items(object, "metadata.finalizers").filter_map(Value::as_str);
     for (index, finalizer) in finalizers.enumerate() {
-        let wrong = names::of_key(finalizer);
-        for why in &wrong {
-            errors.push(FieldError::invalid("metadata.finalizers", finalizer, why));
+        let details = names::validate_qualified_name(finalizer);
+        for detail in &details {
+            errors.push(FieldError::invalid("metadata.finalizers", finalizer, detail));
         }
-        if wrong.is_empty() && !finalizer.contains('/') && !FINALIZERS.contains(&finalizer) {
-            let why = "name is neither a standard finalizer name nor is it fully qualified";
+        if details.is_empty()
+            && !finalizer.contains('/')
+            && !STANDARD_FINALIZERS.contains(&finalizer)
+        {
+            let detail = "name is neither a standard finalizer name nor is it fully qualified";
             errors.push(FieldError::invalid(
                 format!("metadata.finalizers[{index}]"),
                 finalizer,
-                why,
+                detail,
             ));
         }
     }
@@ -212,8 +217,8 @@ fn metadata(resource: &Resource, object: &Value, errors: &mut Errors) {
 fn annotations(annotations: &Value, field: &str, errors: &mut Errors) {
     let mut bytes = 0;
     for (key, value) in annotations.as_object().into_iter().flatten() {
-        for why in names::of_key(&key.to_ascii_lowercase()) {
-            errors.push(FieldError::invalid(field, key.as_str(), &why));
+        for detail in names::validate_qualified_name(&key.to_ascii_lowercase()) {
+            errors.push(FieldError::invalid(field, key.as_str(), &detail));
         }
         bytes += key.len() + value.as_str().map_or(0, str::len);
     }
@@ -223,30 +228,30 @@ fn annotations(annotations: &Value, field: &str, errors: &mut Errors) {
 }
 
 fn owners(object: &Value, errors: &mut Errors) {
-    let at = "metadata.ownerReferences";
+    let path = "metadata.ownerReferences";
     let mut first = None;
-    for owner in items(object, at) {
+    for owner in items(object, path) {
         for field in ["apiVersion", "kind", "name", "uid"] {
             if text(owner, field).is_empty() {
-                let why = if field == "apiVersion" {
+                let detail = if field == "apiVersion" {
                     "version must not be empty"
                 } else {
                     "must not be empty"
                 };
-                errors.push(FieldError::invalid(format!("{at}.{field}"), "", why));
+                errors.push(FieldError::invalid(format!("{path}.{field}"), "", detail));
             }
         }
         if owner["controller"] == true {
             let name = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
             match &first {
                 Some(first) => {
-                    let why = format!(
+                    let detail = format!(
                         "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {name}"
                     );
                     errors.push(FieldError::invalid(
-                        at,
+                        path,
                         object["metadata"]["ownerReferences"].clone(),
-                        &why,
+                        &detail,
                     ));
                 }
                 None => first = Some(name),
@@ -258,12 +263,12 @@ fn owners(object: &Value, errors: &mut Errors) {
 /// Labels, wherever they stand.
 pub(crate) fn labels(labels: &Value, field: &str, errors: &mut Errors) {
     for (key, value) in labels.as_object().into_iter().flatten() {
-        for why in names::of_key(key) {
-            errors.push(FieldError::invalid(field, key.as_str(), &why));
+        for detail in names::validate_qualified_name(key) {
+            errors.push(FieldError::invalid(field, key.as_str(), &detail));
         }
         let value = value.as_str().unwrap_or_default();
-        for why in names::of_value(value) {
-            errors.push(FieldError::invalid(field, value, &why));
+        for detail in names::validate_label_value(value) {
+            errors.push(FieldError::invalid(field, value, &detail));
         }
     }
 }
@@ -272,17 +277,17 @@ fn rules(object: &Value, errors: &mut Errors) {
     for (index, rule) in items(object, "rules").enumerate() {
         let is_missing = |field: &str| items(rule, field).next().is_none();
         if is_missing("verbs") {
-            let at = format!("rules[{index}].verbs");
-            errors.push(FieldError::required(at, "verbs must contain at least one value"));
+            let path = format!("rules[{index}].verbs");
+            errors.push(FieldError::required(path, "verbs must contain at least one value"));
         }
         if is_missing("nonResourceURLs") {
             for field in ["apiGroups", "resources"] {
                 if is_missing(field) {
-                    let why = "resource rules must supply at least one ";
-                    let what = if field == "apiGroups" { "api group" } else { "resource" };
+                    let detail = "resource rules must supply at least one ";
+                    let noun = if field == "apiGroups" { "api group" } else { "resource" };
                     errors.push(FieldError::required(
                         format!("rules[{index}].{field}"),
-                        &format!("{why}{what}"),
+                        &format!("{detail}{noun}"),
                     ));
                 }
             }
@@ -301,20 +306,20 @@ fn binding(kind: &str, object: &Value, errors: &mut Errors) {
         errors.push(FieldError::required("roleRef.name", ""));
     }
     for (index, subject) in items(object, "subjects").enumerate() {
-        let at = |field: &str| format!("subjects[{index}].{field}");
+        let path = |field: &str| format!("subjects[{index}].{field}");
         let kind = text(subject, "kind");
         if !["ServiceAccount", "User", "Group"].contains(&kind) {
             errors.push(FieldError::unsupported(
-                at("kind"),
+                path("kind"),
                 kind,
                 &["ServiceAccount", "User", "Group"],
             ));
         }
         if text(subject, "name").is_empty() {
-            errors.push(FieldError::required(at("name"), ""));
+            errors.push(FieldError::required(path("name"), ""));
         }
         if kind == "ServiceAccount" && text(subject, "namespace").is_empty() {
-            errors.push(FieldError::required(at("namespace"), ""));
+            errors.push(FieldError::required(path("namespace"), ""));
         }
     }
 }
@@ -326,24 +331,24 @@ fn priority_class(object: &Value, errors: &mut Errors) {
     let name = text(object, "metadata.name");
     let value = object["value"].as_i64().unwrap_or(0);
     if name.starts_with("system-") {
-        let known = SYSTEM_CLASSES.iter().find(|(known, _)| *known == name);
-        let why = match known {
+        let class = SYSTEM_CLASSES.iter().find(|(class, _)| *class == name);
+        let detail = match class {
             None => format!("{name} is not a known system priority class"),
-            Some((_, wanted)) if value != *wanted => {
-                format!("value of {name} PriorityClass must be {wanted}")
+            Some((_, expected)) if value != *expected => {
+                format!("value of {name} PriorityClass must be {expected}")
             }
             Some(_) if object["globalDefault"] == true => {
                 format!("globalDefault of {name} PriorityClass must be false")
             }
             Some(_) => return,
         };
-        let why = format!(
-            "priority class names with 'system-' prefix are reserved for system use only. error: {why}"
+        let detail = format!(
+            "priority class names with 'system-' prefix are reserved for system use only. error: {detail}"
         );
-        errors.push(FieldError::forbidden("metadata.name", &why));
+        errors.push(FieldError::forbidden("metadata.name", &detail));
     } else if value > PRIORITY_MAX {
-        let why = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
-        errors.push(FieldError::forbidden("value", &why));
+        let detail = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
+        errors.push(FieldError::forbidden("value", &detail));
     }
     let (policy, policies) = (text(object, "preemptionPolicy"), ["PreemptLowerPriority", "Never"]);
     if !policies.contains(&policy) {
@@ -356,48 +361,56 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{defaults, kinds::of_kind};
+    use crate::{defaults, kinds::find_by_kind};
 
     /// The complaints about an object, after defaults.
-    pub(super) fn complaints(api_version: &str, kind: &str, mut one: Value) -> Vec<String> {
-        let resource = of_kind(api_version, kind).unwrap();
-        defaults::fill(resource, &mut one);
-        object(resource, &one).iter().map(ToString::to_string).collect()
+    pub(super) fn validation_errors(
+        api_version: &str,
+        kind: &str,
+        mut value: Value,
+    ) -> Vec<String> {
+        let resource = find_by_kind(api_version, kind).unwrap();
+        defaults::apply_defaults(resource, &mut value);
+        object(resource, &value).iter().map(ToString::to_string).collect()
     }
 
     /// The complaints about a pod with these fields and, if they say nothing else, a fitting container.
-    pub(super) fn of_pod(mut spec: Value) -> Vec<String> {
+    pub(super) fn pod_errors(mut spec: Value) -> Vec<String> {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{"name": "a", "image": "x"}]);
         }
-        complaints("v1", "Pod", json!({"metadata": {"name": "p"}, "spec": spec}))
+        validation_errors("v1", "Pod", json!({"metadata": {"name": "p"}, "spec": spec}))
     }
 
     #[test]
-    fn small_kinds_are_checked_too() {
-        let of = |api_version: &str, kind: &str, mut object: Value| {
+    fn validates_priority_class_lease_and_node() {
+        let errors_for = |api_version: &str, kind: &str, mut object: Value| {
             object["metadata"] = json!({"name": "system-a"});
-            complaints(api_version, kind, object)
+            validation_errors(api_version, kind, object)
         };
         assert_eq!(
-            of("scheduling.k8s.io/v1", "PriorityClass", json!({"value": 1})),
+            errors_for("scheduling.k8s.io/v1", "PriorityClass", json!({"value": 1})),
             [
                 "metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
                  error: system-a is not a known system priority class",
             ]
         );
         assert_eq!(
-            of("coordination.k8s.io/v1", "Lease", json!({"spec": {"leaseDurationSeconds": 0}})),
+            errors_for(
+                "coordination.k8s.io/v1",
+                "Lease",
+                json!({"spec": {"leaseDurationSeconds": 0}})
+            ),
             ["spec.leaseDurationSeconds: Invalid value: 0: must be greater than 0"]
         );
         assert_eq!(
-            of("v1", "Node", json!({"spec": {"taints": [{"key": "a"}]}})),
+            errors_for("v1", "Node", json!({"spec": {"taints": [{"key": "a"}]}})),
             ["metadata.taints[0].effect: Required value"]
         );
     }
 
     #[test]
-    fn some_things_are_refused_at_the_beginning_only() {
+    fn applies_create_only_rules() {
         for (api_version, kind, object, want) in [
             (
                 "batch/v1",
@@ -418,15 +431,19 @@ mod tests {
                 "spec.ephemeralContainers: Forbidden: cannot be set on create",
             ),
         ] {
-            let found = created(of_kind(api_version, kind).unwrap(), &object);
-            assert!(found[0].to_string().ends_with(want), "{found:?}");
+            let errors = on_create(find_by_kind(api_version, kind).unwrap(), &object);
+            assert!(errors[0].to_string().ends_with(want), "{errors:?}");
         }
     }
 
     #[test]
-    fn names_labels_and_data_are_checked() {
+    fn validates_names_labels_and_data() {
         let map = |name: &str, key: &str| {
-            complaints("v1", "ConfigMap", json!({"metadata": {"name": name}, "data": {key: "v"}}))
+            validation_errors(
+                "v1",
+                "ConfigMap",
+                json!({"metadata": {"name": name}, "data": {key: "v"}}),
+            )
         };
         assert_eq!(map("good", "a.txt"), [""; 0]);
         assert!(
@@ -434,16 +451,16 @@ mod tests {
                 .starts_with("metadata.name: Invalid value: \"Bad_name\": a lowercase RFC 1123")
         );
         assert!(map("a", "a b")[0].starts_with("data[a b]: Invalid value"));
-        let wrong = json!({"metadata": {"name": "a", "labels": {"k": "not ok"}}});
-        assert_eq!(complaints("v1", "ServiceAccount", wrong).len(), 1);
+        let invalid = json!({"metadata": {"name": "a", "labels": {"k": "not ok"}}});
+        assert_eq!(validation_errors("v1", "ServiceAccount", invalid).len(), 1);
     }
 
     #[test]
-    fn a_binding_needs_a_role_and_subjects_with_names() {
-        let wrong = json!({"metadata": {"name": "b"}, "roleRef": {"kind": "Role", "name": "r"},
+    fn validates_role_binding() {
+        let invalid = json!({"metadata": {"name": "b"}, "roleRef": {"kind": "Role", "name": "r"},
             "subjects": [{"kind": "ServiceAccount", "name": "s"}]});
         assert_eq!(
-            complaints("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", wrong),
+            validation_errors("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", invalid),
             [
                 "roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\"",
                 "subjects[0].namespace: Required value",

@@ -12,29 +12,29 @@
 //! | `subresources`, `reviews` | scale, binding, eviction, tokens; who may what |
 //! | `streams` | logs, exec, attach and port-forward, through the tunnels of the nodes |
 //!
-//! One [`Api`] serves a thread; what threads share is in [`Shared`]. It knows no port and no TLS: requests come with
+//! One [`ApiServer`] serves a thread; what threads share is in [`Shared`]. It knows no port and no TLS: requests come with
 //! whom their connection names.
 
-mod answer;
-mod applying;
+mod apply;
 mod body;
 mod discovery;
 mod impersonation;
-mod reading;
+mod read;
+mod response;
 mod reviews;
 mod streams;
 mod subresources;
 mod target;
-mod watching;
-mod writing;
+mod watch;
+mod write;
 
 use std::{rc::Rc, sync::Arc};
 
-use answer::Reply;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Method, Request, Response};
+use response::Reply;
 use target::{Query, Target};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tripod_kube_api::status::Status;
@@ -55,24 +55,24 @@ pub trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<IO: AsyncRead + AsyncWrite + Unpin> Duplex for IO {}
 
 /// What goes on with such a connection.
-pub type Successor = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
+pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
 
 /// A request and what is known of its connection.
-pub struct Call {
+pub struct ApiRequest {
     /// The request.
     pub request: Request<Body>,
     /// Its verified client certificate.
     pub certificate: Option<Certificate>,
     /// Takes over the connection after an answer of status 101, if the request offers that.
-    pub upgrade: Option<Box<dyn FnOnce(Successor)>>,
+    pub upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
 }
 
 /// An answer.
-pub struct Answer {
+pub struct ApiResponse {
     /// The response.
     pub response: Response<Body>,
     /// It goes on for as long as its client listens.
-    pub is_endless: bool,
+    pub is_long_running: bool,
 }
 
 /// What all threads of a member share.
@@ -89,27 +89,27 @@ pub struct Shared {
 }
 
 /// Told with every answer about the older of two kinds.
-const ENDPOINTS: &str =
+const ENDPOINTS_DEPRECATION_WARNING: &str =
     "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
 /// See the module.
 #[derive(Debug)]
-pub struct Api {
+pub struct ApiServer {
     registry: Registry,
     shared: Arc<Shared>,
 }
 
 /// A request on its way through the server.
-struct Exchange {
+struct RequestContext {
     method: Method,
     query: Query,
     headers: hyper::HeaderMap,
     user: User,
     body: Option<Body>,
-    upgrade: Option<Box<dyn FnOnce(Successor)>>,
+    upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
 }
 
-impl Api {
+impl ApiServer {
     /// A server for one thread; the registry's store must be that thread's.
     #[must_use]
     pub fn new(registry: Registry, shared: Arc<Shared>) -> Rc<Self> {
@@ -117,15 +117,15 @@ impl Api {
     }
 
     /// Answers one request.
-    pub async fn serve(self: Rc<Self>, call: Call) -> Answer {
+    pub async fn serve(self: Rc<Self>, call: ApiRequest) -> ApiResponse {
         let (head, body) = call.request.into_parts();
-        let accepts = answer::Accepts::of(&head.headers);
-        let user = self.shared.authenticator.user(&head.headers, call.certificate.as_ref());
-        let user = match user.and_then(|user| self.acting(user, &head.headers)) {
+        let accepts = response::Accepts::from_headers(&head.headers);
+        let user = self.shared.authenticator.authenticate(&head.headers, call.certificate.as_ref());
+        let user = match user.and_then(|user| self.impersonate(user, &head.headers)) {
             Ok(user) => user,
-            Err(status) => return answer::error(&status),
+            Err(status) => return response::error(&status),
         };
-        let exchange = Exchange {
+        let ctx = RequestContext {
             query: Query::parse(head.uri.query().unwrap_or_default()),
             method: head.method,
             headers: head.headers,
@@ -133,69 +133,69 @@ impl Api {
             body: Some(body),
             upgrade: call.upgrade,
         };
-        match self.route(head.uri.path(), exchange).await {
-            Ok(reply) => reply.into_answer(&accepts),
-            Err(status) => answer::error(&status),
+        match self.route(head.uri.path(), ctx).await {
+            Ok(reply) => reply.into_response(&accepts),
+            Err(status) => response::error(&status),
         }
     }
 
-    async fn route(&self, path: &str, exchange: Exchange) -> Result<Reply, Status> {
-        if path.starts_with(streams::AGENTS) {
-            return self.agent(path, exchange);
+    async fn route(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
+        if path.starts_with(streams::AGENT_PATH_PREFIX) {
+            return self.handle_agent(path, ctx);
         }
         let target = match Target::parse(path) {
             Some(target) => target?,
-            None => return self.plain(path, &exchange),
+            None => return self.handle_non_resource(path, &ctx),
         };
-        let action = target.action(&exchange.method, &exchange.query);
-        self.allow(&exchange.user, &action, &target)?;
-        let is_old = target.resource.kind == "Endpoints";
-        let mut reply = self.handle(target, exchange).await?;
-        reply.warnings.extend(is_old.then(|| ENDPOINTS.to_owned()));
+        let action = target.action(&ctx.method, &ctx.query);
+        self.authorize(&ctx.user, &action, &target)?;
+        let is_deprecated = target.resource.kind == "Endpoints";
+        let mut reply = self.handle(target, ctx).await?;
+        reply.warnings.extend(is_deprecated.then(|| ENDPOINTS_DEPRECATION_WARNING.to_owned()));
         Ok(reply)
     }
 
-    async fn handle(&self, target: Target, exchange: Exchange) -> Result<Reply, Status> {
-        if target.resource.folder.is_empty() && target.subresource.is_empty() {
-            return self.review(&target, exchange).await;
+    async fn handle(&self, target: Target, ctx: RequestContext) -> Result<Reply, Status> {
+        if target.resource.key_prefix.is_empty() && target.subresource.is_empty() {
+            return self.review(&target, ctx).await;
         }
         if !target.subresource.is_empty() {
-            return self.subresource(target, exchange).await;
+            return self.subresource(target, ctx).await;
         }
-        let verb = target.action(&exchange.method, &exchange.query).verb;
+        let verb = target.action(&ctx.method, &ctx.query).verb;
         match verb {
-            "get" => self.get(&target, &exchange).await,
-            "list" => self.list(&target, &exchange).await,
-            "watch" => self.watch(&target, &exchange).await,
-            "create" => self.create(&target, exchange).await,
-            "update" => self.put(&target, exchange).await,
-            "patch" => self.patch(&target, exchange).await,
-            "delete" => self.delete(&target, exchange).await,
+            "get" => self.get(&target, &ctx).await,
+            "list" => self.list(&target, &ctx).await,
+            "watch" => self.watch(&target, &ctx).await,
+            "create" => self.create(&target, ctx).await,
+            "update" => self.put(&target, ctx).await,
+            "patch" => self.patch(&target, ctx).await,
+            "delete" => self.delete(&target, ctx).await,
             // One request must not end everything.
             "deletecollection" if target.resource.kind != "Namespace" => {
-                self.delete_all(&target, exchange).await
+                self.delete_collection(&target, ctx).await
             }
             _ => Err(Status::method_not_allowed()),
         }
     }
 
-    fn allow(&self, user: &User, action: &Action<'_>, target: &Target) -> Result<(), Status> {
-        let denied = match self.shared.authorizer.check(&self.registry.hub, user, action) {
+    fn authorize(&self, user: &User, action: &Action<'_>, target: &Target) -> Result<(), Status> {
+        let reason = match self.shared.authorizer.check(&self.registry.cache, user, action) {
             Ok(()) => return Ok(()),
-            Err(denied) => denied,
+            Err(reason) => reason,
         };
-        Err(Status::forbidden(target.resource, &target.name, &denied))
+        Err(Status::forbidden(target.resource, &target.name, &reason))
     }
 
     /// Paths that name no resource.
-    fn plain(&self, path: &str, exchange: &Exchange) -> Result<Reply, Status> {
-        let verb = exchange.method.as_str().to_lowercase();
-        if !self.shared.authorizer.allows_path(&self.registry.hub, &exchange.user, &verb, path) {
-            return Err(Status::forbidden_path(&exchange.user.name, &verb, path));
+    fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
+        let verb = ctx.method.as_str().to_lowercase();
+        if !self.shared.authorizer.allows_path(&self.registry.cache, &ctx.user, &verb, path) {
+            return Err(Status::forbidden_path(&ctx.user.name, &verb, path));
         }
-        if exchange.method != Method::GET && exchange.method != Method::HEAD {
+        if ctx.method != Method::GET && ctx.method != Method::HEAD {
             return Err(Status::method_not_allowed());
         }
-        discovery::answer(path, exchange, &self.shared.version)
+        discovery::handle(path, ctx, &self.shared.version)
     }
 }

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::{Resource, find},
     meta::{items, text},
-    selector::Fields,
+    selector::FieldSelector,
 };
 use tripod_storage::Revision;
 
-use crate::{authn::User, authority::MASTERS, cache::Hub};
+use crate::{authn::User, ca::MASTERS_GROUP, cache::WatchCache};
 
 /// Something done to objects.
 #[derive(Clone, Copy, Debug)]
@@ -37,12 +37,12 @@ pub struct Action<'a> {
 
 impl Action<'_> {
     /// It is done to this object alone: by its name, or by a selector that leaves no other.
-    fn is_named(&self, name: &str) -> bool {
+    fn targets_name(&self, name: &str) -> bool {
         let selects = ["list", "watch", "deletecollection"].contains(&self.verb);
         self.name == name
             || self.name.is_empty()
                 && selects
-                && Fields::parse(self.fields)
+                && FieldSelector::parse(self.fields)
                     .is_ok_and(|fields| fields.exact("metadata.name") == Some(name))
     }
 }
@@ -70,21 +70,21 @@ struct Grant {
 /// Answers by the roles and bindings of the cluster.
 #[derive(Debug, Default)]
 pub struct Authorizer {
-    known: RwLock<(Revision, Arc<[Grant]>)>,
+    cached: RwLock<(Revision, Arc<[Grant]>)>,
 }
 
 fn rbac(plural: &str) -> &'static Resource {
     find("rbac.authorization.k8s.io", "v1", plural).expect("it is served")
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == "*" || one == wanted)
+fn contains_or_wildcard(list: &[String], requested: &str) -> bool {
+    list.iter().any(|entry| entry == "*" || entry == requested)
 }
 
 impl Rule {
-    fn of(rule: &Value) -> Self {
+    fn from_value(rule: &Value) -> Self {
         let list = |field: &str| {
-            items(rule, field).filter_map(|one| one.as_str().map(str::to_owned)).collect()
+            items(rule, field).filter_map(|entry| entry.as_str().map(str::to_owned)).collect()
         };
         Self {
             verbs: list("verbs"),
@@ -96,40 +96,43 @@ impl Rule {
     }
 
     fn allows(&self, action: &Action<'_>) -> bool {
-        let full = if action.subresource.is_empty() {
+        let full_name = if action.subresource.is_empty() {
             action.resource.to_owned()
         } else {
             format!("{}/{}", action.resource, action.subresource)
         };
-        let any = format!("*/{}", action.subresource);
-        let is_meant = has(&self.resources, &full)
-            || !action.subresource.is_empty() && self.resources.contains(&any);
-        has(&self.verbs, action.verb)
-            && has(&self.groups, action.group)
-            && is_meant
-            && (self.names.is_empty() || self.names.iter().any(|name| action.is_named(name)))
+        let wildcard = format!("*/{}", action.subresource);
+        let resource_matches = contains_or_wildcard(&self.resources, &full_name)
+            || !action.subresource.is_empty() && self.resources.contains(&wildcard);
+        contains_or_wildcard(&self.verbs, action.verb)
+            && contains_or_wildcard(&self.groups, action.group)
+            && resource_matches
+            && (self.names.is_empty() || self.names.iter().any(|name| action.targets_name(name)))
     }
 
     /// It gives everything that another one gives.
     fn covers(&self, other: &Self) -> bool {
-        let all = |own: &[String], wanted: &[String]| wanted.iter().all(|one| has(own, one));
+        let covers_all = |held: &[String], requested: &[String]| {
+            requested.iter().all(|entry| contains_or_wildcard(held, entry))
+        };
         let names = self.names.is_empty()
-            || !other.names.is_empty() && other.names.iter().all(|one| self.names.contains(one));
-        let paths = |wanted: &String| {
-            self.paths.iter().any(|own| {
-                own == wanted
-                    || own.strip_suffix('*').is_some_and(|start| wanted.starts_with(start))
+            || !other.names.is_empty()
+                && other.names.iter().all(|entry| self.names.contains(entry));
+        let paths = |requested: &String| {
+            self.paths.iter().any(|held| {
+                held == requested
+                    || held.strip_suffix('*').is_some_and(|prefix| requested.starts_with(prefix))
             })
         };
-        all(&self.verbs, &other.verbs)
-            && all(&self.groups, &other.groups)
-            && all(&self.resources, &other.resources)
+        covers_all(&self.verbs, &other.verbs)
+            && covers_all(&self.groups, &other.groups)
+            && covers_all(&self.resources, &other.resources)
             && names
             && other.paths.iter().all(paths)
     }
 
     /// It in its smallest parts: one verb, one resource or path each.
-    fn parts(&self) -> Vec<Self> {
+    fn expand(&self) -> Vec<Self> {
         let mut parts = Vec::new();
         for verb in &self.verbs {
             let part =
@@ -137,49 +140,49 @@ impl Rule {
             parts
                 .extend(self.paths.iter().map(|path| Self { paths: vec![path.clone()], ..part() }));
             for group in &self.groups {
-                let of_group = |resource: &String| Self {
+                let for_resource = |resource: &String| Self {
                     groups: vec![group.clone()],
                     resources: vec![resource.clone()],
                     ..part()
                 };
-                parts.extend(self.resources.iter().map(of_group));
+                parts.extend(self.resources.iter().map(for_resource));
             }
         }
         parts
     }
 
     fn allows_path(&self, verb: &str, path: &str) -> bool {
-        let fits = |one: &String| {
-            one == path || one.strip_suffix('*').is_some_and(|start| path.starts_with(start))
+        let path_matches = |entry: &String| {
+            entry == path || entry.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
         };
-        has(&self.verbs, verb) && self.paths.iter().any(fits)
+        contains_or_wildcard(&self.verbs, verb) && self.paths.iter().any(path_matches)
     }
 }
 
 /// Several rules together give what another one gives.
-fn covered(own: &[&Rule], wanted: &Rule) -> bool {
-    wanted.parts().iter().all(|part| own.iter().any(|rule| rule.covers(part)))
+fn is_covered(held: &[&Rule], requested: &Rule) -> bool {
+    requested.expand().iter().all(|part| held.iter().any(|rule| rule.covers(part)))
 }
 
 impl Authorizer {
     /// All grants; read again only when a role or binding has changed.
-    fn grants(&self, hub: &Hub) -> Arc<[Grant]> {
+    fn grants(&self, cache: &WatchCache) -> Arc<[Grant]> {
         const KINDS: [&str; 4] = ["roles", "clusterroles", "rolebindings", "clusterrolebindings"];
-        let latest = hub.latest_of(&KINDS.map(rbac));
+        let latest = cache.latest_revision(&KINDS.map(rbac));
         {
-            let known = self.known.read();
-            if known.0 == latest {
-                return Arc::clone(&known.1);
+            let cached = self.cached.read();
+            if cached.0 == latest {
+                return Arc::clone(&cached.1);
             }
         }
         let mut grants = Vec::new();
         for plural in ["rolebindings", "clusterrolebindings"] {
-            for binding in hub.objects(rbac(plural), "") {
-                grants.extend(grant(hub, &binding.value()));
+            for binding in cache.objects(rbac(plural), "") {
+                grants.extend(resolve_binding(cache, &binding.value()));
             }
         }
         let grants: Arc<[Grant]> = grants.into();
-        *self.known.write() = (latest, Arc::clone(&grants));
+        *self.cached.write() = (latest, Arc::clone(&grants));
         grants
     }
 
@@ -187,14 +190,21 @@ impl Authorizer {
     ///
     /// # Errors
     /// The sentence.
-    pub fn check(&self, hub: &Hub, user: &User, action: &Action<'_>) -> Result<(), String> {
-        let is_allowed = user.is_in(MASTERS)
-            || is_everybodys(action, user)
-            || self.grants(hub).iter().any(|grant| {
-                let is_near = grant.namespace.is_empty() || grant.namespace == action.namespace;
-                is_near && grant.is_for(user) && grant.rules.iter().any(|rule| rule.allows(action))
+    pub fn check(
+        &self,
+        cache: &WatchCache,
+        user: &User,
+        action: &Action<'_>,
+    ) -> Result<(), String> {
+        let is_allowed = user.is_in_group(MASTERS_GROUP)
+            || is_self_review(action, user)
+            || self.grants(cache).iter().any(|grant| {
+                let in_scope = grant.namespace.is_empty() || grant.namespace == action.namespace;
+                in_scope
+                    && grant.applies_to(user)
+                    && grant.rules.iter().any(|rule| rule.allows(action))
             })
-            || node::name_of(user).is_some_and(|node| node::allows(hub, node, action));
+            || node::node_name(user).is_some_and(|node| node::allows(cache, node, action));
         if is_allowed {
             return Ok(());
         }
@@ -203,56 +213,63 @@ impl Authorizer {
         } else {
             format!("/{}", action.subresource)
         };
-        let place = if action.namespace.is_empty() {
+        let scope = if action.namespace.is_empty() {
             " at the cluster scope".to_owned()
         } else {
             format!(" in the namespace {:?}", action.namespace)
         };
         Err(format!(
-            "User {:?} cannot {} resource \"{}{sub}\" in API group {:?}{place}",
+            "User {:?} cannot {} resource \"{}{sub}\" in API group {:?}{scope}",
             user.name, action.verb, action.resource, action.group
         ))
     }
 
     /// Whether a user may ask a path that names no resource.
-    pub fn allows_path(&self, hub: &Hub, user: &User, verb: &str, path: &str) -> bool {
-        const OPEN: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
-        let is_open =
-            OPEN.iter().any(|open| path == *open || path.starts_with(&format!("{open}/")));
-        is_open
-            || user.is_in(MASTERS)
-            || self.grants(hub).iter().any(|grant| {
+    pub fn allows_path(&self, cache: &WatchCache, user: &User, verb: &str, path: &str) -> bool {
+        const PUBLIC_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
+        let is_public = PUBLIC_PATHS
+            .iter()
+            .any(|public| path == *public || path.starts_with(&format!("{public}/")));
+        is_public
+            || user.is_in_group(MASTERS_GROUP)
+            || self.grants(cache).iter().any(|grant| {
                 grant.namespace.is_empty()
-                    && grant.is_for(user)
+                    && grant.applies_to(user)
                     && grant.rules.iter().any(|rule| rule.allows_path(verb, path))
             })
     }
 
     /// Those of some rules that give more than a user has himself; in all namespaces where none is named.
-    pub fn beyond<'a>(
+    pub fn uncovered_rules<'a>(
         &self,
-        hub: &Hub,
+        cache: &WatchCache,
         user: &User,
         namespace: &str,
         rules: &'a [Value],
     ) -> Vec<&'a Value> {
-        if user.is_in(MASTERS) {
+        if user.is_in_group(MASTERS_GROUP) {
             return Vec::new();
         }
-        let grants = self.grants(hub);
-        let own: Vec<&Rule> = grants
+        let grants = self.grants(cache);
+        let held: Vec<&Rule> = grants
             .iter()
             .filter(|grant| {
-                (grant.namespace.is_empty() || grant.namespace == namespace) && grant.is_for(user)
+                (grant.namespace.is_empty() || grant.namespace == namespace)
+                    && grant.applies_to(user)
             })
             .flat_map(|grant| grant.rules.iter())
             .collect();
-        rules.iter().filter(|rule| !covered(&own, &Rule::of(rule))).collect()
+        rules.iter().filter(|rule| !is_covered(&held, &Rule::from_value(rule))).collect()
     }
 
     /// Everything that a user may do in a namespace: rules for resources, rules for paths.
-    pub fn rules(&self, hub: &Hub, user: &User, namespace: &str) -> (Vec<Value>, Vec<Value>) {
-        let all = Rule {
+    pub fn rules(
+        &self,
+        cache: &WatchCache,
+        user: &User,
+        namespace: &str,
+    ) -> (Vec<Value>, Vec<Value>) {
+        let all_resources = Rule {
             verbs: vec!["*".into()],
             groups: vec!["*".into()],
             resources: vec!["*".into()],
@@ -260,56 +277,62 @@ impl Authorizer {
             paths: Vec::new(),
         };
         let paths = Rule { verbs: vec!["*".into()], paths: vec!["*".into()], ..Rule::default() };
-        let mut rules: Vec<Rule> = if user.is_in(MASTERS) { vec![all, paths] } else { Vec::new() };
-        for grant in self.grants(hub).iter() {
-            let is_near = grant.namespace.is_empty() || grant.namespace == namespace;
-            if is_near && grant.is_for(user) {
+        let mut rules: Vec<Rule> =
+            if user.is_in_group(MASTERS_GROUP) { vec![all_resources, paths] } else { Vec::new() };
+        for grant in self.grants(cache).iter() {
+            let in_scope = grant.namespace.is_empty() || grant.namespace == namespace;
+            if in_scope && grant.applies_to(user) {
                 rules.extend(grant.rules.iter().cloned());
             }
         }
-        let (of_paths, of_resources): (Vec<Rule>, Vec<Rule>) =
+        let (path_rules, resource_rules): (Vec<Rule>, Vec<Rule>) =
             rules.into_iter().partition(|rule| !rule.paths.is_empty());
         let resource = |rule: Rule| {
-            let mut shown = json!({ "verbs": rule.verbs, "apiGroups": rule.groups, "resources": rule.resources });
+            let mut value = json!({ "verbs": rule.verbs, "apiGroups": rule.groups, "resources": rule.resources });
             if !rule.names.is_empty() {
-                shown["resourceNames"] = json!(rule.names);
+                value["resourceNames"] = json!(rule.names);
             }
-            shown
+            value
         };
         let path = |rule: Rule| json!({ "verbs": rule.verbs, "nonResourceURLs": rule.paths });
-        (of_resources.into_iter().map(resource).collect(), of_paths.into_iter().map(path).collect())
+        (
+            resource_rules.into_iter().map(resource).collect(),
+            path_rules.into_iter().map(path).collect(),
+        )
     }
 }
 
 /// What every known user may ask: about himself.
-fn is_everybodys(action: &Action<'_>, user: &User) -> bool {
-    const OWN: [&str; 3] =
+fn is_self_review(action: &Action<'_>, user: &User) -> bool {
+    const SELF_REVIEWS: [&str; 3] =
         ["selfsubjectreviews", "selfsubjectaccessreviews", "selfsubjectrulesreviews"];
-    action.verb == "create" && OWN.contains(&action.resource) && user.name != "system:anonymous"
+    action.verb == "create"
+        && SELF_REVIEWS.contains(&action.resource)
+        && user.name != "system:anonymous"
 }
 
 impl Grant {
-    fn is_for(&self, user: &User) -> bool {
+    fn applies_to(&self, user: &User) -> bool {
         self.subjects.iter().any(|(kind, name)| match kind.as_str() {
-            "Group" => user.is_in(name),
+            "Group" => user.is_in_group(name),
             _ => *name == user.name,
         })
     }
 }
 
-fn grant(hub: &Hub, binding: &Value) -> Option<Grant> {
+fn resolve_binding(cache: &WatchCache, binding: &Value) -> Option<Grant> {
     let (namespace, role) = (text(binding, "metadata.namespace"), text(binding, "roleRef.name"));
-    let of_cluster = text(binding, "roleRef.kind") == "ClusterRole";
-    let (plural, place) = if of_cluster { ("clusterroles", "") } else { ("roles", namespace) };
-    let role = hub.object(rbac(plural), place, role)?.value();
+    let is_cluster_role = text(binding, "roleRef.kind") == "ClusterRole";
+    let (plural, scope) = if is_cluster_role { ("clusterroles", "") } else { ("roles", namespace) };
+    let role = cache.object(rbac(plural), scope, role)?.value();
     let subject = |subject: &Value| {
         let (kind, name) = (text(subject, "kind"), text(subject, "name"));
         let name = match kind {
             "ServiceAccount" => {
-                let of = text(subject, "namespace");
+                let account_namespace = text(subject, "namespace");
                 format!(
                     "system:serviceaccount:{}:{name}",
-                    if of.is_empty() { namespace } else { of }
+                    if account_namespace.is_empty() { namespace } else { account_namespace }
                 )
             }
             _ => name.to_owned(),
@@ -319,6 +342,6 @@ fn grant(hub: &Hub, binding: &Value) -> Option<Grant> {
     Some(Grant {
         namespace: namespace.to_owned(),
         subjects: items(binding, "subjects").map(subject).collect(),
-        rules: items(&role, "rules").map(Rule::of).collect(),
+        rules: items(&role, "rules").map(Rule::from_value).collect(),
     })
 }

@@ -23,7 +23,7 @@ use tripod_storage::{
 
 use crate::{
     object::{Key, Object},
-    store::{Followed, ROOT},
+    store::{ROOT, WatchEvent},
 };
 
 /// Changes of one kind that are held for watchers.
@@ -41,9 +41,9 @@ pub struct Change {
     /// The revision of it.
     pub revision: Revision,
     /// As it was before; `None` if it was not there.
-    pub before: Option<Arc<Object>>,
+    pub old: Option<Arc<Object>>,
     /// As it is since; `None` if it is gone.
-    pub now: Option<Arc<Object>>,
+    pub new: Option<Arc<Object>>,
 }
 
 impl Change {
@@ -53,28 +53,28 @@ impl Change {
     /// Never: there is no change of nothing.
     #[must_use]
     pub fn object(&self) -> &Arc<Object> {
-        self.now.as_ref().or(self.before.as_ref()).expect("a change is of an object")
+        self.new.as_ref().or(self.old.as_ref()).expect("a change is of an object")
     }
 
     /// Bytes that it keeps alive.
     fn bytes(&self) -> usize {
-        [&self.before, &self.now].into_iter().flatten().map(|object| object.raw.len()).sum()
+        [&self.old, &self.new].into_iter().flatten().map(|object| object.raw.len()).sum()
     }
 }
 
 /// The changes asked for are no longer held: read the present state and go on from there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too old resource version: {wanted} ({oldest})")]
+#[error("too old resource version: {requested} ({oldest})")]
 pub struct TooOld {
     /// The revision asked for.
-    pub wanted: Revision,
+    pub requested: Revision,
     /// The oldest one that changes are known from.
     pub oldest: Revision,
 }
 
 /// All objects of one kind.
 #[derive(Debug)]
-struct Shelf {
+struct ResourceCache {
     objects: BTreeMap<Key, Arc<Object>>,
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
@@ -84,17 +84,17 @@ struct Shelf {
 
 /// See the module.
 #[derive(Debug)]
-pub struct Hub {
-    shelves: Vec<RwLock<Shelf>>,
+pub struct WatchCache {
+    resources: Vec<RwLock<ResourceCache>>,
     /// One for each shelf: the revision of its last change.
-    told: Vec<watch::Sender<Revision>>,
+    notifiers: Vec<watch::Sender<Revision>>,
     /// The latest changes of all kinds, each with its number.
-    log: RwLock<Log>,
+    log: RwLock<ChangeLog>,
     revision: watch::Sender<Revision>,
 }
 
 #[derive(Debug, Default)]
-struct Log {
+struct ChangeLog {
     first: u64,
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
@@ -104,24 +104,24 @@ struct Log {
 
 /// What a reader of all changes sees next.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum Deltas {
     /// Changes in order.
     Changes(Vec<Arc<Change>>),
     /// Too much happened: take the state as it is.
-    Restart,
+    Resync,
 }
 
-impl Default for Hub {
+impl Default for WatchCache {
     fn default() -> Self {
-        let shelf = || Shelf {
+        let resource_cache = || ResourceCache {
             objects: BTreeMap::new(),
             changes: VecDeque::new(),
             bytes: 0,
             floor: Revision::MAX,
         };
         Self {
-            shelves: RESOURCES.iter().map(|_| RwLock::new(shelf())).collect(),
-            told: RESOURCES.iter().map(|_| watch::Sender::new(0)).collect(),
+            resources: RESOURCES.iter().map(|_| RwLock::new(resource_cache())).collect(),
+            notifiers: RESOURCES.iter().map(|_| watch::Sender::new(0)).collect(),
             log: RwLock::default(),
             revision: watch::Sender::new(0),
         }
@@ -130,60 +130,64 @@ impl Default for Hub {
 
 /// The place of a resource's shelf; resources that share a folder share it.
 #[must_use]
-pub fn place_of(resource: &Resource) -> usize {
-    let same = |one: &Resource| one.folder == resource.folder && one.is_stored();
-    RESOURCES.iter().position(same).unwrap_or(0)
+pub fn resource_index(resource: &Resource) -> usize {
+    let has_same_prefix =
+        |candidate: &Resource| candidate.key_prefix == resource.key_prefix && candidate.is_stored();
+    RESOURCES.iter().position(has_same_prefix).unwrap_or(0)
 }
 
 /// The resource and place of a stored key.
-fn resource_of(key: &str) -> Option<(&'static Resource, usize, Key)> {
+fn parse_storage_key(key: &str) -> Option<(&'static Resource, usize, Key)> {
     let rest = key.strip_prefix(ROOT)?;
-    let (place, below) = RESOURCES.iter().enumerate().find_map(|(place, one)| {
-        let below = rest.strip_prefix(one.folder)?.strip_prefix('/')?;
-        one.is_stored().then_some((place, below))
+    let (index, suffix) = RESOURCES.iter().enumerate().find_map(|(index, candidate)| {
+        let suffix = rest.strip_prefix(candidate.key_prefix)?.strip_prefix('/')?;
+        candidate.is_stored().then_some((index, suffix))
     })?;
-    let resource = &RESOURCES[place];
-    let key = match below.split_once('/') {
+    let resource = &RESOURCES[index];
+    let key = match suffix.split_once('/') {
         Some((namespace, name)) if resource.is_namespaced => Key::new(namespace, name),
-        None if !resource.is_namespaced => Key::new("", below),
+        None if !resource.is_namespaced => Key::new("", suffix),
         _ => return None,
     };
-    Some((resource, place, key))
+    Some((resource, index, key))
 }
 
-impl Hub {
+impl WatchCache {
     /// Takes in what the store has applied. `at` is this member's own time.
-    pub fn take(&self, followed: Followed, at: Duration) {
-        match followed {
-            Followed::Listing { revision, kvs } => self.list_anew(revision, &kvs, at),
-            Followed::Events(events) => {
-                let (mut revision, mut touched) = (self.revision(), BTreeMap::new());
+    pub fn apply(&self, watch_event: WatchEvent, observed_at: Duration) {
+        match watch_event {
+            WatchEvent::List { revision, kvs } => self.replace(revision, &kvs, observed_at),
+            WatchEvent::Events(events) => {
+                let (mut revision, mut changed) = (self.revision(), BTreeMap::new());
                 for event in &events {
                     revision = revision.max(event.kv.mod_revision);
-                    touched.extend(self.change(event, at));
+                    changed.extend(self.apply_event(event, observed_at));
                 }
                 // Only now: changes of one revision are seen together.
                 self.revision.send_replace(revision);
-                for (place, revision) in touched {
-                    self.told[place].send_replace(revision);
+                for (index, revision) in changed {
+                    self.notifiers[index].send_replace(revision);
                 }
             }
         }
     }
 
-    fn list_anew(&self, revision: Revision, kvs: &[KeyValue], at: Duration) {
+    fn replace(&self, revision: Revision, kvs: &[KeyValue], observed_at: Duration) {
         let mut objects: Vec<BTreeMap<Key, Arc<Object>>> =
             RESOURCES.iter().map(|_| BTreeMap::new()).collect();
         for kv in kvs {
-            if let Some((place, key, object)) = decode(kv, at) {
-                objects[place].insert(key, Arc::new(object));
+            if let Some((index, key, object)) = decode(kv, observed_at) {
+                objects[index].insert(key, Arc::new(object));
             }
         }
-        for ((shelf, objects), told) in self.shelves.iter().zip(objects).zip(&self.told) {
-            let mut shelf = shelf.write();
-            *shelf = Shelf { objects, changes: VecDeque::new(), bytes: 0, floor: revision };
-            drop(shelf);
-            told.send_replace(revision);
+        for ((resource_cache, objects), notifier) in
+            self.resources.iter().zip(objects).zip(&self.notifiers)
+        {
+            let mut resource_cache = resource_cache.write();
+            *resource_cache =
+                ResourceCache { objects, changes: VecDeque::new(), bytes: 0, floor: revision };
+            drop(resource_cache);
+            notifier.send_replace(revision);
         }
         {
             let mut log = self.log.write();
@@ -196,44 +200,44 @@ impl Hub {
     }
 
     /// Takes in one change; the place of its shelf and its revision, if it is one of an object.
-    fn change(&self, event: &Event, at: Duration) -> Option<(usize, Revision)> {
+    fn apply_event(&self, event: &Event, observed_at: Duration) -> Option<(usize, Revision)> {
         let text = std::str::from_utf8(&event.kv.key).ok()?;
-        let (_, place, key) = resource_of(text)?;
+        let (_, index, key) = parse_storage_key(text)?;
         let revision = event.kv.mod_revision;
-        let now = match event.kind {
+        let new = match event.kind {
             EventKind::Delete => None,
-            EventKind::Put => decode(&event.kv, at).map(|(_, _, object)| Arc::new(object)),
+            EventKind::Put => decode(&event.kv, observed_at).map(|(_, _, object)| Arc::new(object)),
         };
-        let mut shelf = self.shelves[place].write();
-        let before = match &now {
-            Some(now) => shelf.objects.insert(key, Arc::clone(now)),
-            None => shelf.objects.remove(&key),
+        let mut resource_cache = self.resources[index].write();
+        let old = match &new {
+            Some(new) => resource_cache.objects.insert(key, Arc::clone(new)),
+            None => resource_cache.objects.remove(&key),
         };
-        if before.is_none() && now.is_none() {
+        if old.is_none() && new.is_none() {
             return None;
         }
-        let change = Arc::new(Change { revision, before, now });
-        shelf.bytes += change.bytes();
-        shelf.changes.push_back(Arc::clone(&change));
-        while shelf.changes.len() > CHANGES_MAX
-            || shelf.bytes > CHANGE_BYTES_MAX && shelf.changes.len() > 1
+        let change = Arc::new(Change { revision, old, new });
+        resource_cache.bytes += change.bytes();
+        resource_cache.changes.push_back(Arc::clone(&change));
+        while resource_cache.changes.len() > CHANGES_MAX
+            || resource_cache.bytes > CHANGE_BYTES_MAX && resource_cache.changes.len() > 1
         {
-            let Some(gone) = shelf.changes.pop_front() else { break };
-            shelf.bytes -= gone.bytes();
-            shelf.floor = gone.revision;
+            let Some(evicted) = resource_cache.changes.pop_front() else { break };
+            resource_cache.bytes -= evicted.bytes();
+            resource_cache.floor = evicted.revision;
         }
-        drop(shelf);
+        drop(resource_cache);
         {
             let mut log = self.log.write();
             log.bytes += change.bytes();
             log.changes.push_back(change);
             while log.changes.len() > LOG_MAX || log.bytes > LOG_BYTES_MAX {
-                let Some(gone) = log.changes.pop_front() else { break };
-                log.bytes -= gone.bytes();
+                let Some(evicted) = log.changes.pop_front() else { break };
+                log.bytes -= evicted.bytes();
                 log.first += 1;
             }
         }
-        Some((place, revision))
+        Some((index, revision))
     }
 
     /// Every change up to this revision is in it.
@@ -243,10 +247,10 @@ impl Hub {
     }
 
     /// Waits until every change up to a revision is in it.
-    pub async fn reach(&self, revision: Revision) {
-        let mut known = self.revision.subscribe();
+    pub async fn wait_for_revision(&self, revision: Revision) {
+        let mut receiver = self.revision.subscribe();
         // It never closes before the hub goes.
-        let _ = known.wait_for(|known| *known >= revision).await;
+        let _ = receiver.wait_for(|current| *current >= revision).await;
     }
 
     /// Follows the revision.
@@ -256,26 +260,31 @@ impl Hub {
 
     /// The revision of the last change of any of these kinds.
     #[must_use]
-    pub fn latest_of(&self, resources: &[&Resource]) -> Revision {
-        resources.iter().map(|one| *self.told[place_of(one)].borrow()).max().unwrap_or(0)
+    pub fn latest_revision(&self, resources: &[&Resource]) -> Revision {
+        resources
+            .iter()
+            .map(|resource| *self.notifiers[resource_index(resource)].borrow())
+            .max()
+            .unwrap_or(0)
     }
 
     /// One object as it is now.
     #[must_use]
     pub fn object(&self, resource: &Resource, namespace: &str, name: &str) -> Option<Arc<Object>> {
-        let shelf = self.shelves[place_of(resource)].read();
-        shelf.objects.get(&Key::new(namespace, name)).cloned()
+        let resource_cache = self.resources[resource_index(resource)].read();
+        resource_cache.objects.get(&Key::new(namespace, name)).cloned()
     }
 
     /// All objects of a kind, of one namespace if one is given.
     #[must_use]
     pub fn objects(&self, resource: &Resource, namespace: &str) -> Vec<Arc<Object>> {
-        let shelf = self.shelves[place_of(resource)].read();
+        let resource_cache = self.resources[resource_index(resource)].read();
         if namespace.is_empty() {
-            return shelf.objects.values().cloned().collect();
+            return resource_cache.objects.values().cloned().collect();
         }
-        let from = shelf.objects.range(Key::new(namespace, "")..);
-        from.take_while(|(key, _)| &*key.namespace == namespace)
+        let range = resource_cache.objects.range(Key::new(namespace, "")..);
+        range
+            .take_while(|(key, _)| &*key.namespace == namespace)
             .map(|(_, object)| Arc::clone(object))
             .collect()
     }
@@ -288,33 +297,32 @@ impl Hub {
             let length = u64::try_from(log.changes.len()).unwrap_or(0);
             Cursor { next: log.first + length, epoch: log.epoch }
         };
-        let all = self
-            .shelves
-            .iter()
-            .flat_map(|shelf| shelf.read().objects.values().cloned().collect::<Vec<_>>());
-        (cursor, self.revision(), all.collect())
+        let objects = self.resources.iter().flat_map(|resource_cache| {
+            resource_cache.read().objects.values().cloned().collect::<Vec<_>>()
+        });
+        (cursor, self.revision(), objects.collect())
     }
 
     /// What happened since.
-    pub(crate) fn news(&self, cursor: &mut Cursor) -> News {
+    pub(crate) fn deltas(&self, cursor: &mut Cursor) -> Deltas {
         let log = self.log.read();
         if log.epoch != cursor.epoch || cursor.next < log.first {
-            return News::Restart;
+            return Deltas::Resync;
         }
         let skipped = usize::try_from(cursor.next - log.first).unwrap_or(usize::MAX);
         let changes: Vec<_> =
             log.changes.range(skipped.min(log.changes.len())..).cloned().collect();
         cursor.next += u64::try_from(changes.len()).unwrap_or(0);
-        News::Changes(changes)
+        Deltas::Changes(changes)
     }
 
     /// Follows the changes of a kind after a revision.
     #[must_use]
     pub fn watch(self: &Arc<Self>, resource: &Resource, after: Revision) -> Watch {
-        let place = place_of(resource);
-        let mut told = self.told[place].subscribe();
-        told.mark_changed();
-        Watch { hub: Arc::clone(self), place, after, told }
+        let index = resource_index(resource);
+        let mut notifier = self.notifiers[index].subscribe();
+        notifier.mark_changed();
+        Watch { cache: Arc::clone(self), index, after, notifier }
     }
 }
 
@@ -325,23 +333,23 @@ pub(crate) struct Cursor {
     epoch: u64,
 }
 
-fn decode(kv: &KeyValue, at: Duration) -> Option<(usize, Key, Object)> {
+fn decode(kv: &KeyValue, observed_at: Duration) -> Option<(usize, Key, Object)> {
     let text = std::str::from_utf8(&kv.key).ok()?;
-    let (resource, place, key) = resource_of(text)?;
-    let object = Object::read(resource, &key, kv, at);
+    let (resource, index, key) = parse_storage_key(text)?;
+    let object = Object::decode(resource, &key, kv, observed_at);
     if object.is_none() {
         tracing::warn!(key = text, "what is stored there is no object; it is left alone");
     }
-    Some((place, key, object?))
+    Some((index, key, object?))
 }
 
 /// A reader of one kind's changes.
 #[derive(Debug)]
 pub struct Watch {
-    hub: Arc<Hub>,
-    place: usize,
+    cache: Arc<WatchCache>,
+    index: usize,
     after: Revision,
-    told: watch::Receiver<Revision>,
+    notifier: watch::Receiver<Revision>,
 }
 
 impl Watch {
@@ -352,11 +360,11 @@ impl Watch {
     pub async fn next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
         loop {
             // The hub lives as long as this one.
-            let _ = self.told.changed().await;
-            self.told.borrow_and_update();
-            let found = self.now()?;
-            if !found.is_empty() {
-                return Ok(found);
+            let _ = self.notifier.changed().await;
+            self.notifier.borrow_and_update();
+            let changes = self.try_next()?;
+            if !changes.is_empty() {
+                return Ok(changes);
             }
         }
     }
@@ -365,18 +373,19 @@ impl Watch {
     ///
     /// # Errors
     /// As [`Watch::next`].
-    pub fn now(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
+    pub fn try_next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
         // Before the shelf: what is in it up to here is whole.
-        let whole = self.hub.revision();
-        let shelf = self.hub.shelves[self.place].read();
-        if shelf.floor > self.after {
-            return Err(TooOld { wanted: self.after, oldest: shelf.floor });
+        let cache_revision = self.cache.revision();
+        let resource_cache = self.cache.resources[self.index].read();
+        if resource_cache.floor > self.after {
+            return Err(TooOld { requested: self.after, oldest: resource_cache.floor });
         }
-        let start = shelf.changes.partition_point(|change| change.revision <= self.after);
-        let rest = shelf.changes.iter().skip(start);
-        let found = rest.take_while(|change| change.revision <= whole).cloned().collect();
-        self.after = self.after.max(whole);
-        Ok(found)
+        let start = resource_cache.changes.partition_point(|change| change.revision <= self.after);
+        let rest = resource_cache.changes.iter().skip(start);
+        let changes =
+            rest.take_while(|change| change.revision <= cache_revision).cloned().collect();
+        self.after = self.after.max(cache_revision);
+        Ok(changes)
     }
 
     /// Everything of the kind up to this revision has been delivered by the last call.

@@ -2,66 +2,66 @@
 //!
 //! All are pure: `reconcile(object, world) -> writes`. The scheduler and the simulated nodes are controllers too.
 
-mod accounts;
 mod autoscaler;
-mod budgets;
-mod claims;
+mod bootstrap;
+mod cleanup;
 mod create_budget;
 mod cron_job;
+mod csr_signer;
 mod daemon_set;
 mod deployment;
+mod disruption;
 mod endpoints;
-mod foundation;
-mod garbage;
+mod endpoints_mirroring;
+mod garbage_collector;
 mod job;
-mod mirror;
-mod namespaces;
-mod nodes;
-mod pods;
-mod protection;
-mod quotas;
-mod ranges;
-mod replicas;
-mod roles;
-mod signing;
+mod namespace;
+mod node_lifecycle;
+mod pod_cidr;
+mod replica_set;
+mod resource_quota;
+mod role_aggregation;
+mod service_account;
 mod stateful_set;
 #[cfg(test)]
 mod tests;
+mod volume_binder;
+mod volume_protection;
 mod workload;
 
-pub use foundation::Foundation;
-pub use nodes::Nodes;
-pub use signing::Signing;
+pub use bootstrap::BootstrapController;
+pub use csr_signer::CsrSigner;
+pub use node_lifecycle::NodeLifecycleController;
 pub use workload::template_hash;
 
 use crate::{runtime::controller::Controller, settings::Settings};
 
-/// All controllers of a cluster, without scheduler, simulated nodes, [`Nodes`] and [`Signing`], which have needs of
+/// All controllers of a cluster, without scheduler, simulated nodes, [`NodeLifecycleController`] and [`CsrSigner`], which have needs of
 /// their own.
 #[must_use]
-pub fn all(foundation: Foundation, settings: &Settings) -> Vec<Box<dyn Controller>> {
+pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn Controller>> {
     vec![
-        Box::new(foundation),
-        Box::new(accounts::Accounts),
-        Box::new(namespaces::Namespaces),
-        Box::new(garbage::Garbage),
-        Box::new(replicas::Replicas::of_sets()),
-        Box::new(replicas::Replicas::of_controllers()),
-        Box::new(deployment::Deployments),
-        Box::new(daemon_set::DaemonSets),
-        Box::new(stateful_set::StatefulSets),
-        Box::new(job::Jobs),
-        Box::new(cron_job::CronJobs),
-        Box::new(endpoints::Endpoints),
-        Box::new(mirror::Mirror),
-        Box::new(roles::Roles),
-        Box::new(budgets::Budgets),
-        Box::new(autoscaler::Autoscalers),
-        Box::new(claims::Claims),
-        Box::new(protection::Protection),
-        Box::new(quotas::Quotas),
-        Box::new(pods::Pods),
-        Box::new(pods::Events),
-        Box::new(ranges::Ranges { pods: settings.pods, services: settings.services }),
+        Box::new(bootstrap),
+        Box::new(service_account::ServiceAccountController),
+        Box::new(namespace::NamespaceController),
+        Box::new(garbage_collector::GarbageCollector),
+        Box::new(replica_set::ReplicaSetController::for_replica_sets()),
+        Box::new(replica_set::ReplicaSetController::for_replication_controllers()),
+        Box::new(deployment::DeploymentController),
+        Box::new(daemon_set::DaemonSetController),
+        Box::new(stateful_set::StatefulSetController),
+        Box::new(job::JobController),
+        Box::new(cron_job::CronJobController),
+        Box::new(endpoints::EndpointsController),
+        Box::new(endpoints_mirroring::MirroringController),
+        Box::new(role_aggregation::RoleAggregationController),
+        Box::new(disruption::DisruptionController),
+        Box::new(autoscaler::HpaController),
+        Box::new(volume_binder::VolumeBinder),
+        Box::new(volume_protection::VolumeProtectionController),
+        Box::new(resource_quota::ResourceQuotaController),
+        Box::new(cleanup::PodGcController),
+        Box::new(cleanup::EventGcController),
+        Box::new(pod_cidr::PodCidrAllocator { pods: settings.pods, services: settings.services }),
     ]
 }

@@ -24,10 +24,10 @@
 mod admission;
 pub mod apiserver;
 pub mod authn;
-pub mod authority;
 pub mod authz;
+pub mod ca;
 pub mod cache;
-pub mod census;
+pub mod center_stats;
 pub mod controllers;
 pub mod object;
 pub mod registry;

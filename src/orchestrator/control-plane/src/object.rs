@@ -6,19 +6,19 @@ use bytes::Bytes;
 use serde_json::Value;
 use tripod_kube_api::{
     kinds::Resource,
-    meta::{at, is_true, items, text},
+    meta::{is_condition_true, items, text, value_at},
     quantity::Quantity,
     time,
 };
 use tripod_storage::{KeyValue, Revision};
 
 /// What holds a claim that pods use, and a volume that is a claim's: new ones have it.
-pub const CLAIM_IN_USE: &str = "kubernetes.io/pvc-protection";
-/// See [`CLAIM_IN_USE`].
-pub const VOLUME_IN_USE: &str = "kubernetes.io/pv-protection";
+pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
+/// See [`PVC_PROTECTION_FINALIZER`].
+pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
 
 /// The label of nodes with their data center.
-pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
+pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The field of rules about a pod's place that must hold.
 pub const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -62,9 +62,9 @@ pub struct Owner {
     /// Its name.
     pub name: Box<str>,
     /// It is the one that controls the object.
-    pub controls: bool,
+    pub is_controller: bool,
     /// It must wait for the object to go, if it goes first.
-    pub blocks: bool,
+    pub blocks_deletion: bool,
 }
 
 /// An object in one version.
@@ -79,7 +79,7 @@ pub struct Object {
     /// The JSON in the store, without its revision.
     pub raw: Bytes,
     /// When this member saw it, by its own clock.
-    pub seen: Duration,
+    pub observed_at: Duration,
     /// Its uid.
     pub uid: Box<str>,
     /// Its labels, in order.
@@ -93,14 +93,14 @@ pub struct Object {
     /// Values of the fields that selectors may name, in the resource's order.
     fields: Box<[Box<str>]>,
     /// More, if it is a pod.
-    pub pod: Option<Box<PodFacts>>,
+    pub pod: Option<Box<PodInfo>>,
     /// Where its revision goes into the bytes.
-    splice: Option<usize>,
+    splice_offset: Option<usize>,
 }
 
 /// What scheduler, endpoints and controllers ask of every pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PodFacts {
+pub struct PodInfo {
     /// The node it is bound to; empty before.
     pub node: Box<str>,
     /// `status.phase`.
@@ -110,19 +110,19 @@ pub struct PodFacts {
     /// Since when, in seconds since 1970.
     pub ready_since: i64,
     /// When it was made, in seconds since 1970.
-    pub created: i64,
+    pub created_at: i64,
     /// Its restarts, all containers together.
     pub restarts: i64,
     /// Its address; empty before it has one.
     pub ip: Box<str>,
     /// What it requests of its node.
-    pub requests: Amounts,
+    pub requests: ResourceList,
     /// Its priority.
     pub priority: i64,
     /// Ports of the node that it takes.
     pub host_ports: Box<[HostPort]>,
     /// Whom it wants away: the required terms of its anti-affinity.
-    pub repels: Box<[Value]>,
+    pub anti_affinity_terms: Box<[Value]>,
 }
 
 /// Where a pod is in its life.
@@ -140,14 +140,14 @@ pub enum Phase {
 impl Phase {
     /// It has ended for good.
     #[must_use]
-    pub fn has_ended(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)
     }
 }
 
 /// Amounts of what nodes have and pods want.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Amounts {
+pub struct ResourceList {
     /// Processor time, in thousandths of a core.
     pub cpu_milli: i64,
     /// Bytes of memory.
@@ -155,72 +155,79 @@ pub struct Amounts {
     /// Bytes of local disk.
     pub storage: i64,
     /// Everything else by name.
-    pub others: Box<[(Box<str>, i64)]>,
+    pub extended: Box<[(Box<str>, i64)]>,
 }
 
-impl Amounts {
+impl ResourceList {
     /// Of a map such as `limits` or `allocatable`.
     #[must_use]
-    pub fn of(map: &Value) -> Self {
-        let mut amounts = Self::default();
-        let mut others = Vec::new();
+    pub fn from_value(map: &Value) -> Self {
+        let mut resources = Self::default();
+        let mut extended = Vec::new();
         for (name, value) in map.as_object().into_iter().flatten() {
             let Some(amount) = value.as_str().and_then(Quantity::parse) else { continue };
             match name.as_str() {
-                "cpu" => amounts.cpu_milli = amount.milli(),
-                "memory" => amounts.memory = amount.value(),
-                "ephemeral-storage" => amounts.storage = amount.value(),
+                "cpu" => resources.cpu_milli = amount.milli(),
+                "memory" => resources.memory = amount.value(),
+                "ephemeral-storage" => resources.storage = amount.value(),
                 "pods" => {}
-                _ => others.push((name.as_str().into(), amount.value())),
+                _ => extended.push((name.as_str().into(), amount.value())),
             }
         }
-        amounts.others = others.into();
-        amounts
+        resources.extended = extended.into();
+        resources
     }
 
     /// Combines each amount with that of another.
     #[must_use]
-    pub fn with(&self, other: &Self, combine: impl Fn(i64, i64) -> i64) -> Self {
-        let mut others: Vec<(Box<str>, i64)> = self.others.to_vec();
-        for (name, amount) in &other.others {
-            match others.iter_mut().find(|(known, _)| known == name) {
-                Some((_, known)) => *known = combine(*known, *amount),
-                None => others.push((name.clone(), combine(0, *amount))),
+    pub fn combine(&self, other: &Self, op: impl Fn(i64, i64) -> i64) -> Self {
+        let mut extended: Vec<(Box<str>, i64)> = self.extended.to_vec();
+        for (name, amount) in &other.extended {
+            match extended.iter_mut().find(|(existing, _)| existing == name) {
+                Some((_, existing)) => *existing = op(*existing, *amount),
+                None => extended.push((name.clone(), op(0, *amount))),
             }
         }
         Self {
-            cpu_milli: combine(self.cpu_milli, other.cpu_milli),
-            memory: combine(self.memory, other.memory),
-            storage: combine(self.storage, other.storage),
-            others: others.into(),
+            cpu_milli: op(self.cpu_milli, other.cpu_milli),
+            memory: op(self.memory, other.memory),
+            storage: op(self.storage, other.storage),
+            extended: extended.into(),
         }
     }
 
     /// How much of another resource there is.
     #[must_use]
-    pub fn other(&self, name: &str) -> i64 {
-        self.others.iter().find(|(known, _)| **known == *name).map_or(0, |(_, amount)| *amount)
+    pub fn extended_amount(&self, name: &str) -> i64 {
+        self.extended
+            .iter()
+            .find(|(existing, _)| **existing == *name)
+            .map_or(0, |(_, amount)| *amount)
     }
 
     /// What a pod has of `requests` or `limits`: its containers together, or an init container that wants more before
     /// them.
     #[must_use]
-    pub fn of_pod(spec: &Value, kind: &str) -> Self {
+    pub fn from_pod_spec(spec: &Value, kind: &str) -> Self {
         let mut running = Self::default();
         let mut peak = Self::default();
         for container in items(spec, "initContainers") {
-            let wanted = Self::of(&container["resources"][kind]);
+            let container_resources = Self::from_value(&container["resources"][kind]);
             if text(container, "restartPolicy") == "Always" {
-                running = running.with(&wanted, i64::saturating_add);
-                peak = peak.with(&running, i64::max);
+                running = running.combine(&container_resources, i64::saturating_add);
+                peak = peak.combine(&running, i64::max);
             } else {
-                peak = peak.with(&running.with(&wanted, i64::saturating_add), i64::max);
+                peak = peak
+                    .combine(&running.combine(&container_resources, i64::saturating_add), i64::max);
             }
         }
         for container in items(spec, "containers") {
-            running = running.with(&Self::of(&container["resources"][kind]), i64::saturating_add);
+            running = running
+                .combine(&Self::from_value(&container["resources"][kind]), i64::saturating_add);
         }
-        running.with(&peak, i64::max).with(&Self::of(&spec["overhead"]), i64::saturating_add)
+        running
+            .combine(&peak, i64::max)
+            .combine(&Self::from_value(&spec["overhead"]), i64::saturating_add)
     }
 }
 
@@ -228,10 +235,10 @@ fn boxed(text: &str) -> Box<str> {
     text.into()
 }
 
-impl PodFacts {
-    fn of(pod: &Value) -> Self {
+impl PodInfo {
+    fn from_pod(pod: &Value) -> Self {
         let ready = tripod_kube_api::meta::condition(pod, "Ready");
-        let ready = ready.filter(|_| is_true(pod, "Ready"));
+        let ready = ready.filter(|_| is_condition_true(pod, "Ready"));
         let mut host_ports = Vec::new();
         for port in items(pod, "spec.containers").flat_map(|container| items(container, "ports")) {
             if let Some(number) = port["hostPort"].as_i64().filter(|number| *number > 0) {
@@ -242,8 +249,8 @@ impl PodFacts {
                 ));
             }
         }
-        let restarts =
-            items(pod, "status.containerStatuses").filter_map(|one| one["restartCount"].as_i64());
+        let restarts = items(pod, "status.containerStatuses")
+            .filter_map(|status| status["restartCount"].as_i64());
         Self {
             node: text(pod, "spec.nodeName").into(),
             phase: match text(pod, "status.phase") {
@@ -255,21 +262,23 @@ impl PodFacts {
             },
             is_ready: ready.is_some(),
             ready_since: ready
-                .and_then(|one| time::parse(text(one, "lastTransitionTime")))
+                .and_then(|condition| time::parse(text(condition, "lastTransitionTime")))
                 .unwrap_or(0),
-            created: time::parse(text(pod, "metadata.creationTimestamp")).unwrap_or(0),
+            created_at: time::parse(text(pod, "metadata.creationTimestamp")).unwrap_or(0),
             restarts: restarts.sum(),
             ip: text(pod, "status.podIP").into(),
-            requests: Amounts::of_pod(&pod["spec"], "requests"),
+            requests: ResourceList::from_pod_spec(&pod["spec"], "requests"),
             priority: pod["spec"]["priority"].as_i64().unwrap_or(0),
             host_ports: host_ports.into(),
-            repels: items(&pod["spec"]["affinity"]["podAntiAffinity"], REQUIRED).cloned().collect(),
+            anti_affinity_terms: items(&pod["spec"]["affinity"]["podAntiAffinity"], REQUIRED)
+                .cloned()
+                .collect(),
         }
     }
 }
 
 /// Where the value of a field stands that selectors may name. Two are not called what they are.
-fn place_of(field: &'static str, value: &Value) -> &'static str {
+fn selector_field_path(field: &'static str, value: &Value) -> &'static str {
     match field {
         "status.successful" => "status.succeeded",
         "source" if text(value, "source.component").is_empty() => "reportingComponent",
@@ -281,11 +290,11 @@ fn place_of(field: &'static str, value: &Value) -> &'static str {
 impl Object {
     /// Reads a pair of the store; `None` if its value is no object.
     #[must_use]
-    pub fn read(
+    pub fn decode(
         resource: &'static Resource,
         key: &Key,
         kv: &KeyValue,
-        seen: Duration,
+        observed_at: Duration,
     ) -> Option<Self> {
         let value: Value = serde_json::from_slice(&kv.value).ok()?;
         let meta = value.get("metadata")?;
@@ -299,10 +308,11 @@ impl Object {
             uid: text(owner, "uid").into(),
             kind: text(owner, "kind").into(),
             name: text(owner, "name").into(),
-            controls: owner["controller"] == true,
-            blocks: owner["blockOwnerDeletion"] == true,
+            is_controller: owner["controller"] == true,
+            blocks_deletion: owner["blockOwnerDeletion"] == true,
         };
-        let field = |path: &&'static str| match at(&value, place_of(path, &value)) {
+        let field = |path: &&'static str| match value_at(&value, selector_field_path(path, &value))
+        {
             Value::String(text) => boxed(text),
             Value::Null if *path == "status.successful" => boxed("0"),
             Value::Null => boxed(""),
@@ -313,15 +323,15 @@ impl Object {
             key: key.clone(),
             revision: kv.mod_revision,
             raw: kv.value.clone(),
-            seen,
+            observed_at,
             uid: text(meta, "uid").into(),
             labels: labels.into(),
             owners: items(meta, "ownerReferences").map(owner).collect(),
             is_terminating: meta["deletionTimestamp"].is_string(),
             finalizers: items(meta, "finalizers").filter_map(Value::as_str).map(boxed).collect(),
             fields: resource.fields.iter().map(field).collect(),
-            pod: (resource.kind == "Pod").then(|| Box::new(PodFacts::of(&value))),
-            splice: metadata_at(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
+            pod: (resource.kind == "Pod").then(|| Box::new(PodInfo::from_pod(&value))),
+            splice_offset: metadata_offset(&kv.value).filter(|_| meta["resourceVersion"].is_null()),
         })
     }
 
@@ -332,27 +342,29 @@ impl Object {
     }
 
     /// Writes it as clients see it at a revision.
-    pub fn write_at(&self, revision: Revision, to: &mut Vec<u8>) {
-        let Some((before, after)) = self.splice.and_then(|at| self.raw.split_at_checked(at)) else {
-            to.extend_from_slice(with_revision(&self.raw, revision).to_string().as_bytes());
+    pub fn write_at(&self, revision: Revision, out: &mut Vec<u8>) {
+        let Some((before, after)) =
+            self.splice_offset.and_then(|offset| self.raw.split_at_checked(offset))
+        else {
+            out.extend_from_slice(with_revision(&self.raw, revision).to_string().as_bytes());
             return;
         };
-        to.extend_from_slice(before);
-        to.extend_from_slice(format!("\"resourceVersion\":\"{revision}\"").as_bytes());
+        out.extend_from_slice(before);
+        out.extend_from_slice(format!("\"resourceVersion\":\"{revision}\"").as_bytes());
         if after.first() != Some(&b'}') {
-            to.push(b',');
+            out.push(b',');
         }
-        to.extend_from_slice(after);
+        out.extend_from_slice(after);
     }
 
     /// A label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
-        let place = self.labels.binary_search_by(|(known, _)| {
-            let ordering: Ordering = (**known).cmp(key);
+        let index = self.labels.binary_search_by(|(existing, _)| {
+            let ordering: Ordering = (**existing).cmp(key);
             ordering
         });
-        place.ok().map(|place| &*self.labels[place].1)
+        index.ok().map(|index| &*self.labels[index].1)
     }
 
     /// The value of a field that selectors may name; `None` for any other field.
@@ -363,19 +375,19 @@ impl Object {
             "metadata.namespace" => return Some(&self.key.namespace),
             _ => {}
         }
-        let place = self.resource.fields.iter().position(|field| *field == path)?;
-        self.fields.get(place).map(|value| &**value)
+        let index = self.resource.fields.iter().position(|field| *field == path)?;
+        self.fields.get(index).map(|value| &**value)
     }
 
     /// The owner that controls it.
     #[must_use]
     pub fn controller(&self) -> Option<&Owner> {
-        self.owners.iter().find(|owner| owner.controls)
+        self.owners.iter().find(|owner| owner.is_controller)
     }
 
     /// It was deleted for good, and waits for whoever has a finalizer on it: to delete it again changes nothing.
     #[must_use]
-    pub fn is_held(&self) -> bool {
+    pub fn is_blocked_by_finalizers(&self) -> bool {
         self.is_terminating
             && !self.finalizers.is_empty()
             && self.value()["metadata"]["deletionGracePeriodSeconds"] == 0
@@ -383,28 +395,28 @@ impl Object {
 
     /// What is known of it as a pod; an empty pod's for anything else.
     #[must_use]
-    pub fn pod(&self) -> &PodFacts {
-        static NONE: std::sync::LazyLock<PodFacts> = std::sync::LazyLock::new(PodFacts::default);
-        self.pod.as_deref().unwrap_or(&NONE)
+    pub fn pod(&self) -> &PodInfo {
+        static EMPTY: std::sync::LazyLock<PodInfo> = std::sync::LazyLock::new(PodInfo::default);
+        self.pod.as_deref().unwrap_or(&EMPTY)
     }
 }
 
 /// The place behind `"metadata":{` of an object; none where it stands otherwise.
-fn metadata_at(json: &[u8]) -> Option<usize> {
+fn metadata_offset(json: &[u8]) -> Option<usize> {
     const NAME: &[u8] = b"\"metadata\":{";
-    let (mut depth, mut in_text, mut at) = (0_u32, false, 0);
-    while let Some(byte) = json.get(at) {
+    let (mut depth, mut in_string, mut offset) = (0_u32, false, 0);
+    while let Some(byte) = json.get(offset) {
         match byte {
-            b'\\' if in_text => at += 1,
-            b'"' if !in_text && depth == 1 && json.get(at..)?.starts_with(NAME) => {
-                return Some(at + NAME.len());
+            b'\\' if in_string => offset += 1,
+            b'"' if !in_string && depth == 1 && json.get(offset..)?.starts_with(NAME) => {
+                return Some(offset + NAME.len());
             }
-            b'"' => in_text = !in_text,
-            b'{' | b'[' if !in_text => depth += 1,
-            b'}' | b']' if !in_text => depth = depth.checked_sub(1)?,
+            b'"' => in_string = !in_string,
+            b'{' | b'[' if !in_string => depth += 1,
+            b'}' | b']' if !in_string => depth = depth.checked_sub(1)?,
             _ => {}
         }
-        at += 1;
+        offset += 1;
     }
     None
 }
@@ -413,7 +425,7 @@ fn metadata_at(json: &[u8]) -> Option<usize> {
 #[must_use]
 pub fn with_revision(raw: &[u8], revision: Revision) -> Value {
     let mut value: Value = serde_json::from_slice(raw).unwrap_or_default();
-    tripod_kube_api::meta::inner(&mut value, "metadata")
+    tripod_kube_api::meta::child_object_mut(&mut value, "metadata")
         .insert("resourceVersion".to_owned(), revision.to_string().into());
     value
 }
@@ -425,17 +437,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_requests_its_containers_or_a_larger_init_container() {
-        let wants = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu, "memory": "1Mi"}}});
-        let spec = json!({"containers": [wants("100m"), wants("200m")], "initContainers": [wants("250m")]});
-        let amounts = Amounts::of_pod(&spec, "requests");
-        assert_eq!((amounts.cpu_milli, amounts.memory), (300, 2 << 20));
-        let spec = json!({"containers": [wants("100m")], "initContainers": [wants("1")]});
-        assert_eq!(Amounts::of_pod(&spec, "requests").cpu_milli, 1000);
+    fn pod_requests_account_for_init_containers() {
+        let container =
+            |cpu: &str| json!({"resources": {"requests": {"cpu": cpu, "memory": "1Mi"}}});
+        let spec = json!({"containers": [container("100m"), container("200m")], "initContainers": [container("250m")]});
+        let resources = ResourceList::from_pod_spec(&spec, "requests");
+        assert_eq!((resources.cpu_milli, resources.memory), (300, 2 << 20));
+        let spec = json!({"containers": [container("100m")], "initContainers": [container("1")]});
+        assert_eq!(ResourceList::from_pod_spec(&spec, "requests").cpu_milli, 1000);
     }
 
     #[test]
-    fn an_object_is_read_with_what_selectors_ask() {
+    fn decodes_labels_and_selectable_fields() {
         let pods = tripod_kube_api::kinds::find("", "v1", "pods").unwrap();
         let value = json!({
             "metadata": {"name": "a", "labels": {"b": "2", "a": "1"}},
@@ -443,7 +456,7 @@ mod tests {
         });
         let kv =
             KeyValue { value: value.to_string().into(), mod_revision: 7, ..KeyValue::default() };
-        let object = Object::read(pods, &Key::new("ns", "a"), &kv, Duration::ZERO).unwrap();
+        let object = Object::decode(pods, &Key::new("ns", "a"), &kv, Duration::ZERO).unwrap();
         assert_eq!((object.label("b"), object.label("c")), (Some("2"), None));
         assert_eq!(object.field("spec.nodeName"), Some("n"));
         assert_eq!(object.field("spec.other"), None);
@@ -454,10 +467,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_objects_own_metadata_gets_the_revision() {
+    fn finds_only_top_level_metadata() {
         let json = br#"{"data":{"metadata":{"a":"\"metadata\":{"}},"metadata":{"name":"x"}}"#;
-        let at = metadata_at(json).unwrap();
-        assert!(json[at..].starts_with(b"\"name\""));
-        assert_eq!(metadata_at(b"{}"), None);
+        let offset = metadata_offset(json).unwrap();
+        assert!(json[offset..].starts_with(b"\"name\""));
+        assert_eq!(metadata_offset(b"{}"), None);
     }
 }

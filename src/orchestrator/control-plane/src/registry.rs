@@ -6,20 +6,20 @@
 //! - whoever writes for the leader names his term, and the store refuses it in any other;
 //! - an update that changes nothing writes nothing.
 
-mod addresses;
-mod happenings;
+mod key_locks;
 pub mod members;
-mod turns;
+mod recorder;
+mod service_allocator;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub use happenings::Happening;
+pub use recorder::Event;
 use serde_json::{Value, json};
 use tripod_kube_api::{
     defaults,
     kinds::Resource,
-    meta::{inner, text},
+    meta::{child_object_mut, text},
     status::Status,
     validate,
 };
@@ -28,27 +28,27 @@ use tripod_storage::{
     command::{Compare, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp, TxnOpResponse},
 };
 
-use self::{happenings::Told, turns::Turns};
+use self::{key_locks::KeyLocks, recorder::EventCorrelator};
 use crate::{
-    cache::Hub,
+    cache::WatchCache,
     object::{Object, with_revision},
     resources::{config_maps, namespaces, service_accounts},
-    settings::{Settings, Surroundings, letters},
-    store::{Store, key_of},
+    settings::{Environment, Settings, name_suffix},
+    store::{Store, object_key},
     strategy,
-    strategy::{Deleted, Deletion, Part},
+    strategy::{DeleteAction, DeleteOptions, Subresource},
 };
 
 /// Kinds that may take more of a quota than they had.
-const GROWING: [&str; 2] = ["PersistentVolumeClaim", "Service"];
+const CHARGED_ON_UPDATE: [&str; 2] = ["PersistentVolumeClaim", "Service"];
 /// Attempts of a write that others overtake.
 const ATTEMPTS_MAX: usize = 100;
 /// Letters behind a generated name.
-const GENERATED: usize = 5;
+const NAME_SUFFIX_LEN: usize = 5;
 /// Longest start of a generated name.
-const GENERATED_BYTES_MAX: usize = 58;
+const NAME_PREFIX_MAX: usize = 58;
 /// The ConfigMap in every namespace with the authority of this cluster.
-pub const ROOT_CERTIFICATE: &str = "kube-root-ca.crt";
+pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
 /// etcd's number of "equal" in a comparison.
 const EQUAL: i32 = 0;
@@ -57,26 +57,26 @@ const EQUAL: i32 = 0;
 #[derive(Clone, Debug)]
 pub struct Registry {
     /// The cache beside the store.
-    pub hub: Arc<Hub>,
+    pub cache: Arc<WatchCache>,
     store: Arc<dyn Store>,
     /// Time and chance.
-    pub surroundings: Arc<dyn Surroundings>,
+    pub env: Arc<dyn Environment>,
     /// The cluster's settings.
     pub settings: Arc<Settings>,
     /// The certificate of the cluster's authority, PEM.
-    pub authority: Arc<str>,
+    pub ca_certificate: Arc<str>,
     term: Option<u64>,
-    turns: Turns,
-    told: Told,
+    key_locks: KeyLocks,
+    correlator: EventCorrelator,
 }
 
 /// What became of a deletion.
 #[derive(Clone, Debug)]
-pub enum Removal {
+pub enum DeleteOutcome {
     /// The object is gone; this is its last state.
-    Gone(Value),
+    Deleted(Value),
     /// It is on its way, and this is its state.
-    Marked(Value),
+    Terminating(Value),
 }
 
 /// What a deletion asks to be true.
@@ -109,12 +109,12 @@ fn read(key: &str) -> Range {
 
 /// Stored objects do not have their revision inside.
 pub(crate) fn without_revision(mut object: Value) -> Value {
-    inner(&mut object, "metadata").remove("resourceVersion");
+    child_object_mut(&mut object, "metadata").remove("resourceVersion");
     object
 }
 
-fn revised(mut object: Value, revision: Revision) -> Value {
-    inner(&mut object, "metadata")
+fn set_revision(mut object: Value, revision: Revision) -> Value {
+    child_object_mut(&mut object, "metadata")
         .insert("resourceVersion".to_owned(), revision.to_string().into());
     object
 }
@@ -123,19 +123,19 @@ impl Registry {
     /// A registry over a store and its cache.
     #[must_use]
     pub fn new(
-        hub: Arc<Hub>,
+        cache: Arc<WatchCache>,
         store: Arc<dyn Store>,
-        surroundings: Arc<dyn Surroundings>,
+        env: Arc<dyn Environment>,
         settings: Arc<Settings>,
-        authority: Arc<str>,
+        ca_certificate: Arc<str>,
     ) -> Self {
-        let (turns, told) = (Turns::default(), Told::default());
-        Self { hub, store, surroundings, settings, authority, term: None, turns, told }
+        let (key_locks, correlator) = (KeyLocks::default(), EventCorrelator::default());
+        Self { cache, store, env, settings, ca_certificate, term: None, key_locks, correlator }
     }
 
     /// The same, on behalf of the leader of a term.
     #[must_use]
-    pub fn in_term(&self, term: u64) -> Self {
+    pub fn fenced(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }
 
@@ -160,19 +160,19 @@ impl Registry {
         namespace: &str,
         name: &str,
     ) -> Result<Value, Status> {
-        let found = self.read(&key_of(resource, namespace, name)).await?;
+        let found = self.read(&object_key(resource, namespace, name)).await?;
         let kv = found.ok_or_else(|| Status::not_found(resource, name))?;
         Ok(with_revision(&kv.value, kv.mod_revision))
     }
 
     /// From the cache where it has the object, else from the store: the cache may lag behind who just wrote.
-    pub(crate) async fn known(
+    pub(crate) async fn get_cached(
         &self,
         resource: &Resource,
         namespace: &str,
         name: &str,
     ) -> Result<Value, Status> {
-        match self.hub.object(resource, namespace, name) {
+        match self.cache.object(resource, namespace, name) {
             Some(object) => Ok(object.value()),
             None => self.get(resource, namespace, name).await,
         }
@@ -189,7 +189,7 @@ impl Registry {
         mut object: Value,
         dry_run: bool,
     ) -> Result<Value, Status> {
-        let meta = inner(&mut object, "metadata");
+        let meta = child_object_mut(&mut object, "metadata");
         if resource.is_namespaced {
             meta.insert("namespace".to_owned(), namespace.into());
         } else {
@@ -197,21 +197,22 @@ impl Registry {
         }
         if resource.is_namespaced {
             // Before anything else is said of the object.
-            self.namespace(resource, namespace, text(&object, "metadata.name")).await?;
+            self.active_namespace_revision(resource, namespace, text(&object, "metadata.name"))
+                .await?;
         }
-        let generated = text(&object, "metadata.generateName").to_owned();
-        let is_generated = text(&object, "metadata.name").is_empty() && !generated.is_empty();
-        defaults::fill(resource, &mut object);
+        let prefix = text(&object, "metadata.generateName").to_owned();
+        let is_generated = text(&object, "metadata.name").is_empty() && !prefix.is_empty();
+        defaults::apply_defaults(resource, &mut object);
         self.admit(resource, namespace, &mut object).await?;
-        let uid = self.surroundings.uid();
-        strategy::create(resource, &mut object, &uid, self.surroundings.now());
+        let uid = self.env.uid();
+        strategy::create(resource, &mut object, &uid, self.env.now());
         for _ in 0..ATTEMPTS_MAX {
             if is_generated {
-                object["metadata"]["name"] = self.name_for(&generated).into();
+                object["metadata"]["name"] = self.generate_name(&prefix).into();
             }
             match resource.kind {
-                "Service" => addresses::assign(self, &mut object, None)?,
-                "Job" => strategy::select_pods(&mut object),
+                "Service" => service_allocator::allocate(self, &mut object, None)?,
+                "Job" => strategy::generate_job_selector(&mut object),
                 _ => {}
             }
             let errors = validate::object(resource, &object);
@@ -220,8 +221,8 @@ impl Registry {
                 return Err(Status::invalid(resource, &name, &errors));
             }
             if dry_run {
-                self.charge(resource, namespace, &Value::Null, &object).await?;
-                return match self.read(&key_of(resource, namespace, &name)).await? {
+                self.charge_quotas(resource, namespace, &Value::Null, &object).await?;
+                return match self.read(&object_key(resource, namespace, &name)).await? {
                     Some(_) if !is_generated => Err(Status::already_exists(resource, &name)),
                     _ => Ok(object),
                 };
@@ -229,17 +230,17 @@ impl Registry {
             if let Some(revision) =
                 self.insert(resource, namespace, &name, &object, is_generated).await?
             {
-                return Ok(revised(object, revision));
+                return Ok(set_revision(object, revision));
             }
         }
-        let why = "others are always faster; try again";
-        Err(Status::conflict(resource, text(&object, "metadata.name"), why))
+        let reason = "others are always faster; try again";
+        Err(Status::conflict(resource, text(&object, "metadata.name"), reason))
     }
 
     /// A name that begins with what `generateName` says.
-    pub(crate) fn name_for(&self, generated: &str) -> String {
-        let start: String = generated.chars().take(GENERATED_BYTES_MAX).collect();
-        format!("{start}{}", letters(self.surroundings.random(), GENERATED))
+    pub(crate) fn generate_name(&self, prefix: &str) -> String {
+        let truncated: String = prefix.chars().take(NAME_PREFIX_MAX).collect();
+        format!("{truncated}{}", name_suffix(self.env.random(), NAME_SUFFIX_LEN))
     }
 
     /// Writes a new object, if its name is free; `None` if something else has changed meanwhile.
@@ -251,78 +252,75 @@ impl Registry {
         object: &Value,
         is_generated: bool,
     ) -> Result<Option<Revision>, Status> {
-        let key = key_of(resource, namespace, name);
+        let key = object_key(resource, namespace, name);
         let mut compares = vec![compare(&key, 0)];
         let mut writes = vec![put(&key, object)];
         let mut reads = vec![TxnOp::Range(read(&key))];
         if resource.is_namespaced {
-            let place = key_of(namespaces(), "", namespace);
-            let around = self.namespace(resource, namespace, name).await?;
-            compares.push(compare(&place, around));
-            reads.push(TxnOp::Range(read(&place)));
+            let namespace_key = object_key(namespaces(), "", namespace);
+            let namespace_revision =
+                self.active_namespace_revision(resource, namespace, name).await?;
+            compares.push(compare(&namespace_key, namespace_revision));
+            reads.push(TxnOp::Range(read(&namespace_key)));
         }
-        let (unchanged, charged) = self.charge(resource, namespace, &Value::Null, object).await?;
-        compares.extend(unchanged);
-        writes.extend(charged);
-        for claim in addresses::claims(object) {
+        let (quota_compares, quota_writes) =
+            self.charge_quotas(resource, namespace, &Value::Null, object).await?;
+        compares.extend(quota_compares);
+        writes.extend(quota_writes);
+        for claim in service_allocator::allocation_keys(object) {
             compares.push(compare(&claim, 0));
             writes.push(put(&claim, &json!(format!("{namespace}/{name}"))));
         }
         if resource.kind == "Namespace" {
-            writes.extend(self.first_objects(name));
+            writes.extend(self.default_namespace_objects(name));
         }
         let txn = Txn { compare: compares, success: writes, failure: reads };
-        let (revision, answer) = self.store.txn(txn, self.term).await?;
-        if answer.succeeded {
+        let (revision, response) = self.store.txn(txn, self.term).await?;
+        if response.succeeded {
             return Ok(Some(revision));
         }
-        let is_there = matches!(answer.responses.first(), Some(TxnOpResponse::Range(found)) if !found.kvs.is_empty());
-        if is_there && !is_generated {
+        let exists = matches!(response.responses.first(), Some(TxnOpResponse::Range(found)) if !found.kvs.is_empty());
+        if exists && !is_generated {
             return Err(Status::already_exists(resource, name));
         }
         Ok(None)
     }
 
     /// The revision of a namespace that takes new objects.
-    async fn namespace(
+    async fn active_namespace_revision(
         &self,
         resource: &Resource,
         namespace: &str,
         name: &str,
     ) -> Result<Revision, Status> {
-        let found = self.known(namespaces(), "", namespace).await?;
+        let found = self.get_cached(namespaces(), "", namespace).await?;
         if text(&found, "status.phase") == "Terminating"
             || tripod_kube_api::meta::is_terminating(&found)
         {
-            let why = format!(
+            let reason = format!(
                 "unable to create new content in namespace {namespace} because it is being terminated"
             );
-            let mut refused = Status::forbidden(resource, name, &why);
-            refused.details["causes"] = json!([{
+            let mut rejection = Status::forbidden(resource, name, &reason);
+            rejection.details["causes"] = json!([{
                 "reason": "NamespaceTerminating", "field": "metadata.namespace",
                 "message": format!("namespace {namespace} is being terminated"),
             }]);
-            return Err(refused);
+            return Err(rejection);
         }
         Ok(text(&found, "metadata.resourceVersion").parse().unwrap_or(0))
     }
 
     /// What is in every namespace from its first moment: pods can be made at once.
-    fn first_objects(&self, namespace: &str) -> [TxnOp; 2] {
+    fn default_namespace_objects(&self, namespace: &str) -> [TxnOp; 2] {
         let object = |resource: &'static Resource, name: &str, mut object: Value| {
             object["metadata"] = json!({ "name": name, "namespace": namespace });
-            strategy::create(
-                resource,
-                &mut object,
-                &self.surroundings.uid(),
-                self.surroundings.now(),
-            );
-            put(&key_of(resource, namespace, name), &object)
+            strategy::create(resource, &mut object, &self.env.uid(), self.env.now());
+            put(&object_key(resource, namespace, name), &object)
         };
-        let authority = json!({ "data": { "ca.crt": *self.authority } });
+        let root_ca = json!({ "data": { "ca.crt": *self.ca_certificate } });
         [
             object(service_accounts(), "default", json!({})),
-            object(config_maps(), ROOT_CERTIFICATE, authority),
+            object(config_maps(), ROOT_CA_CONFIG_MAP, root_ca),
         ]
     }
 
@@ -336,43 +334,49 @@ impl Registry {
         resource: &'static Resource,
         namespace: &str,
         name: &str,
-        part: Part,
+        subresource: Subresource,
         dry_run: bool,
         mut change: impl FnMut(&Value) -> Result<Value, Status>,
     ) -> Result<Value, Status> {
-        let key = key_of(resource, namespace, name);
-        let _turn = self.turns.of(&key).await;
+        let key = object_key(resource, namespace, name);
+        let _guard = self.key_locks.lock(&key).await;
         for attempt in 0..ATTEMPTS_MAX {
-            let known =
-                self.hub.object(resource, namespace, name).filter(|_| attempt == 0 && !dry_run);
-            let (raw, revision, is_certain) = self
-                .present(&key, known)
-                .await?
-                .ok_or_else(|| Status::not_found(resource, name))?;
-            let shown = with_revision(&raw, revision);
-            let wanted = change(&shown);
-            let old = without_revision(shown);
-            let new = match wanted
-                .and_then(|wanted| self.decided(resource, name, revision, &old, wanted, part))
-            {
+            let cached =
+                self.cache.object(resource, namespace, name).filter(|_| attempt == 0 && !dry_run);
+            let (raw, revision, is_fresh) =
+                self.load(&key, cached).await?.ok_or_else(|| Status::not_found(resource, name))?;
+            let current = with_revision(&raw, revision);
+            let desired = change(&current);
+            let old = without_revision(current);
+            let new = match desired.and_then(|desired| {
+                self.prepare_conditional_update(
+                    resource,
+                    name,
+                    revision,
+                    &old,
+                    desired,
+                    subresource,
+                )
+            }) {
                 Ok(new) if new != old => new,
-                _ if !is_certain => continue,
-                Ok(_) => return Ok(revised(old, revision)),
+                _ if !is_fresh => continue,
+                Ok(_) => return Ok(set_revision(old, revision)),
                 Err(error) => return Err(error),
             };
             if dry_run {
-                return Ok(revised(new, revision));
+                return Ok(set_revision(new, revision));
             }
-            let is_gone = strategy::is_finished(resource, &old, &new);
+            let should_delete = strategy::should_delete_after_update(resource, &old, &new);
             // What else is counted does not grow.
-            let charged = if part == Part::Main && GROWING.contains(&resource.kind) {
-                self.charge(resource, namespace, &old, &new).await?
-            } else {
-                Default::default()
-            };
-            let next = (!is_gone).then_some(&new);
-            if let Some(revision) = self.replace(&key, revision, &old, next, charged).await? {
-                return Ok(revised(new, revision));
+            let quota_ops =
+                if subresource == Subresource::Main && CHARGED_ON_UPDATE.contains(&resource.kind) {
+                    self.charge_quotas(resource, namespace, &old, &new).await?
+                } else {
+                    Default::default()
+                };
+            let next = (!should_delete).then_some(&new);
+            if let Some(revision) = self.replace(&key, revision, &old, next, quota_ops).await? {
+                return Ok(set_revision(new, revision));
             }
         }
         Err(Status::modified(resource, name))
@@ -380,69 +384,69 @@ impl Registry {
 
     /// The bytes of an object, their revision, and whether they are its newest version for certain: what the cache
     /// knows may be older, which is good enough for a write that compares and for no other answer.
-    async fn present(
+    async fn load(
         &self,
         key: &str,
-        known: Option<Arc<Object>>,
+        cached: Option<Arc<Object>>,
     ) -> Result<Option<(Bytes, Revision, bool)>, Status> {
-        if let Some(known) = known {
-            return Ok(Some((known.raw.clone(), known.revision, false)));
+        if let Some(cached) = cached {
+            return Ok(Some((cached.raw.clone(), cached.revision, false)));
         }
         Ok(self.read(key).await?.map(|kv| (kv.value, kv.mod_revision, true)))
     }
 
     /// The object after a change, if it may be and is still at the revision that the change names.
-    fn decided(
+    fn prepare_conditional_update(
         &self,
         resource: &'static Resource,
         name: &str,
         revision: Revision,
         old: &Value,
-        wanted: Value,
-        part: Part,
+        desired: Value,
+        subresource: Subresource,
     ) -> Result<Value, Status> {
-        let asked = text(&wanted, "metadata.resourceVersion");
-        if !asked.is_empty() && asked != "0" && asked != revision.to_string() {
+        let requested = text(&desired, "metadata.resourceVersion");
+        if !requested.is_empty() && requested != "0" && requested != revision.to_string() {
             return Err(Status::modified(resource, name));
         }
-        self.changed(resource, name, old, wanted, part)
+        self.prepare_update(resource, name, old, desired, subresource)
     }
 
     /// The object after a change, if it may be.
-    fn changed(
+    fn prepare_update(
         &self,
         resource: &'static Resource,
         name: &str,
         old: &Value,
-        wanted: Value,
-        part: Part,
+        desired: Value,
+        subresource: Subresource,
     ) -> Result<Value, Status> {
-        let uid = text(&wanted, "metadata.uid");
+        let uid = text(&desired, "metadata.uid");
         if !uid.is_empty() && uid != text(old, "metadata.uid") {
-            let why = format!(
+            let reason = format!(
                 "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
                 text(old, "metadata.uid")
             );
-            return Err(Status::conflict(resource, name, &why));
+            return Err(Status::conflict(resource, name, &reason));
         }
-        let mut new = strategy::update(resource, old, wanted, part);
-        if part == Part::Ephemeral {
-            defaults::fill(resource, &mut new);
-            let errors = validate::added_containers(old, &new);
+        let mut new = strategy::update(resource, old, desired, subresource);
+        if subresource == Subresource::EphemeralContainers {
+            defaults::apply_defaults(resource, &mut new);
+            let errors = validate::ephemeral_containers(old, &new);
             return if errors.is_empty() {
                 Ok(new)
             } else {
                 Err(Status::invalid(resource, name, &errors))
             };
         }
-        if part != Part::Main {
+        if subresource != Subresource::Main {
             return Ok(new);
         }
-        defaults::fill(resource, &mut new);
+        defaults::apply_defaults(resource, &mut new);
         if resource.kind == "Service" {
-            addresses::assign(self, &mut new, Some(old))?;
+            service_allocator::allocate(self, &mut new, Some(old))?;
         }
-        let errors = validate::replaced(resource, old, &new);
+        let errors = validate::on_update(resource, old, &new);
         if errors.is_empty() { Ok(new) } else { Err(Status::invalid(resource, name, &errors)) }
     }
 
@@ -453,21 +457,24 @@ impl Registry {
         revision: Revision,
         old: &Value,
         new: Option<&Value>,
-        (unchanged, charged): (Vec<Compare>, Vec<TxnOp>),
+        (quota_compares, quota_writes): (Vec<Compare>, Vec<TxnOp>),
     ) -> Result<Option<Revision>, Status> {
         let mut compares = vec![compare(key, revision)];
-        compares.extend(unchanged);
+        compares.extend(quota_compares);
         let mut writes = vec![new.map_or_else(|| remove(key), |new| put(key, new))];
-        let (had, has) = (addresses::claims(old), new.map(addresses::claims).unwrap_or_default());
-        for claim in has.difference(&had) {
+        let (old_claims, new_claims) = (
+            service_allocator::allocation_keys(old),
+            new.map(service_allocator::allocation_keys).unwrap_or_default(),
+        );
+        for claim in new_claims.difference(&old_claims) {
             compares.push(compare(claim, 0));
             writes.push(put(claim, &json!(key)));
         }
-        writes.extend(had.difference(&has).map(|claim| remove(claim)));
-        writes.extend(charged);
+        writes.extend(old_claims.difference(&new_claims).map(|claim| remove(claim)));
+        writes.extend(quota_writes);
         let txn = Txn { compare: compares, success: writes, failure: Vec::new() };
-        let (revision, answer) = self.store.txn(txn, self.term).await?;
-        Ok(answer.succeeded.then_some(revision))
+        let (revision, response) = self.store.txn(txn, self.term).await?;
+        Ok(response.succeeded.then_some(revision))
     }
 
     /// Deletes an object, or begins to.
@@ -479,21 +486,23 @@ impl Registry {
         resource: &'static Resource,
         namespace: &str,
         name: &str,
-        how: &Deletion,
-        only: &Preconditions,
+        options: &DeleteOptions,
+        preconditions: &Preconditions,
         dry_run: bool,
-    ) -> Result<Removal, Status> {
-        let key = key_of(resource, namespace, name);
-        let _turn = self.turns.of(&key).await;
+    ) -> Result<DeleteOutcome, Status> {
+        let key = object_key(resource, namespace, name);
+        let _guard = self.key_locks.lock(&key).await;
         for _ in 0..ATTEMPTS_MAX {
             let kv = self.read(&key).await?.ok_or_else(|| Status::not_found(resource, name))?;
-            let shown = with_revision(&kv.value, kv.mod_revision);
-            check(resource, name, &shown, kv.mod_revision, only)?;
-            let old = without_revision(shown);
-            let new = match strategy::delete(resource, &old, how, self.surroundings.now()) {
-                Deleted::Already => return Ok(Removal::Marked(revised(old, kv.mod_revision))),
-                Deleted::Gone => None,
-                Deleted::Marked(new) => Some(new),
+            let current = with_revision(&kv.value, kv.mod_revision);
+            check_preconditions(resource, name, &current, kv.mod_revision, preconditions)?;
+            let old = without_revision(current);
+            let new = match strategy::delete(resource, &old, options, self.env.now()) {
+                DeleteAction::Unchanged => {
+                    return Ok(DeleteOutcome::Terminating(set_revision(old, kv.mod_revision)));
+                }
+                DeleteAction::Remove => None,
+                DeleteAction::Mark(new) => Some(new),
             };
             let revision = if dry_run {
                 Some(kv.mod_revision)
@@ -502,8 +511,8 @@ impl Registry {
             };
             if let Some(revision) = revision {
                 return Ok(match new {
-                    Some(new) => Removal::Marked(revised(new, revision)),
-                    None => Removal::Gone(revised(old, revision)),
+                    Some(new) => DeleteOutcome::Terminating(set_revision(new, revision)),
+                    None => DeleteOutcome::Deleted(set_revision(old, revision)),
                 });
             }
         }
@@ -522,16 +531,16 @@ impl Registry {
         node: &str,
     ) -> Result<Value, Status> {
         let pods = crate::resources::pods();
-        let now = self.surroundings.now();
-        let key = key_of(pods, namespace, name);
+        let now = self.env.now();
+        let key = object_key(pods, namespace, name);
         for attempt in 0..ATTEMPTS_MAX {
-            let known = self.hub.object(pods, namespace, name).filter(|_| attempt == 0);
-            let (raw, revision, is_certain) =
-                self.present(&key, known).await?.ok_or_else(|| Status::not_found(pods, name))?;
+            let cached = self.cache.object(pods, namespace, name).filter(|_| attempt == 0);
+            let (raw, revision, is_fresh) =
+                self.load(&key, cached).await?.ok_or_else(|| Status::not_found(pods, name))?;
             let old: Value = serde_json::from_slice(&raw).unwrap_or_default();
-            match obstacle(&old, name, uid) {
-                Some(_) if !is_certain => continue,
-                Some(why) => return Err(Status::conflict(pods, name, &why)),
+            match bind_conflict(&old, name, uid) {
+                Some(_) if !is_fresh => continue,
+                Some(reason) => return Err(Status::conflict(pods, name, &reason)),
                 None => {}
             }
             let mut new = old.clone();
@@ -539,7 +548,7 @@ impl Registry {
             if let Some(revision) =
                 self.replace(&key, revision, &old, Some(&new), Default::default()).await?
             {
-                return Ok(revised(new, revision));
+                return Ok(set_revision(new, revision));
             }
         }
         Err(Status::modified(pods, name))
@@ -547,37 +556,37 @@ impl Registry {
 }
 
 /// Why a pod cannot get a node.
-fn obstacle(pod: &Value, name: &str, uid: &str) -> Option<String> {
-    let present = text(pod, "spec.nodeName");
+fn bind_conflict(pod: &Value, name: &str, uid: &str) -> Option<String> {
+    let assigned = text(pod, "spec.nodeName");
     if !uid.is_empty() && uid != text(pod, "metadata.uid") {
         Some(format!("Precondition failed: UID in precondition: {uid}"))
     } else if tripod_kube_api::meta::is_terminating(pod) {
         Some(format!("pod {name} is being deleted, cannot be assigned to a host"))
     } else {
-        (!present.is_empty())
-            .then(|| format!("pod {name} is already assigned to node \"{present}\""))
+        (!assigned.is_empty())
+            .then(|| format!("pod {name} is already assigned to node \"{assigned}\""))
     }
 }
 
-fn check(
+fn check_preconditions(
     resource: &Resource,
     name: &str,
     object: &Value,
     revision: Revision,
-    only: &Preconditions,
+    preconditions: &Preconditions,
 ) -> Result<(), Status> {
     let uid = text(object, "metadata.uid");
-    if let Some(wanted) = only.uid.as_deref().filter(|wanted| *wanted != uid) {
-        let why = format!(
-            "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
+    if let Some(expected) = preconditions.uid.as_deref().filter(|expected| *expected != uid) {
+        let reason = format!(
+            "Precondition failed: UID in precondition: {expected}, UID in object meta: {uid}"
         );
-        return Err(Status::conflict(resource, name, &why));
+        return Err(Status::conflict(resource, name, &reason));
     }
-    if let Some(wanted) = only.revision.filter(|wanted| *wanted != revision) {
-        let why = format!(
-            "Precondition failed: ResourceVersion in precondition: {wanted}, ResourceVersion in object meta: {revision}"
+    if let Some(expected) = preconditions.revision.filter(|expected| *expected != revision) {
+        let reason = format!(
+            "Precondition failed: ResourceVersion in precondition: {expected}, ResourceVersion in object meta: {revision}"
         );
-        return Err(Status::conflict(resource, name, &why));
+        return Err(Status::conflict(resource, name, &reason));
     }
     Ok(())
 }

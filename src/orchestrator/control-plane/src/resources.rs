@@ -1,6 +1,6 @@
 //! Accessors for the built-in resource types.
 
-use tripod_kube_api::kinds::{Resource, of_kind};
+use tripod_kube_api::kinds::{Resource, find_by_kind};
 
 /// A stored kind by its name, for those who name it in code.
 ///
@@ -8,17 +8,17 @@ use tripod_kube_api::kinds::{Resource, of_kind};
 /// For a kind that is not served: a mistake in this crate.
 #[must_use]
 pub fn kind(api_version: &str, kind: &str) -> &'static Resource {
-    of_kind(api_version, kind).expect("the kind is served")
+    find_by_kind(api_version, kind).expect("the kind is served")
 }
 
 macro_rules! kinds {
     ($($name:ident = $version:literal $kind:literal;)*) => { $(
-        #[doc = concat!("The resource of ", $version, " ", $kind, ".")]
+        #[doc = concat!("Returns the resource for ", $version, " ", $kind, ".")]
         #[must_use]
         pub fn $name() -> &'static Resource {
-            static FOUND: std::sync::LazyLock<&'static Resource> =
+            static RESOURCE: std::sync::LazyLock<&'static Resource> =
                 std::sync::LazyLock::new(|| kind($version, $kind));
-            *FOUND
+            *RESOURCE
         }
     )* };
 }

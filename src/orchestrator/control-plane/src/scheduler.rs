@@ -16,28 +16,28 @@ use std::{
     sync::Arc,
 };
 
-use affinity::Spread;
-use filter::Wishes;
-use nodes::Nodes;
+use affinity::TopologyState;
+use filter::PodConstraints;
+use nodes::NodeSet;
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    meta::{condition, disrupt, items, set_condition, text},
+    meta::{condition, items, set_condition, set_disruption_target, text},
     time,
 };
 
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object, Phase},
-    registry::Happening,
+    registry::Event,
     resources::pods,
     runtime::controller::{Controller, Now, Plan, Write},
 };
 
-const BY: &str = "default-scheduler";
+const SCHEDULER_NAME: &str = "default-scheduler";
 /// Pods placed in one step.
-const STEP_MAX: usize = 512;
+const BIND_BATCH_MAX: usize = 512;
 /// Pods told in one step why they wait.
-const REFUSED_MAX: usize = 128;
+const FAILURE_REPORTS_MAX: usize = 128;
 /// JSON size above which a pod is scheduled in small batches, because each write holds a parsed copy.
 const LARGE_POD_BYTES: usize = 32 << 10;
 /// Number of writes in a plan after which large pods wait for the next pass.
@@ -47,61 +47,64 @@ const LARGE_POD_BATCH: usize = 8;
 #[derive(Debug)]
 pub struct Scheduler;
 
-fn job() -> Key {
+fn singleton_key() -> Key {
     Key::new("", "all")
 }
 
 /// It waits for a node, and for this scheduler.
-fn is_waiting(pod: &Object) -> bool {
-    let facts = pod.pod();
-    facts.node.is_empty()
-        && facts.phase == Phase::Pending
+fn is_pending(pod: &Object) -> bool {
+    let info = pod.pod();
+    info.node.is_empty()
+        && info.phase == Phase::Pending
         && !pod.is_terminating
-        && pod.field("spec.schedulerName").is_none_or(|name| name.is_empty() || name == BY)
+        && pod
+            .field("spec.schedulerName")
+            .is_none_or(|name| name.is_empty() || name == SCHEDULER_NAME)
 }
 
 impl Controller for Scheduler {
     fn name(&self) -> &'static str {
-        BY
+        SCHEDULER_NAME
     }
 
-    fn touched(&self, change: &Change, _world: &World) -> Vec<Key> {
+    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         let object = change.object();
-        let concerns = match object.resource.kind {
+        let is_relevant = match object.resource.kind {
             "Node" => true,
             "Pod" => {
-                let waits = change.now.as_ref().is_some_and(|now| is_waiting(now));
-                let frees = change.now.as_ref().is_none_or(|now| now.pod().phase.has_ended());
+                let needs_node = change.new.as_ref().is_some_and(|pod| is_pending(pod));
+                let frees_resources =
+                    change.new.as_ref().is_none_or(|pod| pod.pod().phase.is_terminal());
                 // Somebody else has placed it: others may want to be near.
-                let is_placed = change.before.is_none() && !object.pod().node.is_empty();
-                waits || frees || is_placed
+                let is_prebound = change.old.is_none() && !object.pod().node.is_empty();
+                needs_node || frees_resources || is_prebound
             }
             _ => false,
         };
-        if concerns { vec![job()] } else { Vec::new() }
+        if is_relevant { vec![singleton_key()] } else { Vec::new() }
     }
 
-    fn reconcile(&self, _key: &Key, world: &World, now: Now) -> Plan {
-        let mut waiting: Vec<&Arc<Object>> =
-            world.all(pods()).filter(|pod| is_waiting(pod)).collect();
-        if waiting.is_empty() {
+    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let mut pending: Vec<&Arc<Object>> =
+            snapshot.all(pods()).filter(|pod| is_pending(pod)).collect();
+        if pending.is_empty() {
             return Plan::default();
         }
-        waiting.sort_by_key(|pod| {
+        pending.sort_by_key(|pod| {
             // Others have left for some of them.
-            let is_expected =
+            let is_nominated =
                 pod.field("status.nominatedNodeName").is_some_and(|node| !node.is_empty());
-            let facts = pod.pod();
-            (std::cmp::Reverse(facts.priority), !is_expected, facts.created, pod.revision)
+            let info = pod.pod();
+            (std::cmp::Reverse(info.priority), !is_nominated, info.created_at, pod.revision)
         });
-        let mut nodes = Nodes::of(world);
+        let mut nodes = NodeSet::from_snapshot(snapshot);
         let mut plan = Plan::default();
-        let (mut placed, mut refused) = (0, 0);
-        let mut driven_out = BTreeSet::new();
+        let (mut bound, mut reported) = (0, 0);
+        let mut preempted = BTreeSet::new();
         // Pods of one template that fit nowhere fail alike; those behind have no more priority.
-        let mut hopeless: BTreeMap<(String, bool), String> = BTreeMap::new();
-        for pod in waiting {
-            if placed == STEP_MAX {
+        let mut unschedulable: BTreeMap<(String, bool), String> = BTreeMap::new();
+        for pod in pending {
+            if bound == BIND_BATCH_MAX {
                 break;
             }
             if pod.raw.len() > LARGE_POD_BYTES && plan.writes.len() >= LARGE_POD_BATCH {
@@ -111,44 +114,63 @@ impl Controller for Scheduler {
             if items(&value, "spec.schedulingGates").next().is_some() {
                 continue;
             }
-            let wishes = Wishes::of(&value, pod);
+            let constraints = PodConstraints::from_pod(&value, pod);
             let may_preempt = preemption::is_allowed(&value);
-            let class = (wishes.class.clone(), may_preempt);
-            if let Some(why) = hopeless.get(&class) {
-                refused += refuse(pod, value, why, None, refused, now, &mut plan);
+            let class = (constraints.equivalence_class.clone(), may_preempt);
+            if let Some(message) = unschedulable.get(&class) {
+                reported +=
+                    report_unschedulable(pod, value, message, None, reported, now, &mut plan);
                 continue;
             }
-            let spread = Spread::of(&wishes, &nodes, world);
-            match nodes.place(pod, &wishes, &spread) {
+            let topology = TopologyState::new(&constraints, &nodes, snapshot);
+            match nodes.schedule(pod, &constraints, &topology) {
                 Ok(node) => {
-                    placed += 1;
+                    bound += 1;
                     let name = node.to_owned();
                     let text = format!("Successfully assigned {} to {name}", pod.key);
-                    plan.happenings.push(Happening::normal(&value, BY, "Scheduled", text));
+                    plan.events.push(Event::normal(&value, SCHEDULER_NAME, "Scheduled", text));
                     let uid = pod.uid.to_string();
                     plan.writes.push(Write::Bind { key: pod.key.clone(), uid, node: name });
                 }
-                Err(why) => {
+                Err(error) => {
                     let priority = pod.pod().priority;
-                    let room = may_preempt
-                        .then(|| preemption::room(&nodes, &wishes, &spread, priority, world))
+                    let candidate = may_preempt
+                        .then(|| {
+                            preemption::find_candidate(
+                                &nodes,
+                                &constraints,
+                                &topology,
+                                priority,
+                                snapshot,
+                            )
+                        })
                         .flatten();
-                    let Some(room) = room else {
-                        let why = why.without_room(may_preempt);
-                        refused += refuse(pod, value, &why, None, refused, now, &mut plan);
-                        hopeless.insert(class, why);
+                    let Some(candidate) = candidate else {
+                        let message = error.with_preemption_failure(may_preempt);
+                        reported += report_unschedulable(
+                            pod, value, &message, None, reported, now, &mut plan,
+                        );
+                        unschedulable.insert(class, message);
                         continue;
                     };
                     // Its place is kept: those who come after it have no more priority.
-                    nodes.add(pod, room.place);
-                    let node = &nodes.all[room.place].name;
-                    for victim in room.victims.iter().filter(|victim| !victim.is_terminating) {
-                        if driven_out.insert(victim.uid.clone()) {
-                            drive_out(victim, pod, node, now, &mut plan);
+                    nodes.add_pod(pod, candidate.node_index);
+                    let node = &nodes.infos[candidate.node_index].name;
+                    for victim in candidate.victims.iter().filter(|victim| !victim.is_terminating) {
+                        if preempted.insert(victim.uid.clone()) {
+                            preempt(victim, pod, node, now, &mut plan);
                         }
                     }
-                    let why = why.to_string();
-                    refused += refuse(pod, value, &why, Some(node), refused, now, &mut plan);
+                    let message = error.to_string();
+                    reported += report_unschedulable(
+                        pod,
+                        value,
+                        &message,
+                        Some(node),
+                        reported,
+                        now,
+                        &mut plan,
+                    );
                 }
             }
         }
@@ -157,33 +179,38 @@ impl Controller for Scheduler {
 }
 
 /// Ends a pod for one of higher priority, and says so.
-fn drive_out(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan) {
+fn preempt(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan) {
     let mut value = victim.value();
     let text = format!("Preempted by pod {} on node {node}", pod.uid);
-    plan.happenings.push(Happening::normal(&value, BY, "Preempted", text));
-    let why = format!("{BY}: preempting to accommodate a higher priority pod");
-    disrupt(&mut value, "PreemptionByScheduler", &why, now.seconds);
+    plan.events.push(Event::normal(&value, SCHEDULER_NAME, "Preempted", text));
+    let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
+    set_disruption_target(&mut value, "PreemptionByScheduler", &message, now.seconds);
     plan.writes.push(Write::status(victim, value));
     plan.writes.push(Write::delete(victim));
 }
 
 /// Says in the pod why it waits, and where it will run when others have left; how many were told.
-fn refuse(
+fn report_unschedulable(
     pod: &Arc<Object>,
     value: Value,
-    why: &str,
+    message: &str,
     nominated: Option<&str>,
-    refused: usize,
+    reported: usize,
     now: Now,
     plan: &mut Plan,
 ) -> usize {
-    let is_said = condition(&value, "PodScheduled")
-        .is_some_and(|known| text(known, "message") == why)
+    let is_reported = condition(&value, "PodScheduled")
+        .is_some_and(|existing| text(existing, "message") == message)
         && nominated.is_none_or(|node| text(&value, "status.nominatedNodeName") == node);
-    if is_said || refused >= REFUSED_MAX {
+    if is_reported || reported >= FAILURE_REPORTS_MAX {
         return 0;
     }
-    plan.happenings.push(Happening::warning(&value, BY, "FailedScheduling", why.to_owned()));
+    plan.events.push(Event::warning(
+        &value,
+        SCHEDULER_NAME,
+        "FailedScheduling",
+        message.to_owned(),
+    ));
     let mut changed = value;
     if let Some(node) = nominated {
         changed["status"]["nominatedNodeName"] = node.into();
@@ -191,7 +218,7 @@ fn refuse(
     set_condition(
         &mut changed,
         json!({
-            "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why,
+            "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message,
             "lastProbeTime": null, "lastTransitionTime": time::format(now.seconds),
         }),
     );

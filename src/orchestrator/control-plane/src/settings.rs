@@ -6,9 +6,9 @@ use ipnet::Ipv4Net;
 use tripod_kube_api::time;
 
 /// Time and chance, as arguments: tests choose them.
-pub trait Surroundings: Debug + Send + Sync {
+pub trait Environment: Debug + Send + Sync {
     /// Time since the beginning of 1970.
-    fn since_1970(&self) -> Duration;
+    fn unix_time(&self) -> Duration;
     /// A number that nobody can guess.
     fn random(&self) -> u64;
 }
@@ -18,32 +18,32 @@ const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// A few letters from a number: the ends of generated names.
 #[must_use]
-pub fn letters(mut number: u64, count: usize) -> String {
+pub fn name_suffix(mut number: u64, count: usize) -> String {
     let mut text = String::with_capacity(count);
     for _ in 0..count {
-        let place = usize::try_from(number % 27).unwrap_or(0);
-        text.push(char::from(ALPHABET[place]));
+        let index = usize::try_from(number % 27).unwrap_or(0);
+        text.push(char::from(ALPHABET[index]));
         number /= 27;
     }
     text
 }
 
-impl dyn Surroundings {
+impl dyn Environment {
     /// Whole seconds since 1970.
     #[must_use]
     pub fn now(&self) -> i64 {
-        i64::try_from(self.since_1970().as_secs()).unwrap_or(i64::MAX)
+        i64::try_from(self.unix_time().as_secs()).unwrap_or(i64::MAX)
     }
 
     /// Microseconds since 1970.
     #[must_use]
     pub fn now_micro(&self) -> i64 {
-        i64::try_from(self.since_1970().as_micros()).unwrap_or(i64::MAX)
+        i64::try_from(self.unix_time().as_micros()).unwrap_or(i64::MAX)
     }
 
     /// The present time with microseconds, as events have it.
     #[must_use]
-    pub fn moment(&self) -> String {
+    pub fn micro_time(&self) -> String {
         time::format_micro(self.now_micro())
     }
 
@@ -69,13 +69,13 @@ pub struct Subnet(Ipv4Net);
 /// Text that is no range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no range of IPv4 addresses such as 10.96.0.0/16")]
-pub struct NoSubnet(String);
+pub struct ParseSubnetError(String);
 
 impl FromStr for Subnet {
-    type Err = NoSubnet;
+    type Err = ParseSubnetError;
 
-    fn from_str(text: &str) -> Result<Self, NoSubnet> {
-        let network: Ipv4Net = text.parse().map_err(|_| NoSubnet(text.to_owned()))?;
+    fn from_str(text: &str) -> Result<Self, ParseSubnetError> {
+        let network: Ipv4Net = text.parse().map_err(|_| ParseSubnetError(text.to_owned()))?;
         Ok(Self(network.trunc()))
     }
 }
@@ -95,8 +95,8 @@ impl Subnet {
 
     /// The address at a place.
     #[must_use]
-    pub fn at(self, place: u32) -> Ipv4Addr {
-        Ipv4Addr::from(self.0.network().to_bits().wrapping_add(place))
+    pub fn nth(self, index: u32) -> Ipv4Addr {
+        Ipv4Addr::from(self.0.network().to_bits().wrapping_add(index))
     }
 
     /// It has the address.
@@ -113,12 +113,12 @@ impl Subnet {
 
     /// A part of it with so many bits; `None` behind the last one.
     #[must_use]
-    pub fn part(self, bits: u8, place: u32) -> Option<Self> {
+    pub fn subnet(self, prefix_len: u8, index: u32) -> Option<Self> {
         let count = 1_u32
-            .checked_shl(u32::from(bits.checked_sub(self.0.prefix_len())?))
+            .checked_shl(u32::from(prefix_len.checked_sub(self.0.prefix_len())?))
             .unwrap_or(u32::MAX);
-        let offset = place.checked_mul(1_u32.checked_shl(32 - u32::from(bits))?)?;
-        Ipv4Net::new(self.at(offset), bits).ok().filter(|_| place < count).map(Self)
+        let offset = index.checked_mul(1_u32.checked_shl(32 - u32::from(prefix_len))?)?;
+        Ipv4Net::new(self.nth(offset), prefix_len).ok().filter(|_| index < count).map(Self)
     }
 }
 
@@ -151,13 +151,13 @@ impl Settings {
     /// Where the API server answers inside the cluster: the first address of the services.
     #[must_use]
     pub fn api_address(&self) -> Ipv4Addr {
-        self.services.at(1)
+        self.services.nth(1)
     }
 
     /// Where names are resolved inside the cluster.
     #[must_use]
     pub fn dns_address(&self) -> Ipv4Addr {
-        self.services.at(10)
+        self.services.nth(10)
     }
 }
 
@@ -169,10 +169,10 @@ pub(crate) mod tests {
 
     /// A clock that stands and numbers that count.
     #[derive(Debug, Default)]
-    pub(crate) struct Still(pub(crate) AtomicU64);
+    pub(crate) struct FakeEnvironment(pub(crate) AtomicU64);
 
-    impl Surroundings for Still {
-        fn since_1970(&self) -> Duration {
+    impl Environment for FakeEnvironment {
+        fn unix_time(&self) -> Duration {
             Duration::from_secs(1_797_641_104)
         }
 
@@ -182,10 +182,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn ranges_are_read_divided_and_compared() {
+    fn parses_splits_and_compares_subnets() {
         let pods: Subnet = "10.244.0.0/16".parse().unwrap();
-        assert_eq!(pods.part(24, 3).unwrap().to_string(), "10.244.3.0/24");
-        assert_eq!(pods.part(24, 256), None);
+        assert_eq!(pods.subnet(24, 3).unwrap().to_string(), "10.244.3.0/24");
+        assert_eq!(pods.subnet(24, 256), None);
         assert!(
             pods.contains(Ipv4Addr::new(10, 244, 9, 9))
                 && !pods.contains(Ipv4Addr::new(10, 245, 0, 0))
@@ -196,10 +196,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn uids_have_their_form_and_names_no_words() {
-        let still: &dyn Surroundings = &Still::default();
-        let uid = still.uid();
+    fn generates_uids_and_name_suffixes() {
+        let env: &dyn Environment = &FakeEnvironment::default();
+        let uid = env.uid();
         assert_eq!((uid.len(), uid.as_bytes()[14]), (36, b'4'), "{uid}");
-        assert_eq!(letters(still.random(), 5).len(), 5);
+        assert_eq!(name_suffix(env.random(), 5).len(), 5);
     }
 }

@@ -23,14 +23,14 @@ pub enum StoreError {
     TooLarge,
     /// The write was decided in a term that is over; it was not made.
     #[error("another member leads now")]
-    OtherTerm,
+    StaleTerm,
     /// There is no quorum, no space or no time; with `unknown` the write may have been made.
-    #[error("{why}")]
+    #[error("{reason}")]
     Unavailable {
         /// The store's words.
-        why: String,
+        reason: String,
         /// Whether it was made is not known.
-        unknown: bool,
+        outcome_unknown: bool,
     },
 }
 
@@ -42,9 +42,9 @@ impl From<StoreError> for Status {
             }
             StoreError::Future => Self::timeout("Too large resource version"),
             StoreError::TooLarge => Self::bad_request("etcdserver: request is too large"),
-            StoreError::OtherTerm => Self::unavailable("another member leads now"),
-            StoreError::Unavailable { why, unknown: true } => Self::timeout(why),
-            StoreError::Unavailable { why, unknown: false } => Self::unavailable(why),
+            StoreError::StaleTerm => Self::unavailable("another member leads now"),
+            StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),
+            StoreError::Unavailable { reason, outcome_unknown: false } => Self::unavailable(reason),
         }
     }
 }
@@ -55,7 +55,7 @@ pub trait Store: Debug + Send + Sync {
     fn range(
         &self,
         range: Range,
-        fresh: bool,
+        linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>>;
 
     /// Compares and writes in one step; with a term only while the member that decided it leads in it.
@@ -68,9 +68,9 @@ pub trait Store: Debug + Send + Sync {
 
 /// What comes next of everything below a prefix.
 #[derive(Clone, Debug)]
-pub enum Followed {
+pub enum WatchEvent {
     /// All of it, at a revision; what is not in it is gone.
-    Listing {
+    List {
         /// The revision.
         revision: Revision,
         /// In key order.
@@ -83,7 +83,7 @@ pub enum Followed {
 /// Follows everything below [`ROOT`].
 pub trait Source {
     /// What comes next; `None` once the store has stopped.
-    fn next(&mut self) -> BoxFuture<'_, Option<Followed>>;
+    fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>>;
 }
 
 /// Everything of the orchestrator lies below it.
@@ -91,17 +91,17 @@ pub const ROOT: &str = "/registry/";
 
 /// The key of an object, as a Kubernetes API server has it.
 #[must_use]
-pub fn key_of(resource: &Resource, namespace: &str, name: &str) -> String {
+pub fn object_key(resource: &Resource, namespace: &str, name: &str) -> String {
     if resource.is_namespaced {
-        format!("{ROOT}{}/{namespace}/{name}", resource.folder)
+        format!("{ROOT}{}/{namespace}/{name}", resource.key_prefix)
     } else {
-        format!("{ROOT}{}/{name}", resource.folder)
+        format!("{ROOT}{}/{name}", resource.key_prefix)
     }
 }
 
 /// What all objects of a resource, or of one namespace of it, begin with.
 #[must_use]
-pub fn prefix_of(resource: &Resource, namespace: &str) -> String {
-    let below = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    format!("{ROOT}{}/{below}", resource.folder)
+pub fn key_prefix(resource: &Resource, namespace: &str) -> String {
+    let namespace_part = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
+    format!("{ROOT}{}/{namespace_part}", resource.key_prefix)
 }

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tripod_kube_api::{
     kinds::Resource,
-    meta::{at, fields, inner, is_terminating, items, text},
+    meta::{child_object_mut, is_terminating, items, object_mut, text, value_at},
     time,
 };
 
@@ -17,7 +17,7 @@ pub const ORPHAN: &str = "orphan";
 
 /// Which part of an object a request may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum Subresource {
     /// Everything but `status`.
     Main,
     /// `status` alone.
@@ -27,14 +27,14 @@ pub enum Part {
     /// A namespace's own finalizers.
     Finalize,
     /// Containers that somebody adds to a running pod to look into it.
-    Ephemeral,
+    EphemeralContainers,
     /// Everything: for controllers alone, never for a request.
-    Whole,
+    All,
 }
 
 /// Kinds whose `status` is a subresource: what users write there is not taken.
 fn has_status(resource: &Resource) -> bool {
-    resource.has("status")
+    resource.has_subresource("status")
 }
 
 /// Kinds that count changes of their `spec`.
@@ -58,7 +58,7 @@ fn has_generation(resource: &Resource) -> bool {
 
 /// Gives a new object what the server decides. `now` in seconds since 1970.
 pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
-    let meta = inner(object, "metadata");
+    let meta = child_object_mut(object, "metadata");
     for field in [
         "selfLink",
         "resourceVersion",
@@ -74,11 +74,11 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
         meta.insert("generation".to_owned(), 1.into());
     }
     if has_status(resource) && !["Namespace", "Node"].contains(&resource.kind) {
-        fields(object).insert("status".to_owned(), json!({}));
+        object_mut(object).insert("status".to_owned(), json!({}));
     }
     match resource.kind {
         "Pod" => {
-            let class = quality(&object["spec"]);
+            let class = qos_class(&object["spec"]);
             object["status"] = json!({ "phase": "Pending", "qosClass": class });
             if items(object, "spec.schedulingGates").next().is_some() {
                 object["status"]["conditions"] = json!([{
@@ -99,53 +99,53 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
 }
 
 /// A Job selects its pods by its own uid, unless somebody has chosen. Its name must be known.
-pub fn select_pods(job: &mut Value) {
+pub fn generate_job_selector(job: &mut Value) {
     if job["spec"]["manualSelector"] == true {
         return;
     }
     let (uid, name) = (job["metadata"]["uid"].clone(), job["metadata"]["name"].clone());
     job["spec"]["selector"] =
         json!({ "matchLabels": { "batch.kubernetes.io/controller-uid": uid } });
-    let template = inner(job, "spec").entry("template").or_insert_with(|| json!({}));
-    inner(template, "metadata");
-    let labels = inner(&mut template["metadata"], "labels");
-    let chosen = labels.clone();
+    let template = child_object_mut(job, "spec").entry("template").or_insert_with(|| json!({}));
+    child_object_mut(template, "metadata");
+    let labels = child_object_mut(&mut template["metadata"], "labels");
+    let user_labels = labels.clone();
     for (key, value) in [("controller-uid", uid), ("job-name", name)] {
         labels.insert(format!("batch.kubernetes.io/{key}"), value.clone());
         labels.insert(key.to_owned(), value);
     }
     // A Job without labels has those of its pods.
-    let labels = if chosen.is_empty() { labels.clone() } else { chosen };
-    let meta = inner(job, "metadata");
+    let labels = if user_labels.is_empty() { labels.clone() } else { user_labels };
+    let meta = child_object_mut(job, "metadata");
     if meta.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty) {
         meta.insert("labels".to_owned(), labels.into());
     }
 }
 
 fn set_type(resource: &Resource, object: &mut Value) {
-    let fields = fields(object);
+    let fields = object_mut(object);
     fields.insert("apiVersion".to_owned(), resource.api_version().into());
     fields.insert("kind".to_owned(), resource.kind.into());
 }
 
 /// How a pod fares when its node runs short, from requests and limits.
-fn quality(spec: &Value) -> &'static str {
-    let all = || items(spec, "containers").chain(items(spec, "initContainers"));
-    let amounts = |container: &Value, kind: &str| {
+fn qos_class(spec: &Value) -> &'static str {
+    let containers = || items(spec, "containers").chain(items(spec, "initContainers"));
+    let quantities = |container: &Value, kind: &str| {
         ["cpu", "memory"].map(|name| container["resources"][kind][name].as_str().map(str::to_owned))
     };
-    let is_bound = |container: &Value| {
-        let limits = amounts(container, "limits");
-        limits.iter().all(Option::is_some) && amounts(container, "requests") == limits
+    let is_guaranteed = |container: &Value| {
+        let limits = quantities(container, "limits");
+        limits.iter().all(Option::is_some) && quantities(container, "requests") == limits
     };
-    let is_open = |container: &Value| {
+    let is_best_effort = |container: &Value| {
         ["limits", "requests"]
             .iter()
-            .all(|kind| amounts(container, kind).iter().all(Option::is_none))
+            .all(|kind| quantities(container, kind).iter().all(Option::is_none))
     };
-    if all().all(is_open) {
+    if containers().all(is_best_effort) {
         "BestEffort"
-    } else if all().all(is_bound) {
+    } else if containers().all(is_guaranteed) {
         "Guaranteed"
     } else {
         "Burstable"
@@ -154,19 +154,19 @@ fn quality(spec: &Value) -> &'static str {
 
 /// What an update makes of the stored object: the part that the request may change comes from `new`.
 #[must_use]
-pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> Value {
+pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Subresource) -> Value {
     let keep = |new: &mut Value, field: &str| match old.get(field) {
         Some(value) => new[field] = value.clone(),
         None => {
-            fields(new).remove(field);
+            object_mut(new).remove(field);
         }
     };
-    match part {
-        Part::Whole => {
-            inner(&mut new, "metadata").remove("resourceVersion");
+    match subresource {
+        Subresource::All => {
+            child_object_mut(&mut new, "metadata").remove("resourceVersion");
             return new;
         }
-        Part::Main => {
+        Subresource::Main => {
             if has_status(resource) {
                 keep(&mut new, "status");
             }
@@ -174,7 +174,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
                 keep(&mut new, "spec");
             }
         }
-        Part::Status | Part::Approval => {
+        Subresource::Status | Subresource::Approval => {
             let (status, meta) = (new["status"].take(), new["metadata"].take());
             new = old.clone();
             if !status.is_null() {
@@ -192,7 +192,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
             }
             return new;
         }
-        Part::Ephemeral => {
+        Subresource::EphemeralContainers => {
             let containers = new["spec"]["ephemeralContainers"].take();
             new = old.clone();
             if !containers.is_null() {
@@ -200,14 +200,14 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
             }
             return new;
         }
-        Part::Finalize => {
+        Subresource::Finalize => {
             let finalizers = new["spec"]["finalizers"].take();
             new = old.clone();
             new["spec"]["finalizers"] = if finalizers.is_null() { json!([]) } else { finalizers };
             return new;
         }
     }
-    let meta = inner(&mut new, "metadata");
+    let meta = child_object_mut(&mut new, "metadata");
     for field in [
         "uid",
         "creationTimestamp",
@@ -217,14 +217,14 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
         "name",
         "namespace",
     ] {
-        match at(old, "metadata").get(field) {
+        match value_at(old, "metadata").get(field) {
             Some(value) => meta.insert(field.to_owned(), value.clone()),
             None => meta.remove(field),
         };
     }
     meta.remove("selfLink");
     meta.remove("generateName");
-    if let Some(value) = at(old, "metadata").get("generateName") {
+    if let Some(value) = value_at(old, "metadata").get("generateName") {
         meta.insert("generateName".to_owned(), value.clone());
     }
     meta.remove("resourceVersion");
@@ -233,7 +233,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
         !value.as_array().is_some_and(Vec::is_empty)
             && !value.as_object().is_some_and(Map::is_empty)
     });
-    if has_generation(resource) && is_changed(old, &new) {
+    if has_generation(resource) && spec_changed(old, &new) {
         let generation = old["metadata"]["generation"].as_i64().unwrap_or(0) + 1;
         new["metadata"]["generation"] = generation.into();
     }
@@ -242,20 +242,20 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, part: Part) -> V
 }
 
 /// Something besides metadata and status differs.
-fn is_changed(old: &Value, new: &Value) -> bool {
-    let part = |object: &Value| {
+fn spec_changed(old: &Value, new: &Value) -> bool {
+    let content = |object: &Value| {
         let mut rest = object.as_object().cloned().unwrap_or_default();
         for field in ["metadata", "status", "apiVersion", "kind"] {
             rest.remove(field);
         }
         rest
     };
-    part(old) != part(new)
+    content(old) != content(new)
 }
 
 /// How a deletion is asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Deletion {
+pub struct DeleteOptions {
     /// Seconds that a pod has to end; `None`: as it says itself.
     pub grace_s: Option<i64>,
     /// What becomes of dependents: `Background`, `Foreground` or `Orphan`; `None`: as the kind has it.
@@ -264,74 +264,75 @@ pub struct Deletion {
 
 /// What a deletion does now.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Deleted {
+pub enum DeleteAction {
     /// The object goes.
-    Gone,
+    Remove,
     /// It stays in this form until somebody has finished.
-    Marked(Value),
+    Mark(Value),
     /// It is on its way already, and nothing changes.
-    Already,
+    Unchanged,
 }
 
 /// Decides what a deletion does. `now` in seconds since 1970.
 #[must_use]
-pub fn delete(resource: &Resource, old: &Value, how: &Deletion, now: i64) -> Deleted {
+pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i64) -> DeleteAction {
     let mut new = old.clone();
-    let grace = grace_of(resource, old, how);
-    set_propagation(resource, &mut new, how);
-    let waits = items(&new, "metadata.finalizers").next().is_some()
+    let grace = grace_period(resource, old, options);
+    set_propagation(resource, &mut new, options);
+    let has_finalizers = items(&new, "metadata.finalizers").next().is_some()
         || resource.kind == "Namespace" && items(&new, "spec.finalizers").next().is_some();
-    if grace == 0 && !waits {
-        return Deleted::Gone;
+    if grace == 0 && !has_finalizers {
+        return DeleteAction::Remove;
     }
-    let meta = inner(&mut new, "metadata");
-    let known = meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64);
-    if !meta.contains_key("deletionTimestamp") || known.is_some_and(|known| grace < known) {
+    let meta = child_object_mut(&mut new, "metadata");
+    let existing = meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64);
+    if !meta.contains_key("deletionTimestamp") || existing.is_some_and(|existing| grace < existing)
+    {
         meta.insert("deletionTimestamp".to_owned(), time::format(now.saturating_add(grace)).into());
         meta.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
     }
     if resource.kind == "Namespace" {
-        inner(&mut new, "status").insert("phase".to_owned(), "Terminating".into());
+        child_object_mut(&mut new, "status").insert("phase".to_owned(), "Terminating".into());
     }
-    if new == *old { Deleted::Already } else { Deleted::Marked(new) }
+    if new == *old { DeleteAction::Unchanged } else { DeleteAction::Mark(new) }
 }
 
 /// Seconds that an object has to end: only pods that run somewhere need any.
-fn grace_of(resource: &Resource, old: &Value, how: &Deletion) -> i64 {
+fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i64 {
     if resource.kind != "Pod" {
         return 0;
     }
-    let has_ended = ["Succeeded", "Failed"].contains(&text(old, "status.phase"));
-    if text(old, "spec.nodeName").is_empty() || has_ended {
+    let is_terminal = ["Succeeded", "Failed"].contains(&text(old, "status.phase"));
+    if text(old, "spec.nodeName").is_empty() || is_terminal {
         return 0;
     }
-    let own = old["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
-    let asked = how.grace_s.unwrap_or(own).max(0);
+    let default_s = old["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
+    let requested = options.grace_s.unwrap_or(default_s).max(0);
     // An object on its way can only be hurried.
     match old["metadata"]["deletionGracePeriodSeconds"].as_i64() {
-        Some(known) if how.grace_s.is_none() => known,
-        Some(known) => asked.min(known),
-        None => asked,
+        Some(existing) if options.grace_s.is_none() => existing,
+        Some(existing) => requested.min(existing),
+        None => requested,
     }
 }
 
-fn set_propagation(resource: &Resource, new: &mut Value, how: &Deletion) {
+fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions) {
     // These two leave their pods behind unless something is said, as in Kubernetes.
-    let is_old = ["Job", "ReplicationController"].contains(&resource.kind);
-    let wanted = match how.propagation.as_deref() {
+    let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.kind);
+    let finalizer = match options.propagation.as_deref() {
         Some("Foreground") => Some(FOREGROUND),
         Some("Orphan") => Some(ORPHAN),
-        None if is_old => Some(ORPHAN),
+        None if orphans_by_default => Some(ORPHAN),
         None if is_terminating(new) => return,
         _ => None,
     };
-    let meta = inner(new, "metadata");
+    let meta = child_object_mut(new, "metadata");
     let mut finalizers: Vec<Value> = match meta.remove("finalizers") {
         Some(Value::Array(finalizers)) => finalizers,
         _ => Vec::new(),
     };
-    finalizers.retain(|one| one != FOREGROUND && one != ORPHAN);
-    finalizers.extend(wanted.map(Value::from));
+    finalizers.retain(|name| name != FOREGROUND && name != ORPHAN);
+    finalizers.extend(finalizer.map(Value::from));
     if !finalizers.is_empty() {
         meta.insert("finalizers".to_owned(), finalizers.into());
     }
@@ -339,19 +340,19 @@ fn set_propagation(resource: &Resource, new: &mut Value, how: &Deletion) {
 
 /// Whether an object that is on its way may go after this update.
 #[must_use]
-pub fn is_finished(resource: &Resource, old: &Value, new: &Value) -> bool {
+pub fn should_delete_after_update(resource: &Resource, old: &Value, new: &Value) -> bool {
     let had_finalizers = items(old, "metadata.finalizers").next().is_some()
         || items(old, "spec.finalizers").next().is_some();
-    let is_free = items(new, "metadata.finalizers").next().is_none()
+    let has_no_finalizers = items(new, "metadata.finalizers").next().is_none()
         && (resource.kind != "Namespace" || items(new, "spec.finalizers").next().is_none());
     let grace = new["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
-    is_terminating(new) && is_free && had_finalizers && grace == 0
+    is_terminating(new) && has_no_finalizers && had_finalizers && grace == 0
 }
 
 /// A pod's `spec` with the node it is bound to, and the condition that says so.
 pub fn bind(pod: &mut Value, node: &str, now: i64) {
-    inner(pod, "spec").insert("nodeName".to_owned(), node.into());
-    inner(pod, "status").remove("nominatedNodeName");
+    child_object_mut(pod, "spec").insert("nodeName".to_owned(), node.into());
+    child_object_mut(pod, "status").remove("nominatedNodeName");
     tripod_kube_api::meta::set_condition(
         pod,
         json!({ "type": "PodScheduled", "status": "True", "lastProbeTime": null,
@@ -361,7 +362,7 @@ pub fn bind(pod: &mut Value, node: &str, now: i64) {
 
 /// Fields without those that the server writes: what two writers may agree on.
 #[must_use]
-pub fn essence(object: &Value) -> Map<String, Value> {
+pub fn without_server_fields(object: &Value) -> Map<String, Value> {
     let mut rest = object.as_object().cloned().unwrap_or_default();
     if let Some(meta) = rest.get_mut("metadata").and_then(Value::as_object_mut) {
         for field in ["resourceVersion", "managedFields", "generation"] {
@@ -376,12 +377,12 @@ mod tests {
     use super::*;
     use crate::resources::{deployments, jobs, namespaces, pods, services};
 
-    fn how(grace_s: Option<i64>, propagation: Option<&str>) -> Deletion {
-        Deletion { grace_s, propagation: propagation.map(str::to_owned) }
+    fn options(grace_s: Option<i64>, propagation: Option<&str>) -> DeleteOptions {
+        DeleteOptions { grace_s, propagation: propagation.map(str::to_owned) }
     }
 
     #[test]
-    fn a_new_object_has_what_the_server_decides() {
+    fn create_sets_server_fields() {
         let mut object = json!({"metadata": {"name": "d", "uid": "mine", "generation": 7}, "status": {"replicas": 9}});
         create(deployments(), &mut object, "u", 0);
         assert_eq!(
@@ -401,15 +402,15 @@ mod tests {
     }
 
     #[test]
-    fn an_update_changes_its_part_and_counts_changes_of_spec() {
+    fn update_respects_subresource_and_bumps_generation() {
         let old = json!({"metadata": {"name": "d", "uid": "u", "generation": 1}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
         let new = json!({"metadata": {"name": "d", "labels": {"a": "b"}}, "spec": {"replicas": 2}, "status": {"replicas": 5}});
-        let main = update(deployments(), &old, new.clone(), Part::Main);
+        let main = update(deployments(), &old, new.clone(), Subresource::Main);
         assert_eq!(
             (&main["metadata"]["generation"], &main["status"]["replicas"]),
             (&json!(2), &json!(1))
         );
-        let status = update(deployments(), &old, new, Part::Status);
+        let status = update(deployments(), &old, new, Subresource::Status);
         assert_eq!(
             (&status["spec"]["replicas"], &status["status"]["replicas"]),
             (&json!(1), &json!(5))
@@ -418,39 +419,40 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_run_have_time_to_end() {
+    fn bound_pods_get_grace_period() {
         let running = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 30}});
-        let Deleted::Marked(marked) = delete(pods(), &running, &how(None, None), 0) else {
+        let DeleteAction::Mark(marked) = delete(pods(), &running, &options(None, None), 0) else {
             panic!("it has 30 s")
         };
         assert_eq!(marked["metadata"]["deletionTimestamp"], "1970-01-01T00:00:30Z");
-        assert_eq!(delete(pods(), &marked, &how(None, None), 9), Deleted::Already);
-        assert_eq!(delete(pods(), &marked, &how(Some(0), None), 9), Deleted::Gone);
-        let waiting = json!({"metadata": {"name": "p"}, "spec": {}});
-        assert_eq!(delete(pods(), &waiting, &how(None, None), 0), Deleted::Gone);
+        assert_eq!(delete(pods(), &marked, &options(None, None), 9), DeleteAction::Unchanged);
+        assert_eq!(delete(pods(), &marked, &options(Some(0), None), 9), DeleteAction::Remove);
+        let unscheduled = json!({"metadata": {"name": "p"}, "spec": {}});
+        assert_eq!(delete(pods(), &unscheduled, &options(None, None), 0), DeleteAction::Remove);
     }
 
     #[test]
-    fn dependents_are_waited_for_or_left() {
+    fn propagation_policy_sets_finalizers() {
         let object = json!({"metadata": {"name": "d"}});
         assert_eq!(
-            delete(deployments(), &object, &how(None, Some("Background")), 0),
-            Deleted::Gone
+            delete(deployments(), &object, &options(None, Some("Background")), 0),
+            DeleteAction::Remove
         );
-        let Deleted::Marked(marked) =
-            delete(deployments(), &object, &how(None, Some("Foreground")), 0)
+        let DeleteAction::Mark(marked) =
+            delete(deployments(), &object, &options(None, Some("Foreground")), 0)
         else {
             panic!("it waits")
         };
-        let mut free = marked.clone();
-        free["metadata"]["finalizers"] = json!([]);
-        assert!(is_finished(deployments(), &marked, &free));
+        let mut finalized = marked.clone();
+        finalized["metadata"]["finalizers"] = json!([]);
+        assert!(should_delete_after_update(deployments(), &marked, &finalized));
         assert!(
-            matches!(delete(jobs(), &object, &how(None, None), 0), Deleted::Marked(_)),
+            matches!(delete(jobs(), &object, &options(None, None), 0), DeleteAction::Mark(_)),
             "jobs leave their pods"
         );
         let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}});
-        let Deleted::Marked(marked) = delete(namespaces(), &namespace, &how(None, None), 0) else {
+        let DeleteAction::Mark(marked) = delete(namespaces(), &namespace, &options(None, None), 0)
+        else {
             panic!("it waits")
         };
         assert_eq!(marked["status"]["phase"], "Terminating");

@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 use tripod_kube_api::{
     defaults,
     kinds::Resource,
-    meta::{inner, set_condition, text},
+    meta::{child_object_mut, set_condition, text},
 };
 use tripod_storage::{KeyValue, Revision};
 
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
     resources::pods,
     runtime::controller::{Controller, Now, Plan, Write},
-    settings::{Surroundings, letters, tests::Still},
+    settings::{Environment, name_suffix, tests::FakeEnvironment},
     strategy,
-    strategy::{Deleted, Deletion, Part},
+    strategy::{DeleteAction, DeleteOptions, Subresource},
 };
 
 /// Steps after which a cluster that finds no rest is a failure.
@@ -31,29 +31,29 @@ const STEPS_MAX: usize = 3_000;
 
 /// A write that others made impossible meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Overtaken;
+pub(crate) struct Conflict;
 
 /// See the module.
-pub(crate) struct Memory {
-    pub(crate) world: World,
+pub(crate) struct TestCluster {
+    pub(crate) snapshot: Snapshot,
     pub(crate) now: Now,
     controllers: Vec<Box<dyn Controller>>,
-    waiting: BTreeSet<(usize, Key)>,
+    queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Duration>,
     revision: Revision,
-    surroundings: Still,
+    env: FakeEnvironment,
 }
 
-impl Memory {
+impl TestCluster {
     pub(crate) fn new(controllers: Vec<Box<dyn Controller>>) -> Self {
         Self {
-            world: World::new(0, Vec::new()),
-            now: Now { seconds: 1_000, own: Duration::from_secs(1_000) },
+            snapshot: Snapshot::new(0, Vec::new()),
+            now: Now { seconds: 1_000, monotonic: Duration::from_secs(1_000) },
             controllers,
-            waiting: BTreeSet::new(),
+            queue: BTreeSet::new(),
             timers: BTreeMap::new(),
             revision: 0,
-            surroundings: Still(AtomicU64::new(1)),
+            env: FakeEnvironment(AtomicU64::new(1)),
         }
     }
 
@@ -65,12 +65,13 @@ impl Memory {
         mut object: Value,
     ) -> Key {
         if resource.is_namespaced {
-            inner(&mut object, "metadata").insert("namespace".to_owned(), namespace.into());
+            child_object_mut(&mut object, "metadata")
+                .insert("namespace".to_owned(), namespace.into());
         }
-        defaults::fill(resource, &mut object);
+        defaults::apply_defaults(resource, &mut object);
         let status = object["status"].take();
-        let surroundings: &dyn Surroundings = &self.surroundings;
-        strategy::create(resource, &mut object, &surroundings.uid(), self.now.seconds);
+        let env: &dyn Environment = &self.env;
+        strategy::create(resource, &mut object, &env.uid(), self.now.seconds);
         if !status.is_null() {
             object["status"] = status;
         }
@@ -78,15 +79,15 @@ impl Memory {
             let name = format!(
                 "{}{}",
                 text(&object, "metadata.generateName"),
-                letters(self.surroundings.random(), 8)
+                name_suffix(self.env.random(), 8)
             );
             object["metadata"]["name"] = name.into();
         }
         if resource.kind == "Job" {
-            strategy::select_pods(&mut object);
+            strategy::generate_job_selector(&mut object);
         }
         let key = Key::new(namespace, text(&object, "metadata.name"));
-        assert!(self.world.get(resource, &key).is_none(), "{key} is there already");
+        assert!(self.snapshot.get(resource, &key).is_none(), "{key} is there already");
         self.put(resource, &key, Some(object));
         key
     }
@@ -94,34 +95,44 @@ impl Memory {
     /// Replaces or removes an object, and tells the controllers.
     fn put(&mut self, resource: &'static Resource, key: &Key, value: Option<Value>) {
         self.revision += 1;
-        let now = value.map(|mut value| {
-            inner(&mut value, "metadata").remove("resourceVersion");
+        let new = value.map(|mut value| {
+            child_object_mut(&mut value, "metadata").remove("resourceVersion");
             let (value, mod_revision) = (value.to_string().into(), self.revision);
             let kv = KeyValue { value, mod_revision, ..KeyValue::default() };
-            Arc::new(Object::read(resource, key, &kv, self.now.own).expect("it is an object"))
+            Arc::new(
+                Object::decode(resource, key, &kv, self.now.monotonic).expect("it is an object"),
+            )
         });
-        let before = self.world.get(resource, key).cloned();
-        if before.is_none() && now.is_none() {
+        let old = self.snapshot.get(resource, key).cloned();
+        if old.is_none() && new.is_none() {
             return;
         }
-        let change = Change { revision: self.revision, before, now };
-        self.world.apply(&change);
-        self.touch(&change);
+        let change = Change { revision: self.revision, old, new };
+        self.snapshot.apply(&change);
+        self.enqueue_affected(&change);
     }
 
-    fn touch(&mut self, change: &Change) {
-        for (place, one) in self.controllers.iter().enumerate() {
-            self.waiting
-                .extend(one.touched(change, &self.world).into_iter().map(|key| (place, key)));
+    fn enqueue_affected(&mut self, change: &Change) {
+        for (index, controller) in self.controllers.iter().enumerate() {
+            self.queue.extend(
+                controller
+                    .keys_to_reconcile(change, &self.snapshot)
+                    .into_iter()
+                    .map(|key| (index, key)),
+            );
         }
     }
 
     /// Another leader begins: it looks at everything, and knows no timers.
     pub(crate) fn restart(&mut self) {
-        (self.waiting, self.timers) = Default::default();
-        let all: Vec<Arc<Object>> = self.world.everything().cloned().collect();
-        for object in all {
-            self.touch(&Change { revision: object.revision, before: None, now: Some(object) });
+        (self.queue, self.timers) = Default::default();
+        let objects: Vec<Arc<Object>> = self.snapshot.all_objects().cloned().collect();
+        for object in objects {
+            self.enqueue_affected(&Change {
+                revision: object.revision,
+                old: None,
+                new: Some(object),
+            });
         }
     }
 
@@ -132,61 +143,65 @@ impl Memory {
         key: &Key,
         change: impl FnOnce(&mut Value),
     ) {
-        let mut value = self.world.get(resource, key).expect("it is there").value();
+        let mut value = self.snapshot.get(resource, key).expect("it is there").value();
         change(&mut value);
-        self.write(Write::Update { resource, part: Part::Main, object: value })
+        self.write(Write::Update { resource, subresource: Subresource::Main, object: value })
             .expect("nobody is faster");
     }
 
     /// Makes one write of a controller.
-    pub(crate) fn write(&mut self, write: Write) -> Result<(), Overtaken> {
+    pub(crate) fn write(&mut self, write: Write) -> Result<(), Conflict> {
         match write {
             Write::Create { resource, namespace, object } => {
                 let name = text(&object, "metadata.name");
                 if !name.is_empty()
-                    && self.world.get(resource, &Key::new(&namespace, name)).is_some()
+                    && self.snapshot.get(resource, &Key::new(&namespace, name)).is_some()
                 {
-                    return Err(Overtaken);
+                    return Err(Conflict);
                 }
                 self.create(resource, &namespace, object);
             }
-            Write::Update { resource, part, object } => {
+            Write::Update { resource, subresource, object } => {
                 let key =
                     Key::new(text(&object, "metadata.namespace"), text(&object, "metadata.name"));
-                let Some(known) = self.world.get(resource, &key).cloned() else { return Ok(()) };
-                if text(&object, "metadata.resourceVersion") != known.revision.to_string() {
-                    return Err(Overtaken);
+                let Some(existing) = self.snapshot.get(resource, &key).cloned() else {
+                    return Ok(());
+                };
+                if text(&object, "metadata.resourceVersion") != existing.revision.to_string() {
+                    return Err(Conflict);
                 }
-                let mut old = known.value();
-                inner(&mut old, "metadata").remove("resourceVersion");
-                let mut new = strategy::update(resource, &old, object, part);
-                if part == Part::Main {
-                    defaults::fill(resource, &mut new);
+                let mut old = existing.value();
+                child_object_mut(&mut old, "metadata").remove("resourceVersion");
+                let mut new = strategy::update(resource, &old, object, subresource);
+                if subresource == Subresource::Main {
+                    defaults::apply_defaults(resource, &mut new);
                 }
-                if strategy::is_finished(resource, &old, &new) {
+                if strategy::should_delete_after_update(resource, &old, &new) {
                     self.put(resource, &key, None);
                 } else if new != old {
                     self.put(resource, &key, Some(new));
                 }
             }
-            Write::Delete { resource, key, uid, how } => {
-                let Some(known) = self.world.get(resource, &key).filter(|known| *known.uid == *uid)
+            Write::Delete { resource, key, uid, options } => {
+                let Some(existing) =
+                    self.snapshot.get(resource, &key).filter(|existing| *existing.uid == *uid)
                 else {
                     return Ok(());
                 };
-                match strategy::delete(resource, &known.value(), &how, self.now.seconds) {
-                    Deleted::Gone => self.put(resource, &key, None),
-                    Deleted::Marked(new) => self.put(resource, &key, Some(new)),
-                    Deleted::Already => {}
+                match strategy::delete(resource, &existing.value(), &options, self.now.seconds) {
+                    DeleteAction::Remove => self.put(resource, &key, None),
+                    DeleteAction::Mark(new) => self.put(resource, &key, Some(new)),
+                    DeleteAction::Unchanged => {}
                 }
             }
             Write::Bind { key, uid, node } => {
-                let Some(known) = self.world.get(pods(), &key).filter(|known| *known.uid == *uid)
+                let Some(existing) =
+                    self.snapshot.get(pods(), &key).filter(|existing| *existing.uid == *uid)
                 else {
                     return Ok(());
                 };
-                assert!(known.pod().node.is_empty(), "{key} has a node already");
-                let mut pod = known.value();
+                assert!(existing.pod().node.is_empty(), "{key} has a node already");
+                let mut pod = existing.value();
                 strategy::bind(&mut pod, &node, self.now.seconds);
                 self.put(pods(), &key, Some(pod));
             }
@@ -195,35 +210,35 @@ impl Memory {
     }
 
     /// What a controller wants to do next, chosen by a number, and the controller's place; `None` if all are content.
-    pub(crate) fn decide(&mut self, chance: usize) -> Option<(usize, Plan)> {
+    pub(crate) fn reconcile_next(&mut self, choice: usize) -> Option<(usize, Plan)> {
         let due: Vec<_> = self
             .timers
             .iter()
-            .filter(|(_, at)| **at <= self.now.own)
-            .map(|(job, _)| job.clone())
+            .filter(|(_, deadline)| **deadline <= self.now.monotonic)
+            .map(|(item, _)| item.clone())
             .collect();
-        for job in due {
-            self.timers.remove(&job);
-            self.waiting.insert(job);
+        for item in due {
+            self.timers.remove(&item);
+            self.queue.insert(item);
         }
-        let job = self.waiting.iter().nth(chance % self.waiting.len().max(1))?.clone();
-        self.waiting.remove(&job);
-        let plan = self.controllers[job.0].reconcile(&job.1, &self.world, self.now);
-        if let Some(after) = plan.again {
-            self.timers.insert(job.clone(), self.now.own + after);
+        let item = self.queue.iter().nth(choice % self.queue.len().max(1))?.clone();
+        self.queue.remove(&item);
+        let plan = self.controllers[item.0].reconcile(&item.1, &self.snapshot, self.now);
+        if let Some(delay) = plan.requeue_delay {
+            self.timers.insert(item.clone(), self.now.monotonic + delay);
         }
         if !plan.writes.is_empty() {
             // As the manager does: what was decided may have been a step, or have failed.
-            self.waiting.insert(job.clone());
+            self.queue.insert(item.clone());
         }
-        Some((job.0, plan))
+        Some((item.0, plan))
     }
 
     /// Lets the controllers work until they are content.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         let mut last = Vec::new();
         for _ in 0..STEPS_MAX {
-            let Some((_, plan)) = self.decide(0) else { return };
+            let Some((_, plan)) = self.reconcile_next(0) else { return };
             last.clone_from(&plan.writes);
             for write in plan.writes {
                 // The controller looks again.
@@ -233,42 +248,51 @@ impl Memory {
         panic!("the controllers find no rest: {last:?}");
     }
 
-    pub(crate) fn wait(&mut self, time: Duration) {
-        self.now.own += time;
+    pub(crate) fn advance(&mut self, time: Duration) {
+        self.now.monotonic += time;
         self.now.seconds += i64::try_from(time.as_secs()).expect("a short time");
     }
 
     /// Does a node agent's work: a pod that runs and is ready, or not.
     pub(crate) fn set_ready(&mut self, key: &Key, is_ready: bool) {
-        let mut pod = self.world.get(pods(), key).expect("the pod is there").value();
+        let mut pod = self.snapshot.get(pods(), key).expect("the pod is there").value();
         pod["status"]["phase"] = "Running".into();
         let status = if is_ready { "True" } else { "False" };
-        let moment = tripod_kube_api::time::format(self.now.seconds);
+        let timestamp = tripod_kube_api::time::format(self.now.seconds);
         set_condition(
             &mut pod,
-            json!({ "type": "Ready", "status": status, "lastTransitionTime": moment }),
+            json!({ "type": "Ready", "status": status, "lastTransitionTime": timestamp }),
         );
-        self.write(Write::Update { resource: pods(), part: Part::Status, object: pod })
-            .expect("nobody is faster");
+        self.write(Write::Update {
+            resource: pods(),
+            subresource: Subresource::Status,
+            object: pod,
+        })
+        .expect("nobody is faster");
     }
 
     /// Ends a pod for good.
-    pub(crate) fn end(&mut self, key: &Key, phase: &str) {
-        let mut pod = self.world.get(pods(), key).expect("the pod is there").value();
+    pub(crate) fn finish_pod(&mut self, key: &Key, phase: &str) {
+        let mut pod = self.snapshot.get(pods(), key).expect("the pod is there").value();
         pod["status"]["phase"] = phase.into();
-        self.write(Write::Update { resource: pods(), part: Part::Status, object: pod })
-            .expect("nobody is faster");
+        self.write(Write::Update {
+            resource: pods(),
+            subresource: Subresource::Status,
+            object: pod,
+        })
+        .expect("nobody is faster");
     }
 
     /// Removes what is on its way out, as an agent does when the containers have ended.
-    pub(crate) fn bury(&mut self, key: &Key) {
-        let how = Deletion { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-        let uid = self.world.get(pods(), key).expect("the pod is there").uid.to_string();
-        self.write(Write::Delete { resource: pods(), key: key.clone(), uid, how })
+    pub(crate) fn force_delete_pod(&mut self, key: &Key) {
+        let options =
+            DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
+        let uid = self.snapshot.get(pods(), key).expect("the pod is there").uid.to_string();
+        self.write(Write::Delete { resource: pods(), key: key.clone(), uid, options })
             .expect("nobody is faster");
     }
 
     pub(crate) fn pods(&self) -> Vec<Arc<Object>> {
-        self.world.all(pods()).cloned().collect()
+        self.snapshot.all(pods()).cloned().collect()
     }
 }

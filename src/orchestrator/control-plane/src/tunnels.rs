@@ -18,13 +18,13 @@ use tokio::{
 use tripod_kube_api::meta::text;
 
 /// Time between two signs of life; an agent takes silence for the end.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for a line to leave this machine.
-const LINE_TIMEOUT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an agent to find this member; it looks more often.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time for an agent to dial and to say whether it can.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Requests that wait to be written to one tunnel.
 const REQUESTS_MAX: usize = 64;
 /// Longest first line of an agent, in bytes.
@@ -33,7 +33,7 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection to an agent that has said yes.
-pub type Opened = BufReader<DuplexStream>;
+pub type TunnelStream = BufReader<DuplexStream>;
 
 /// Why there is no connection to a container.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum Error {
     Unreachable(String),
     /// The agent says why it cannot.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ struct State {
     /// The tunnel of each node, with its number.
     nodes: BTreeMap<String, (u64, mpsc::Sender<String>)>,
     /// Who waits for which connection, of which node.
-    waiting: BTreeMap<String, (String, oneshot::Sender<DuplexStream>)>,
+    pending: BTreeMap<String, (String, oneshot::Sender<DuplexStream>)>,
 }
 
 /// The tunnels that end at this member.
@@ -59,63 +59,64 @@ struct State {
 pub struct Tunnels {
     state: Mutex<State>,
     /// How many tunnels have come so far.
-    arrivals: watch::Sender<u64>,
+    generations: watch::Sender<u64>,
 }
 
 /// The place of a tunnel among all; given up when dropped, if no newer one has taken it.
-struct Place<'a> {
+struct Registration<'a> {
     tunnels: &'a Tunnels,
     node: &'a str,
-    number: u64,
+    generation: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let mut state = self.tunnels.state.lock();
-        if state.nodes.get(self.node).is_some_and(|(number, _)| *number == self.number) {
+        if state.nodes.get(self.node).is_some_and(|(generation, _)| *generation == self.generation)
+        {
             state.nodes.remove(self.node);
         }
     }
 }
 
 /// Somebody waits for a connection; when dropped, nobody does.
-struct Waiting<'a> {
+struct PendingGuard<'a> {
     tunnels: &'a Tunnels,
     id: &'a str,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.tunnels.state.lock().waiting.remove(self.id);
+        self.tunnels.state.lock().pending.remove(self.id);
     }
 }
 
 impl Tunnels {
     /// Sends requests through a node's tunnel until it breaks or a newer one takes its place.
-    pub async fn keep(&self, node: &str, io: impl AsyncRead + AsyncWrite + Unpin) {
+    pub async fn serve(&self, node: &str, io: impl AsyncRead + AsyncWrite + Unpin) {
         let (sender, mut requests) = mpsc::channel::<String>(REQUESTS_MAX);
-        let mut number = 0;
-        self.arrivals.send_modify(|arrivals| {
-            *arrivals += 1;
-            number = *arrivals;
-            self.state.lock().nodes.insert(node.to_owned(), (number, sender));
+        let mut generation = 0;
+        self.generations.send_modify(|generations| {
+            *generations += 1;
+            generation = *generations;
+            self.state.lock().nodes.insert(node.to_owned(), (generation, sender));
         });
         // Dropped before `requests`: who finds the tunnel can send.
-        let _place = Place { tunnels: self, node, number };
+        let _registration = Registration { tunnels: self, node, generation };
         tracing::debug!(node, "a node has a tunnel to this member");
-        let (mut from, mut to) = tokio::io::split(io);
+        let (mut reader, mut writer) = tokio::io::split(io);
         let writing = async {
             loop {
-                let line = match timeout(SIGN_OF_LIFE, requests.recv()).await {
+                let line = match timeout(KEEPALIVE_INTERVAL, requests.recv()).await {
                     Ok(Some(line)) => line,
                     Ok(None) => return,
                     Err(_) => "\n".to_owned(),
                 };
                 let sending = async {
-                    to.write_all(line.as_bytes()).await?;
-                    to.flush().await
+                    writer.write_all(line.as_bytes()).await?;
+                    writer.flush().await
                 };
-                if !matches!(timeout(LINE_TIMEOUT, sending).await, Ok(Ok(()))) {
+                if !matches!(timeout(WRITE_TIMEOUT, sending).await, Ok(Ok(()))) {
                     return;
                 }
             }
@@ -123,24 +124,25 @@ impl Tunnels {
         tokio::select! {
             () = writing => {}
             // An agent says nothing here: this is the end.
-            _ = from.read_u8() => {}
+            _ = reader.read_u8() => {}
         }
     }
 
     /// Joins a connection that an agent has dialed with whoever waits for it; returns when both have ended.
     pub async fn deliver(&self, node: &str, id: &str, mut io: impl AsyncRead + AsyncWrite + Unpin) {
-        let waiting = {
+        let pending = {
             let mut state = self.state.lock();
-            let is_meant = state.waiting.get(id).is_some_and(|(whose, _)| whose == node);
-            if is_meant { state.waiting.remove(id) } else { None }
+            let is_expected =
+                state.pending.get(id).is_some_and(|(expected_node, _)| expected_node == node);
+            if is_expected { state.pending.remove(id) } else { None }
         };
-        let Some((_, waiting)) = waiting else { return };
+        let Some((_, pending)) = pending else { return };
         // It may be wanted on another thread, where this connection cannot go.
-        let (mut own, theirs) = duplex(BUFFER_BYTES);
-        if waiting.send(theirs).is_ok() {
+        let (mut local, remote) = duplex(BUFFER_BYTES);
+        if pending.send(remote).is_ok() {
             // However it ended, both ends are closed now.
-            let _ =
-                copy_bidirectional_with_sizes(&mut own, &mut io, BUFFER_BYTES, BUFFER_BYTES).await;
+            let _ = copy_bidirectional_with_sizes(&mut local, &mut io, BUFFER_BYTES, BUFFER_BYTES)
+                .await;
         }
     }
 
@@ -148,39 +150,45 @@ impl Tunnels {
     ///
     /// # Errors
     /// [`Error`], by the agent or about it.
-    pub async fn open(&self, node: &str, id: &str, mut request: Value) -> Result<Opened, Error> {
+    pub async fn open(
+        &self,
+        node: &str,
+        id: &str,
+        mut request: Value,
+    ) -> Result<TunnelStream, Error> {
         let (sender, receiver) = oneshot::channel();
-        self.state.lock().waiting.insert(id.to_owned(), (node.to_owned(), sender));
-        let _waiting = Waiting { tunnels: self, id };
+        self.state.lock().pending.insert(id.to_owned(), (node.to_owned(), sender));
+        let _guard = PendingGuard { tunnels: self, id };
         request["id"] = id.into();
         let line = format!("{request}\n");
         let unreachable = || Error::Unreachable(node.to_owned());
-        let asking = async { while self.tunnel(node).await.send(line.clone()).await.is_err() {} };
-        timeout(TUNNEL_TIMEOUT, asking).await.map_err(|_| unreachable())?;
-        let answering = async {
+        let send_request =
+            async { while self.wait_for_tunnel(node).await.send(line.clone()).await.is_err() {} };
+        timeout(TUNNEL_TIMEOUT, send_request).await.map_err(|_| unreachable())?;
+        let read_response = async {
             let mut stream = BufReader::new(receiver.await.ok()?);
-            let mut first = String::new();
-            (&mut stream).take(LINE_BYTES_MAX).read_line(&mut first).await.ok()?;
-            let answer: Value = serde_json::from_str(&first).ok()?;
-            Some((answer, stream))
+            let mut handshake = String::new();
+            (&mut stream).take(LINE_BYTES_MAX).read_line(&mut handshake).await.ok()?;
+            let response: Value = serde_json::from_str(&handshake).ok()?;
+            Some((response, stream))
         };
-        let answered = timeout(ANSWER_TIMEOUT, answering).await.ok().flatten();
-        let (answer, stream) = answered.ok_or_else(unreachable)?;
-        match text(&answer, "error") {
+        let result = timeout(RESPONSE_TIMEOUT, read_response).await.ok().flatten();
+        let (response, stream) = result.ok_or_else(unreachable)?;
+        match text(&response, "error") {
             "" => Ok(stream),
-            why => Err(Error::Refused(why.to_owned())),
+            reason => Err(Error::Rejected(reason.to_owned())),
         }
     }
 
     /// The way to a node, as soon as there is one.
-    async fn tunnel(&self, node: &str) -> mpsc::Sender<String> {
-        let mut arrivals = self.arrivals.subscribe();
+    async fn wait_for_tunnel(&self, node: &str) -> mpsc::Sender<String> {
+        let mut generations = self.generations.subscribe();
         loop {
             if let Some((_, tunnel)) = self.state.lock().nodes.get(node) {
                 return tunnel.clone();
             }
             // Its sender lives as long as we do.
-            let _ = arrivals.changed().await;
+            let _ = generations.changed().await;
         }
     }
 }
@@ -198,60 +206,60 @@ pub(crate) mod tests {
         tunnels: Arc<Tunnels>,
         node: &'static str,
         io: DuplexStream,
-        first: &'static str,
+        handshake: &'static str,
     ) {
         let mut lines = BufReader::new(io).lines();
         while let Ok(Some(line)) = lines.next_line().await {
             let Ok(request) = serde_json::from_str::<Value>(&line) else { continue };
-            let (own, theirs) = duplex(64);
-            let (delivering, id) = (Arc::clone(&tunnels), text(&request, "id").to_owned());
-            tokio::spawn(async move { delivering.deliver(node, &id, theirs).await });
-            let (mut from, mut to) = tokio::io::split(own);
-            to.write_all(first.as_bytes()).await.unwrap();
+            let (local, remote) = duplex(64);
+            let (server, id) = (Arc::clone(&tunnels), text(&request, "id").to_owned());
+            tokio::spawn(async move { server.deliver(node, &id, remote).await });
+            let (mut reader, mut writer) = tokio::io::split(local);
+            writer.write_all(handshake.as_bytes()).await.unwrap();
             tokio::spawn(async move {
-                let _ = tokio::io::copy(&mut from, &mut to).await;
-                let _ = to.shutdown().await;
+                let _ = tokio::io::copy(&mut reader, &mut writer).await;
+                let _ = writer.shutdown().await;
             });
         }
     }
 
     /// Connects such an agent.
-    pub(crate) fn connect(tunnels: &Arc<Tunnels>, node: &'static str, first: &'static str) {
-        let (own, theirs) = duplex(1024);
-        let keeping = Arc::clone(tunnels);
-        tokio::spawn(async move { keeping.keep(node, theirs).await });
-        tokio::spawn(agent(Arc::clone(tunnels), node, own, first));
+    pub(crate) fn connect(tunnels: &Arc<Tunnels>, node: &'static str, handshake: &'static str) {
+        let (local, remote) = duplex(1024);
+        let server = Arc::clone(tunnels);
+        tokio::spawn(async move { server.serve(node, remote).await });
+        tokio::spawn(agent(Arc::clone(tunnels), node, local, handshake));
     }
 
     #[tokio::test]
-    async fn bytes_go_both_ways_and_end() {
+    async fn relays_bytes_in_both_directions() {
         let tunnels = Arc::<Tunnels>::default();
-        let opening = Arc::clone(&tunnels);
+        let client = Arc::clone(&tunnels);
         // The agent comes only after somebody asks for it.
         let opened =
-            tokio::spawn(async move { opening.open("n", "1", json!({ "kind": "log" })).await });
-        while tunnels.state.lock().waiting.is_empty() {
+            tokio::spawn(async move { client.open("n", "1", json!({ "kind": "log" })).await });
+        while tunnels.state.lock().pending.is_empty() {
             tokio::task::yield_now().await;
         }
         connect(&tunnels, "n", "{}\n");
         let mut stream = opened.await.unwrap().unwrap();
-        let long = vec![7; 3 * BUFFER_BYTES];
-        let (mut from, mut to) = tokio::io::split(&mut stream);
+        let payload = vec![7; 3 * BUFFER_BYTES];
+        let (mut reader, mut writer) = tokio::io::split(&mut stream);
         let mut read = Vec::new();
         let sending = async {
-            to.write_all(&long).await.unwrap();
-            to.shutdown().await.unwrap();
+            writer.write_all(&payload).await.unwrap();
+            writer.shutdown().await.unwrap();
         };
-        let (_, length) = tokio::join!(sending, from.read_to_end(&mut read));
-        assert!(length.is_ok() && read == long);
+        let (_, length) = tokio::join!(sending, reader.read_to_end(&mut read));
+        assert!(length.is_ok() && read == payload);
     }
 
     #[tokio::test]
-    async fn refusals_are_told_and_nothing_is_left_behind() {
+    async fn reports_errors_and_clears_pending_streams() {
         let tunnels = Arc::<Tunnels>::default();
         connect(&tunnels, "n", "{\"error\":\"no such container\"}\n");
-        let refused = tunnels.open("n", "1", json!({})).await.unwrap_err();
-        assert_eq!(refused, Error::Refused("no such container".to_owned()));
+        let error = tunnels.open("n", "1", json!({})).await.unwrap_err();
+        assert_eq!(error, Error::Rejected("no such container".to_owned()));
         connect(&tunnels, "mad", "what?\n");
         let unreachable = tunnels.open("mad", "2", json!({})).await.unwrap_err();
         assert_eq!(unreachable, Error::Unreachable("mad".to_owned()));
@@ -259,33 +267,33 @@ pub(crate) mod tests {
         assert!(
             timeout(Duration::from_millis(1), tunnels.open("other", "3", json!({}))).await.is_err()
         );
-        assert!(tunnels.state.lock().waiting.is_empty());
+        assert!(tunnels.state.lock().pending.is_empty());
     }
 
     #[tokio::test]
-    async fn the_newest_tunnel_of_a_node_counts() {
+    async fn new_tunnel_replaces_old() {
         let tunnels = Arc::<Tunnels>::default();
         let (_end, old) = duplex(64);
-        let keeping = Arc::clone(&tunnels);
-        let old = tokio::spawn(async move { keeping.keep("n", old).await });
-        tunnels.tunnel("n").await;
+        let server = Arc::clone(&tunnels);
+        let old = tokio::spawn(async move { server.serve("n", old).await });
+        tunnels.wait_for_tunnel("n").await;
         connect(&tunnels, "n", "{}\n");
         old.await.unwrap();
         assert!(tunnels.open("n", "1", json!({})).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_node_gets_only_its_own_streams() {
+    async fn rejects_stream_from_other_node() {
         let tunnels = Arc::<Tunnels>::default();
-        let (mut end, theirs) = duplex(1024);
-        let keeping = Arc::clone(&tunnels);
-        tokio::spawn(async move { keeping.keep("n", theirs).await });
-        let opening = Arc::clone(&tunnels);
-        tokio::spawn(async move { opening.open("n", "1", json!({})).await });
+        let (mut end, remote) = duplex(1024);
+        let server = Arc::clone(&tunnels);
+        tokio::spawn(async move { server.serve("n", remote).await });
+        let client = Arc::clone(&tunnels);
+        tokio::spawn(async move { client.open("n", "1", json!({})).await });
         assert_eq!(end.read_u8().await.unwrap(), b'{');
-        let (mut own, foreign) = duplex(64);
+        let (mut local, foreign) = duplex(64);
         tunnels.deliver("thief", "1", foreign).await;
-        assert_eq!(own.read(&mut [0]).await.unwrap(), 0, "it is closed");
-        assert!(tunnels.state.lock().waiting.contains_key("1"), "and its owner still waits");
+        assert_eq!(local.read(&mut [0]).await.unwrap(), 0, "it is closed");
+        assert!(tunnels.state.lock().pending.contains_key("1"), "and its owner still waits");
     }
 }

@@ -36,7 +36,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn small() -> Options {
+fn small_options() -> Options {
     Options { cache_bytes: 3000, events_max: 8, events_bytes_max: 4000, quota_bytes: 0 }
 }
 
@@ -51,7 +51,7 @@ struct Member {
 impl Member {
     fn new() -> Self {
         let engine = Arc::new(MemoryEngine::default());
-        let machine = StateMachine::open(engine.clone(), small()).unwrap();
+        let machine = StateMachine::open(engine.clone(), small_options()).unwrap();
         Self { engine, machine, log: Vec::new(), flush: None }
     }
 
@@ -84,16 +84,17 @@ impl Member {
     fn crash(&mut self) {
         self.flush = None;
         self.engine.crash();
-        self.machine = StateMachine::open(self.engine.clone(), small()).unwrap();
-        let applied = self.machine.mark().map_or(0, |mark| usize::try_from(mark.index).unwrap());
+        self.machine = StateMachine::open(self.engine.clone(), small_options()).unwrap();
+        let applied =
+            self.machine.last_applied().map_or(0, |state| usize::try_from(state.index).unwrap());
         for command in &self.log[applied..] {
-            self.machine.one(command.clone());
+            self.machine.apply_one(command.clone());
         }
     }
 
     fn apply(&mut self, command: Command) -> Applied {
         self.log.push(command.clone());
-        self.machine.one(command)
+        self.machine.apply_one(command)
     }
 }
 
@@ -101,22 +102,22 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_crash_at_any_point_changes_nothing_that_a_client_sees(
+    fn crash_at_any_point_is_invisible_to_clients(
         history in prop::collection::vec((any_command(), any_step(), any_step()), 1..50),
     ) {
         let mut member = Member::new();
         let mut model = Model::new();
-        let mut undisturbed = machine();
+        let mut reference = machine();
         for (command, before, after) in history {
             member.step(before);
             let want = model.apply(&command);
-            undisturbed.one(command.clone());
+            reference.apply_one(command.clone());
             prop_assert_eq!(member.apply(command), want);
             member.step(after);
         }
         model.check(&member.machine);
-        for revision in 0..=undisturbed.revision() {
-            let (got, want) = (member.machine.hash_kv(revision), undisturbed.hash_kv(revision));
+        for revision in 0..=reference.revision() {
+            let (got, want) = (member.machine.hash_kv(revision), reference.hash_kv(revision));
             prop_assert_eq!(got.unwrap(), want.unwrap(), "hash at {}", revision);
         }
         member.crash();
@@ -130,12 +131,12 @@ proptest! {
         }
         member.crash();
         model.check(&member.machine);
-        let (got, want) = (member.machine.hash_kv(0), undisturbed.hash_kv(0));
+        let (got, want) = (member.machine.hash_kv(0), reference.hash_kv(0));
         prop_assert_eq!(got.unwrap(), want.unwrap());
     }
 
     #[test]
-    fn a_snapshot_restores_the_state_of_its_beginning(
+    fn snapshot_restores_state_at_export_start(
         before in prop::collection::vec((any_command(), any_step()), 0..40),
         during in prop::collection::vec((any_command(), any_step()), 0..12),
     ) {
@@ -148,12 +149,12 @@ proptest! {
         }
         let want_hash = member.machine.hash_kv(0).unwrap();
         let mut export = member.machine.export();
-        prop_assert_eq!(export.header().mark.as_ref(), member.machine.mark());
+        prop_assert_eq!(export.header().last_applied.as_ref(), member.machine.last_applied());
         let engine = Arc::new(MemoryEngine::default());
         let mut importer = Importer::new(engine.clone()).unwrap();
         let mut during = during.into_iter();
         while let Some(chunk) = export.next_chunk(&member.machine).unwrap() {
-            importer.chunk(&chunk).unwrap();
+            importer.add_chunk(&chunk).unwrap();
             // The exporting member goes on meanwhile.
             for (command, step) in during.by_ref().take(4) {
                 member.apply(command);
@@ -162,8 +163,8 @@ proptest! {
         }
         let header = importer.finish().unwrap();
         prop_assert_eq!(header.revision, model_revision(&model, &header));
-        let restored = StateMachine::open(engine, small()).unwrap();
-        prop_assert_eq!(restored.mark(), header.mark.as_ref());
+        let restored = StateMachine::open(engine, small_options()).unwrap();
+        prop_assert_eq!(restored.last_applied(), header.last_applied.as_ref());
         prop_assert_eq!(restored.hash_kv(0).unwrap(), want_hash);
         model.check(&restored);
     }
@@ -174,13 +175,13 @@ fn model_revision(model: &Model, _: &Header) -> Revision {
 }
 
 #[test]
-fn a_hash_in_steps_is_of_its_beginning_whatever_happens_meanwhile() {
+fn incremental_hash_ignores_concurrent_changes() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
-    for at in 0..3000 {
-        machine.put(&format!("k{}", at % 40), "v");
-        if at == 1500 {
-            machine.ok(Command::Compact(Compact { revision: 1000 }));
+    for i in 0..3000 {
+        machine.put(&format!("k{}", i % 40), "v");
+        if i == 1500 {
+            machine.apply_ok(Command::Compact(Compact { revision: 1000 }));
         }
     }
     let want = machine.hash_kv(0).unwrap().unwrap();
@@ -193,7 +194,7 @@ fn a_hash_in_steps_is_of_its_beginning_whatever_happens_meanwhile() {
         steps += 1;
         machine.delete(&format!("k{}", steps % 40), "");
         let revision = machine.revision() - 5;
-        machine.ok(Command::Compact(Compact { revision }));
+        machine.apply_ok(Command::Compact(Compact { revision }));
         assert!(!machine.compact_step(1000).unwrap(), "pruning waits");
         machine.flush(&*engine);
     };
@@ -204,21 +205,21 @@ fn a_hash_in_steps_is_of_its_beginning_whatever_happens_meanwhile() {
 }
 
 /// A longer life with real block sizes: many keys, compactions, sparse blocks to merge.
-fn long_life(engine: Arc<dyn Engine>, reopen: impl Fn(Arc<dyn Engine>) -> Arc<dyn Engine>) {
+fn run_long_workload(engine: Arc<dyn Engine>, reopen: impl Fn(Arc<dyn Engine>) -> Arc<dyn Engine>) {
     let options = Options { cache_bytes: 30_000, ..options() };
     let mut machine = StateMachine::open(Arc::clone(&engine), options.clone()).unwrap();
     let mut reference = super::machine();
     let mut apply = |machine: &mut StateMachine, command: Command| {
-        assert_eq!(machine.one(command.clone()), reference.one(command));
+        assert_eq!(machine.apply_one(command.clone()), reference.apply_one(command));
     };
     let mut blocks_before = 0;
     for round in 0..8_usize {
-        for at in 0..1500_usize {
+        for i in 0..1500_usize {
             // A few keys change often, most once: blocks become sparse, not empty.
             let key =
-                if at % 5 == 0 { format!("once/{round}/{at}") } else { format!("hot/{}", at % 7) };
-            apply(&mut machine, Command::Put(put(&key, &"v".repeat(at % 90))));
-            if at % 400 == 0 {
+                if i % 5 == 0 { format!("once/{round}/{i}") } else { format!("hot/{}", i % 7) };
+            apply(&mut machine, Command::Put(put(&key, &"v".repeat(i % 90))));
+            if i % 400 == 0 {
                 machine.flush(&*engine);
             }
         }
@@ -253,31 +254,31 @@ fn long_life(engine: Arc<dyn Engine>, reopen: impl Fn(Arc<dyn Engine>) -> Arc<dy
 }
 
 #[test]
-fn a_long_life_in_memory_is_the_same_after_reopening() {
-    long_life(Arc::new(MemoryEngine::default()), |engine| engine);
+fn long_workload_survives_reopen_in_memory() {
+    run_long_workload(Arc::new(MemoryEngine::default()), |engine| engine);
 }
 
 #[test]
-fn a_long_life_on_disk_is_the_same_after_reopening() {
+fn long_workload_survives_reopen_on_disk() {
     let dir = TempDir::new().unwrap();
     let open = |dir: &Path| Arc::new(DiskEngine::open(dir).unwrap());
-    long_life(open(dir.path()), |engine| {
+    run_long_workload(open(dir.path()), |engine| {
         drop(engine);
         open(dir.path())
     });
 }
 
 #[test]
-fn merging_leaves_few_blocks_and_no_row_behind() {
+fn merging_leaves_few_blocks_and_no_stale_rows() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
-    for at in 0..20_000 {
-        let key = if at % 50 == 0 { format!("once/{at}") } else { "hot".to_owned() };
+    for i in 0..20_000 {
+        let key = if i % 50 == 0 { format!("once/{i}") } else { "hot".to_owned() };
         machine.put(&key, "v");
     }
     machine.flush(&*engine);
     assert!(machine.store.history.blocks.len() >= 78);
-    machine.ok(Command::Compact(Compact { revision: 20_001 }));
+    machine.apply_ok(Command::Compact(Compact { revision: 20_001 }));
     while machine.compact_step(100).unwrap() {}
     for _ in 0..4 {
         machine.flush(&*engine);
@@ -296,30 +297,30 @@ fn merging_leaves_few_blocks_and_no_row_behind() {
 /// What one compaction has left to rewrite is rewritten while the next one drops more: whenever the power goes, all that
 /// is alive is there, and nothing that was deleted.
 #[test]
-fn a_compaction_may_begin_before_the_last_one_is_written_out() {
+fn compaction_can_overlap_previous_rewrite() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
     // The first change of each block is one that stays.
-    let name = |at: i64| match at % 32 {
-        0 => format!("once/{at}"),
-        1 => format!("again/{at}"),
-        2 => format!("gone/{at}"),
+    let name = |i: i64| match i % 32 {
+        0 => format!("once/{i}"),
+        1 => format!("again/{i}"),
+        2 => format!("gone/{i}"),
         _ => "hot".to_owned(),
     };
-    for at in 0..20_000 {
-        machine.put(&name(at), "v");
+    for i in 0..20_000 {
+        machine.put(&name(i), "v");
     }
     machine.delete("gone/", "gone0");
     machine.flush(&*engine);
     let compact = |machine: &mut StateMachine, flushes: usize| {
-        machine.ok(Command::Compact(Compact { revision: machine.revision() }));
-        let mut left = true;
-        while left {
-            left = machine.compact_step(200).unwrap();
+        machine.apply_ok(Command::Compact(Compact { revision: machine.revision() }));
+        let mut has_more = true;
+        while has_more {
+            has_more = machine.compact_step(200).unwrap();
             for _ in 0..flushes {
                 machine.flush(&*engine);
                 let after = StateMachine::open(engine.clone(), options()).unwrap();
-                assert_eq!(after.shown(&all()), machine.shown(&all()));
+                assert_eq!(after.get_formatted(&all()), machine.get_formatted(&all()));
             }
         }
     };
@@ -327,8 +328,8 @@ fn a_compaction_may_begin_before_the_last_one_is_written_out() {
     machine.flush(&*engine);
     // Once a change of each block is dropped early in the pass, and once many all the time.
     for step in [256, 32] {
-        for at in (1..20_000).step_by(step) {
-            machine.put(&name(at), "w");
+        for i in (1..20_000).step_by(step) {
+            machine.put(&name(i), "w");
         }
         compact(&mut machine, 1);
     }
@@ -337,24 +338,24 @@ fn a_compaction_may_begin_before_the_last_one_is_written_out() {
 /// Large values beside small ones that stay, and much that is overwritten: what is dead leaves the disk, and the count of
 /// what is alive is right.
 #[test]
-fn what_is_dead_leaves_the_disk_whatever_its_size_and_its_neighbours() {
+fn reclaims_dead_data_of_any_size() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
     for round in 0..300 {
         machine.put(&format!("small/{round}"), "v");
         machine.put("big", &"b".repeat(40_000));
-        for at in 0..500 {
-            machine.put("hot", &"h".repeat(at));
+        for i in 0..500 {
+            machine.put("hot", &"h".repeat(i));
         }
         machine.flush(&*engine);
         if round % 10 == 9 {
-            machine.ok(Command::Compact(Compact { revision: machine.revision() }));
+            machine.apply_ok(Command::Compact(Compact { revision: machine.revision() }));
             while machine.compact_step(100).unwrap() {}
         }
     }
     let blocks = machine.store.history.blocks.len();
     assert!(blocks < 500, "removed as fast as it is made: {blocks}");
-    while machine.maintenance_left() > 0 {
+    while machine.pending_maintenance() > 0 {
         machine.flush(&*engine);
     }
     let bytes = engine.size_bytes().unwrap();
@@ -365,7 +366,7 @@ fn what_is_dead_leaves_the_disk_whatever_its_size_and_its_neighbours() {
 }
 
 #[test]
-fn an_engine_of_another_format_or_with_a_hole_is_refused() {
+fn rejects_unknown_format_and_invalid_rows() {
     let write = |engine: &MemoryEngine, key: &[u8], row: Option<&[u8]>| {
         let writes = vec![(key.to_vec(), row.map(Bytes::copy_from_slice))];
         engine.write(crate::engine::WriteBatch { writes }).unwrap();
@@ -374,7 +375,7 @@ fn an_engine_of_another_format_or_with_a_hole_is_refused() {
     let cases: [Case; 5] = [
         ("format", crate::keys::FORMAT_ROW, Some(&[99])),
         ("no format", crate::keys::FORMAT_ROW, None),
-        ("mark", crate::keys::MARK_ROW, Some(&[1])),
+        ("mark", crate::keys::LAST_APPLIED_ROW, Some(&[1])),
         ("compact revision", crate::keys::COMPACT_ROW, Some(&[1])),
         ("interrupted", crate::keys::IMPORTING_ROW, Some(&[])),
     ];
@@ -384,7 +385,7 @@ fn an_engine_of_another_format_or_with_a_hole_is_refused() {
         machine.put("k", "v");
         machine.flush(&*engine);
         write(&engine, key, row);
-        let refused = StateMachine::open(engine, options()).unwrap_err();
-        assert!(matches!(refused, Error::Corrupt { .. }), "{name}");
+        let error = StateMachine::open(engine, options()).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { .. }), "{name}");
     }
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Debug)]
-struct Written {
+struct Change {
     key: Bytes,
     main: Revision,
     /// `None`: deleted.
@@ -17,14 +17,14 @@ struct Written {
 
 #[derive(Clone, Debug)]
 pub(super) struct Model {
-    written: Vec<Written>,
+    changes: Vec<Change>,
     revision: Revision,
     compact_revision: Revision,
     leases: BTreeMap<i64, i64>,
     alarms: BTreeSet<(u64, AlarmKind)>,
 }
 
-fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         b"" => key == start,
         b"\0" => key >= start,
@@ -35,7 +35,7 @@ fn within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 impl Model {
     pub(super) fn new() -> Self {
         Self {
-            written: Vec::new(),
+            changes: Vec::new(),
             revision: 1,
             compact_revision: -1,
             leases: BTreeMap::new(),
@@ -46,45 +46,45 @@ impl Model {
     /// Live pairs at `revision`; what the running command wrote counts at `Revision::MAX`.
     fn live(&self, revision: Revision) -> BTreeMap<Bytes, KeyValue> {
         let mut live = BTreeMap::new();
-        for written in self.written.iter().filter(|written| written.main <= revision) {
-            match &written.kv {
-                Some(kv) => live.insert(written.key.clone(), kv.clone()),
-                None => live.remove(&written.key),
+        for change in self.changes.iter().filter(|change| change.main <= revision) {
+            match &change.kv {
+                Some(kv) => live.insert(change.key.clone(), kv.clone()),
+                None => live.remove(&change.key),
             };
         }
         live
     }
 
-    fn now(&self) -> BTreeMap<Bytes, KeyValue> {
+    fn current(&self) -> BTreeMap<Bytes, KeyValue> {
         self.live(Revision::MAX)
     }
 
     /// Revision that headers show while a command runs.
-    fn header(&self) -> Revision {
-        self.written.last().map_or(self.revision, |written| written.main.max(self.revision))
+    fn header_revision(&self) -> Revision {
+        self.changes.last().map_or(self.revision, |change| change.main.max(self.revision))
     }
 
     pub(super) fn range(&self, range: &Range) -> Result<RangeResponse, Rejected> {
         if !(0..=2).contains(&range.sort_order) || !(0..=4).contains(&range.sort_target) {
             return Err(Rejected::InvalidSortOption);
         }
-        let current = self.header();
+        let current = self.header_revision();
         if range.revision > current {
             return Err(Rejected::FutureRevision);
         }
-        let at = if range.revision <= 0 { current } else { range.revision };
-        if at < self.compact_revision {
+        let revision = if range.revision <= 0 { current } else { range.revision };
+        if revision < self.compact_revision {
             return Err(Rejected::Compacted { compact_revision: self.compact_revision });
         }
-        let mut kvs: Vec<KeyValue> = self.live(at).into_values().collect();
-        kvs.retain(|kv| within(&kv.key, &range.key, &range.range_end));
-        let mut answer = RangeResponse {
+        let mut kvs: Vec<KeyValue> = self.live(revision).into_values().collect();
+        kvs.retain(|kv| in_range(&kv.key, &range.key, &range.range_end));
+        let mut response = RangeResponse {
             revision: current,
             count: kvs.len() as i64,
             ..RangeResponse::default()
         };
         if range.count_only {
-            return Ok(answer);
+            return Ok(response);
         }
         let filters = [
             range.min_mod_revision,
@@ -125,17 +125,17 @@ impl Model {
         }
         if range.limit > 0 && kvs.len() as i64 > range.limit {
             kvs.truncate(usize::try_from(range.limit).unwrap());
-            answer.more = true;
+            response.more = true;
         }
         if range.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
-        answer.kvs = kvs;
-        Ok(answer)
+        response.kvs = kvs;
+        Ok(response)
     }
 
     fn put(&mut self, put: &Put) -> Result<PutResponse, Rejected> {
-        let before = self.now().remove(&put.key);
+        let before = self.current().remove(&put.key);
         let main = self.revision + 1;
         let old = before.clone().unwrap_or_default();
         let kv = KeyValue {
@@ -146,7 +146,7 @@ impl Model {
             version: old.version + 1,
             lease: if put.ignore_lease { old.lease } else { put.lease },
         };
-        self.written.push(Written { key: put.key.clone(), main, kv: Some(kv) });
+        self.changes.push(Change { key: put.key.clone(), main, kv: Some(kv) });
         Ok(PutResponse { revision: main, prev_kv: before.filter(|_| put.prev_kv) })
     }
 
@@ -156,31 +156,31 @@ impl Model {
     }
 
     fn check_key(&self, put: &Put) -> Result<(), Rejected> {
-        let needs = put.ignore_value || put.ignore_lease;
-        if needs && !self.now().contains_key(&put.key) {
+        let needs_key = put.ignore_value || put.ignore_lease;
+        if needs_key && !self.current().contains_key(&put.key) {
             return Err(Rejected::KeyNotFound);
         }
         Ok(())
     }
 
     fn delete(&mut self, delete: &DeleteRange) -> DeleteRangeResponse {
-        let gone: Vec<KeyValue> = (self.now().into_values())
-            .filter(|kv| within(&kv.key, &delete.key, &delete.range_end))
+        let deleted: Vec<KeyValue> = (self.current().into_values())
+            .filter(|kv| in_range(&kv.key, &delete.key, &delete.range_end))
             .collect();
         let main = self.revision + 1;
-        for kv in &gone {
-            self.written.push(Written { key: kv.key.clone(), main, kv: None });
+        for kv in &deleted {
+            self.changes.push(Change { key: kv.key.clone(), main, kv: None });
         }
         DeleteRangeResponse {
-            revision: self.header(),
-            deleted: gone.len() as i64,
-            prev_kvs: if delete.prev_kv { gone } else { Vec::new() },
+            revision: self.header_revision(),
+            deleted: deleted.len() as i64,
+            prev_kvs: if delete.prev_kv { deleted } else { Vec::new() },
         }
     }
 
-    fn holds(&self, compare: &Compare) -> bool {
-        let mut kvs: Vec<KeyValue> = (self.now().into_values())
-            .filter(|kv| within(&kv.key, &compare.key, &compare.range_end))
+    fn eval_compare(&self, compare: &Compare) -> bool {
+        let mut kvs: Vec<KeyValue> = (self.current().into_values())
+            .filter(|kv| in_range(&kv.key, &compare.key, &compare.range_end))
             .collect();
         if kvs.is_empty() {
             if matches!(compare.target, CompareTarget::Value(_)) {
@@ -209,7 +209,7 @@ impl Model {
 
     /// Replaces each nested transaction by the branch it takes on this state.
     fn resolve(&self, txn: &Txn) -> (bool, Vec<Resolved>) {
-        let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
+        let succeeded = txn.compare.iter().all(|compare| self.eval_compare(compare));
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let resolve = |op: &TxnOp| match op {
             TxnOp::Txn(child) => {
@@ -275,7 +275,7 @@ impl Model {
         let mut copy = self.clone();
         let outcome = copy.apply_unchecked(command);
         if outcome.is_ok() {
-            copy.revision = copy.header();
+            copy.revision = copy.header_revision();
             *self = copy;
         }
         Applied { revision: self.revision, outcome }
@@ -284,7 +284,7 @@ impl Model {
     fn apply_unchecked(&mut self, command: &Command) -> Result<Response, Rejected> {
         let grows = match command {
             Command::Put(_) | Command::LeaseGrant { .. } => true,
-            Command::Txn(txn) => puts(txn),
+            Command::Txn(txn) => has_put(txn),
             _ => false,
         };
         if grows && self.alarms.iter().any(|alarm| alarm.1 == AlarmKind::NoSpace) {
@@ -325,51 +325,51 @@ impl Model {
             }
             Command::Alarm { action, member_id, alarm } => {
                 let alarm = (*member_id, *alarm);
-                let concerned = match action {
+                let is_affected = match action {
                     AlarmAction::Activate => {
                         self.alarms.insert(alarm);
                         true
                     }
                     AlarmAction::Deactivate => self.alarms.remove(&alarm),
                 };
-                Ok(Response::Alarm(if concerned { vec![alarm] } else { vec![] }))
+                Ok(Response::Alarm(if is_affected { vec![alarm] } else { vec![] }))
             }
             _ => Ok(Response::Done),
         }
     }
 
     fn lease_keys(&self, id: i64) -> Vec<Bytes> {
-        self.now().into_values().filter(|kv| kv.lease == id).map(|kv| kv.key).collect()
+        self.current().into_values().filter(|kv| kv.lease == id).map(|kv| kv.key).collect()
     }
 
     /// Events of every revision from `from` on that compaction keeps.
     fn events(&self, from: Revision) -> Vec<Event> {
         let mut events = Vec::new();
-        for (at, written) in self.written.iter().enumerate() {
-            let later =
-                |other: &Written| other.key == written.key && other.main <= self.compact_revision;
-            let is_kept = written.main > self.compact_revision
-                || (written.main == self.compact_revision || written.kv.is_some())
-                    && !self.written[at + 1..].iter().any(later);
-            if written.main < from || !is_kept {
+        for (i, change) in self.changes.iter().enumerate() {
+            let supersedes =
+                |other: &Change| other.key == change.key && other.main <= self.compact_revision;
+            let is_retained = change.main > self.compact_revision
+                || (change.main == self.compact_revision || change.kv.is_some())
+                    && !self.changes[i + 1..].iter().any(supersedes);
+            if change.main < from || !is_retained {
                 continue;
             }
-            let (kind, kv) = match &written.kv {
+            let (kind, kv) = match &change.kv {
                 Some(kv) => (EventKind::Put, kv.clone()),
                 None => (
                     EventKind::Delete,
                     KeyValue {
-                        key: written.key.clone(),
-                        mod_revision: written.main,
+                        key: change.key.clone(),
+                        mod_revision: change.main,
                         ..KeyValue::default()
                     },
                 ),
             };
             let is_create = kv.version == 1;
-            let prev_kv = if is_create || written.main - 1 < self.compact_revision {
+            let prev_kv = if is_create || change.main - 1 < self.compact_revision {
                 None
             } else {
-                self.live(written.main - 1).remove(&written.key)
+                self.live(change.main - 1).remove(&change.key)
             };
             events.push(Event { kind, kv, prev_kv });
         }
@@ -412,7 +412,7 @@ impl Model {
         for from in from + 1..=self.revision {
             let Some(events) = machine.recent_events(from, usize::MAX) else { continue };
             let with_prev = |event: &Arc<Event>| Event {
-                prev_kv: machine.event_prev(event).unwrap(),
+                prev_kv: machine.event_prev_kv(event).unwrap(),
                 ..Event::clone(event)
             };
             let events: Vec<_> = events.iter().map(with_prev).collect();
@@ -438,10 +438,10 @@ fn flatten(ops: &[Resolved], flat: &mut Vec<TxnOp>) {
     }
 }
 
-fn puts(txn: &Txn) -> bool {
+fn has_put(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         TxnOp::Put(_) => true,
-        TxnOp::Txn(child) => puts(child),
+        TxnOp::Txn(child) => has_put(child),
         _ => false,
     })
 }
@@ -577,10 +577,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_machine_agrees_with_the_model(
+    fn state_machine_matches_model(
         commands in prop::collection::vec(any_command(), 1..40),
         ranges in prop::collection::vec(any_range(), 20),
-        deaf in 0_usize..20,
+        listen_from in 0_usize..20,
         options in prop::sample::select(vec![
             options(),
             Options { cache_bytes: 40, events_max: 5, events_bytes_max: 2000, quota_bytes: 0 },
@@ -591,15 +591,15 @@ proptest! {
         let mut machine = StateMachine::open(engine.clone(), options).unwrap();
         let mut model = Model::new();
         let mut listener = None;
-        for (at, command) in commands.into_iter().enumerate() {
-            if at == deaf {
+        for (i, command) in commands.into_iter().enumerate() {
+            if i == listen_from {
                 listener = Some((machine.listen(), machine.revision() + 1));
             }
             let want = model.apply(&command);
-            let got = machine.one(command.clone());
+            let got = machine.apply_one(command.clone());
             prop_assert_eq!(got, want, "{:?}", command);
             // At most one each: many small blocks, values out of memory, half-done pruning.
-            match at % 5 {
+            match i % 5 {
                 1 => machine.flush(&*engine),
                 3 => drop(machine.compact_step(2).unwrap()),
                 _ => {}

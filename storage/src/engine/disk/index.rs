@@ -11,9 +11,9 @@ use crate::Error;
 
 /// Where a value lies, and what it must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Location {
     /// Row of the log.
-    pub(super) row: u64,
+    pub(super) entry: u64,
     /// Segment file and offset in it.
     pub(super) segment: u64,
     pub(super) offset: u32,
@@ -23,12 +23,12 @@ pub(super) struct Place {
     pub(super) crc: u32,
 }
 
-const PLACE_BYTES: usize = 28;
+const LOCATION_BYTES: usize = 28;
 
-impl Place {
-    fn encode(self) -> [u8; PLACE_BYTES] {
-        let mut out = [0; PLACE_BYTES];
-        out[..8].copy_from_slice(&self.row.to_le_bytes());
+impl Location {
+    fn encode(self) -> [u8; LOCATION_BYTES] {
+        let mut out = [0; LOCATION_BYTES];
+        out[..8].copy_from_slice(&self.entry.to_le_bytes());
         out[8..16].copy_from_slice(&self.segment.to_le_bytes());
         out[16..20].copy_from_slice(&self.offset.to_le_bytes());
         out[20..24].copy_from_slice(&self.len.to_le_bytes());
@@ -37,12 +37,12 @@ impl Place {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (row, rest) = bytes.split_first_chunk()?;
+        let (entry, rest) = bytes.split_first_chunk()?;
         let (segment, rest) = rest.split_first_chunk()?;
         let (offset, rest) = rest.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
         Some(Self {
-            row: u64::from_le_bytes(*row),
+            entry: u64::from_le_bytes(*entry),
             segment: u64::from_le_bytes(*segment),
             offset: u32::from_le_bytes(*offset),
             len: u32::from_le_bytes(*len),
@@ -52,29 +52,29 @@ impl Place {
 }
 
 /// A key with its new place; `None` where it is removed.
-pub(super) type Moved = (Vec<u8>, Option<Place>);
+pub(super) type IndexUpdate = (Vec<u8>, Option<Location>);
 
 /// The places of one key space. One writer, many readers.
 pub(super) trait Index: fmt::Debug + Send + Sync {
-    fn get(&self, key: &[u8]) -> Result<Option<Place>, Error>;
+    fn get(&self, key: &[u8]) -> Result<Option<Location>, Error>;
 
     /// Up to `limit` keys in ascending order. The range is none of those that hold nothing.
     fn scan(
         &self,
         range: (Bound<&[u8]>, Bound<&[u8]>),
         limit: usize,
-    ) -> Result<Vec<(Bytes, Place)>, Error>;
+    ) -> Result<Vec<(Bytes, Location)>, Error>;
 
-    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Place)>, Error>;
+    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error>;
 
     /// All of them become visible at once.
-    fn write(&self, changes: &[Moved]) -> Result<(), Error>;
+    fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error>;
 }
 
 /// Makes the index of each key space.
 pub(super) trait Indexes: fmt::Debug + Send + Sync {
     /// An empty one.
-    fn make(&self, generation: u64) -> Result<Arc<dyn Index>, Error>;
+    fn create(&self, generation: u64) -> Result<Arc<dyn Index>, Error>;
 
     /// Nobody needs it any more.
     fn remove(&self, generation: u64) -> Result<(), Error>;
@@ -107,7 +107,7 @@ impl SledIndexes {
     /// one that no other has: sled removes its folder some time after the last handle is gone.
     pub(super) fn open(dir: &str, salt: u64) -> Result<Self, Error> {
         let path = PathBuf::from(dir).join(format!("{PREFIX}{salt:016x}"));
-        remove_others(dir).map_err(|source| Error::Io {
+        remove_stale_indexes(dir).map_err(|source| Error::Io {
             action: format!("remove old indexes in {dir}"),
             source,
         })?;
@@ -117,12 +117,12 @@ impl SledIndexes {
             .cache_capacity(CACHE_BYTES)
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(None);
-        let db = config.open().map_err(engine_error(&format!("make an index in {dir}")))?;
+        let db = config.open().map_err(engine_error(&format!("create an index in {dir}")))?;
         Ok(Self { db })
     }
 }
 
-fn remove_others(dir: &str) -> io::Result<()> {
+fn remove_stale_indexes(dir: &str) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PREFIX) {
@@ -145,8 +145,9 @@ fn tree_name(generation: u64) -> [u8; 8] {
 }
 
 impl Indexes for SledIndexes {
-    fn make(&self, generation: u64) -> Result<Arc<dyn Index>, Error> {
-        let tree = self.db.open_tree(tree_name(generation)).map_err(engine_error("make a tree"))?;
+    fn create(&self, generation: u64) -> Result<Arc<dyn Index>, Error> {
+        let tree =
+            self.db.open_tree(tree_name(generation)).map_err(engine_error("create a tree"))?;
         Ok(Arc::new(SledIndex(tree)))
     }
 
@@ -164,44 +165,44 @@ impl fmt::Debug for SledIndex {
     }
 }
 
-fn place(bytes: &[u8]) -> Result<Place, Error> {
-    Place::decode(bytes).ok_or_else(|| Error::Corrupt {
-        what: "the index of the store".to_owned(),
+fn decode_location(bytes: &[u8]) -> Result<Location, Error> {
+    Location::decode(bytes).ok_or_else(|| Error::Corrupt {
+        subject: "the index of the store".to_owned(),
         detail: "a place is malformed; a restart makes it anew".to_owned(),
     })
 }
 
-fn pair(pair: sled::Result<(sled::IVec, sled::IVec)>) -> Result<(Bytes, Place), Error> {
-    let (key, found) = pair.map_err(engine_error("read the index"))?;
+fn decode_pair(pair: sled::Result<(sled::IVec, sled::IVec)>) -> Result<(Bytes, Location), Error> {
+    let (key, value) = pair.map_err(engine_error("read the index"))?;
     // Copied: a sled slice may hold on to the whole page it comes from.
-    Ok((Bytes::copy_from_slice(&key), place(&found)?))
+    Ok((Bytes::copy_from_slice(&key), decode_location(&value)?))
 }
 
 impl Index for SledIndex {
-    fn get(&self, key: &[u8]) -> Result<Option<Place>, Error> {
-        let found = self.0.get(key).map_err(engine_error("read the index"))?;
-        found.map(|found| place(&found)).transpose()
+    fn get(&self, key: &[u8]) -> Result<Option<Location>, Error> {
+        let value = self.0.get(key).map_err(engine_error("read the index"))?;
+        value.map(|value| decode_location(&value)).transpose()
     }
 
     fn scan(
         &self,
         range: (Bound<&[u8]>, Bound<&[u8]>),
         limit: usize,
-    ) -> Result<Vec<(Bytes, Place)>, Error> {
-        self.0.range::<&[u8], _>(range).take(limit).map(pair).collect()
+    ) -> Result<Vec<(Bytes, Location)>, Error> {
+        self.0.range::<&[u8], _>(range).take(limit).map(decode_pair).collect()
     }
 
-    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Place)>, Error> {
-        self.0.range::<&[u8], _>(..=key).next_back().map(pair).transpose()
+    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error> {
+        self.0.range::<&[u8], _>(..=key).next_back().map(decode_pair).transpose()
     }
 
     /// sled leaves what it replaced to `crossbeam-epoch`, which collects a little at every 128th
     /// operation. A batch counts as one however large it is, so this collects, too.
-    fn write(&self, changes: &[Moved]) -> Result<(), Error> {
+    fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error> {
         let mut batch = sled::Batch::default();
-        for (key, place) in changes {
-            match place {
-                Some(place) => batch.insert(&key[..], &place.encode()),
+        for (key, location) in changes {
+            match location {
+                Some(location) => batch.insert(&key[..], &location.encode()),
                 None => batch.remove(&key[..]),
             }
         }

@@ -4,17 +4,17 @@
 use proptest::prelude::*;
 
 use super::{
-    index::{Indexes, Moved},
+    index::{IndexUpdate, Indexes},
     *,
 };
 use crate::disk::{FaultDisk, Faults};
 
 /// Places in memory: sled cannot run on a [`FaultDisk`].
 #[derive(Debug, Default)]
-struct MapIndex(RwLock<BTreeMap<Vec<u8>, Place>>);
+struct MapIndex(RwLock<BTreeMap<Vec<u8>, Location>>);
 
 impl Index for MapIndex {
-    fn get(&self, key: &[u8]) -> Result<Option<Place>, Error> {
+    fn get(&self, key: &[u8]) -> Result<Option<Location>, Error> {
         Ok(self.0.read().unwrap().get(key).copied())
     }
 
@@ -22,25 +22,25 @@ impl Index for MapIndex {
         &self,
         range: (Bound<&[u8]>, Bound<&[u8]>),
         limit: usize,
-    ) -> Result<Vec<(Bytes, Place)>, Error> {
-        let places = self.0.read().unwrap();
-        let found = places.range::<[u8], _>(range).take(limit);
-        Ok(found.map(|(key, place)| (Bytes::copy_from_slice(key), *place)).collect())
+    ) -> Result<Vec<(Bytes, Location)>, Error> {
+        let locations = self.0.read().unwrap();
+        let entries = locations.range::<[u8], _>(range).take(limit);
+        Ok(entries.map(|(key, location)| (Bytes::copy_from_slice(key), *location)).collect())
     }
 
-    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Place)>, Error> {
-        let places = self.0.read().unwrap();
+    fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error> {
+        let locations = self.0.read().unwrap();
         let range = (Bound::Unbounded, Bound::Included(key));
-        let last = places.range::<[u8], _>(range).next_back();
-        Ok(last.map(|(key, place)| (Bytes::copy_from_slice(key), *place)))
+        let last = locations.range::<[u8], _>(range).next_back();
+        Ok(last.map(|(key, location)| (Bytes::copy_from_slice(key), *location)))
     }
 
-    fn write(&self, changes: &[Moved]) -> Result<(), Error> {
-        let mut places = self.0.write().unwrap();
-        for (key, place) in changes {
-            match place {
-                Some(place) => places.insert(key.clone(), *place),
-                None => places.remove(key),
+    fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error> {
+        let mut locations = self.0.write().unwrap();
+        for (key, location) in changes {
+            match location {
+                Some(location) => locations.insert(key.clone(), *location),
+                None => locations.remove(key),
             };
         }
         Ok(())
@@ -51,7 +51,7 @@ impl Index for MapIndex {
 struct MapIndexes;
 
 impl Indexes for MapIndexes {
-    fn make(&self, _: u64) -> Result<Arc<dyn Index>, Error> {
+    fn create(&self, _: u64) -> Result<Arc<dyn Index>, Error> {
         Ok(Arc::new(MapIndex::default()))
     }
 
@@ -61,7 +61,7 @@ impl Indexes for MapIndexes {
 }
 
 /// Small enough that short histories fill segments and move rows.
-const SMALL: Sizes = Sizes { segment_bytes: 16 << 10, waste_bytes: 8 << 10 };
+const SMALL: Sizes = Sizes { segment_bytes: 16 << 10, garbage_bytes: 8 << 10 };
 
 fn open(disk: &FaultDisk) -> Result<DiskEngine, Error> {
     DiskEngine::open_in(Arc::new(disk.clone()), SMALL, |_| Ok(Arc::new(MapIndexes)))
@@ -69,7 +69,7 @@ fn open(disk: &FaultDisk) -> Result<DiskEngine, Error> {
 
 type Pairs = BTreeMap<Vec<u8>, Bytes>;
 
-fn all(engine: &dyn Engine) -> Pairs {
+fn all_pairs(engine: &dyn Engine) -> Pairs {
     let pairs = engine.scan((Bound::Unbounded, Bound::Unbounded), usize::MAX).unwrap();
     pairs.into_iter().map(|(key, value)| (key.to_vec(), value)).collect()
 }
@@ -84,16 +84,16 @@ enum Step {
     Clear,
     Replace {
         batches: Vec<Writes>,
-        is_given_up: bool,
+        is_aborted: bool,
     },
-    GiveBackSpace,
+    Defragment,
     Kill,
-    PowerCut,
+    PowerLoss,
     /// A power cut, and another while the store is being opened.
-    PowerCutTwice {
-        at: u64,
+    DoublePowerLoss {
+        nth: u64,
     },
-    Arm(Fault),
+    Inject(Fault),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -119,16 +119,16 @@ fn step() -> impl Strategy<Value = Step> {
         20 => writes().prop_map(Step::Write),
         6 => Just(Step::Sync),
         1 => Just(Step::Clear),
-        2 => replace.prop_map(|(batches, is_given_up)| Step::Replace { batches, is_given_up }),
-        1 => Just(Step::GiveBackSpace),
+        2 => replace.prop_map(|(batches, is_aborted)| Step::Replace { batches, is_aborted }),
+        1 => Just(Step::Defragment),
         1 => Just(Step::Kill),
-        2 => Just(Step::PowerCut),
-        1 => (1..20_u64).prop_map(|at| Step::PowerCutTwice { at }),
-        2 => fault.prop_map(Step::Arm),
+        2 => Just(Step::PowerLoss),
+        1 => (1..20_u64).prop_map(|nth| Step::DoublePowerLoss { nth }),
+        2 => fault.prop_map(Step::Inject),
     ]
 }
 
-struct Run {
+struct Harness {
     disk: FaultDisk,
     engine: Option<DiskEngine>,
     /// Every state since the last sync; the first is durable.
@@ -136,14 +136,14 @@ struct Run {
     /// Makes values of the same length distinguishable.
     serial: u64,
     /// Faults that struck, power cuts, states found that were not the newest.
-    effects: [u32; 3],
+    fault_counts: [u32; 3],
 }
 
-impl Run {
+impl Harness {
     fn new(seed: u64) -> Self {
         let disk = FaultDisk::new(seed);
         let engine = Some(open(&disk).unwrap());
-        Self { disk, engine, states: vec![Pairs::new()], serial: 0, effects: [0; 3] }
+        Self { disk, engine, states: vec![Pairs::new()], serial: 0, fault_counts: [0; 3] }
     }
 
     fn newest(&self) -> Pairs {
@@ -175,35 +175,35 @@ impl Run {
         if call(engine).is_ok() {
             return true;
         }
-        self.effects[0] += 1;
+        self.fault_counts[0] += 1;
         assert!(engine.sync().is_err(), "a failed store goes on");
         // Half of the time the machine goes too.
-        let power = self.serial.is_multiple_of(2);
-        self.stop(power);
+        let lose_power = self.serial.is_multiple_of(2);
+        self.stop(lose_power);
         self.reopen();
         false
     }
 
-    fn stop(&mut self, power: bool) {
+    fn stop(&mut self, lose_power: bool) {
         self.engine = None;
-        if power {
-            self.effects[1] += 1;
-            self.disk.power_cut();
+        if lose_power {
+            self.fault_counts[1] += 1;
+            self.disk.power_cycle();
         } else {
-            self.disk.process_killed();
+            self.disk.kill_process();
         }
     }
 
     fn reopen(&mut self) {
         self.disk.set_faults(Faults::default());
         let engine = open(&self.disk).unwrap();
-        let found = all(&engine);
-        let at = self.states.iter().rposition(|state| *state == found);
-        let at = at.unwrap_or_else(|| panic!("found what never was: {:?}", found.keys()));
-        if at + 1 < self.states.len() {
-            self.effects[2] += 1;
+        let actual = all_pairs(&engine);
+        let index = self.states.iter().rposition(|state| *state == actual);
+        let index = index.unwrap_or_else(|| panic!("found what never was: {:?}", actual.keys()));
+        if index + 1 < self.states.len() {
+            self.fault_counts[2] += 1;
         }
-        self.states = vec![found];
+        self.states = vec![actual];
         self.engine = Some(engine);
     }
 
@@ -224,44 +224,44 @@ impl Run {
                     self.states = vec![Pairs::new()];
                 }
             }
-            Step::Replace { batches, is_given_up } => {
+            Step::Replace { batches, is_aborted } => {
                 let mut pairs = Pairs::new();
                 let batches: Vec<_> =
                     batches.iter().map(|writes| self.batch(writes, &mut pairs)).collect();
-                let after = if *is_given_up { state } else { pairs };
+                let after = if *is_aborted { state } else { pairs };
                 let done = self.call(after.clone(), |engine| {
-                    let mut next = engine.successor()?;
+                    let mut replacement = engine.stage_replacement()?;
                     for batch in batches {
-                        next.engine().write(batch)?;
+                        replacement.engine().write(batch)?;
                     }
-                    if *is_given_up { Ok(()) } else { next.take_over() }
+                    if *is_aborted { Ok(()) } else { replacement.commit() }
                 });
-                if done && !is_given_up {
+                if done && !is_aborted {
                     self.states = vec![after];
                 }
             }
-            Step::GiveBackSpace => {
-                if self.call(state.clone(), Engine::give_back_space) {
+            Step::Defragment => {
+                if self.call(state.clone(), Engine::defragment) {
                     self.states = vec![state];
                 }
             }
-            Step::Kill | Step::PowerCut => {
-                self.stop(matches!(step, Step::PowerCut));
+            Step::Kill | Step::PowerLoss => {
+                self.stop(matches!(step, Step::PowerLoss));
                 self.reopen();
             }
-            Step::PowerCutTwice { at } => {
+            Step::DoublePowerLoss { nth } => {
                 self.stop(true);
-                let faults = Faults { power_fails_at_operation: Some(*at), ..Faults::default() };
+                let faults = Faults { power_fails_at_operation: Some(*nth), ..Faults::default() };
                 self.disk.set_faults(faults);
                 drop(open(&self.disk));
                 self.stop(true);
                 self.reopen();
             }
-            Step::Arm(fault) => {
+            Step::Inject(fault) => {
                 let none = Faults::default();
                 self.disk.set_faults(match *fault {
-                    Fault::Power(at) => Faults { power_fails_at_operation: Some(at), ..none },
-                    Fault::Sync(at) => Faults { sync_fails_at: Some(at), ..none },
+                    Fault::Power(nth) => Faults { power_fails_at_operation: Some(nth), ..none },
+                    Fault::Sync(nth) => Faults { sync_fails_at: Some(nth), ..none },
                     Fault::Full(bytes) => Faults { free_bytes: Some(bytes), ..none },
                 });
             }
@@ -273,9 +273,9 @@ impl Run {
         if let Some(engine) = &self.engine
             && let Ok(pairs) = engine.scan((Bound::Unbounded, Bound::Unbounded), usize::MAX)
         {
-            let found: Pairs =
+            let actual: Pairs =
                 pairs.into_iter().map(|(key, value)| (key.to_vec(), value)).collect();
-            assert!(found == self.newest(), "{:?} and {:?}", found.keys(), self.newest().keys());
+            assert!(actual == self.newest(), "{:?} and {:?}", actual.keys(), self.newest().keys());
         }
     }
 }
@@ -284,38 +284,38 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_synced_is_found_and_nothing_that_never_was(
+    fn recovers_synced_or_later_state(
         seed in any::<u64>(),
         steps in proptest::collection::vec(step(), 1..120),
     ) {
-        let mut run = Run::new(seed);
+        let mut harness = Harness::new(seed);
         for step in &steps {
-            run.step(step);
-            run.check();
+            harness.step(step);
+            harness.check();
         }
-        run.step(&Step::PowerCut);
+        harness.step(&Step::PowerLoss);
     }
 }
 
 /// The histories above are worth something only if faults strike in them.
 #[test]
-fn faults_strike_in_random_histories() {
+fn random_histories_trigger_faults() {
     use proptest::{
         strategy::ValueTree as _,
         test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
     };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-    let mut effects = [0; 3];
+    let mut fault_counts = [0; 3];
     for seed in 0..100 {
         let steps = proptest::collection::vec(step(), 100).new_tree(&mut runner).unwrap().current();
-        let mut run = Run::new(seed);
+        let mut harness = Harness::new(seed);
         for step in &steps {
-            run.step(step);
+            harness.step(step);
         }
-        effects = std::array::from_fn(|n| effects[n] + run.effects[n]);
+        fault_counts = std::array::from_fn(|n| fault_counts[n] + harness.fault_counts[n]);
     }
-    assert!(effects.iter().all(|effect| *effect > 50), "{effects:?}");
+    assert!(fault_counts.iter().all(|count| *count > 50), "{fault_counts:?}");
 }
 
 fn write(engine: &DiskEngine, key: u32, value: impl Into<Bytes>) {
@@ -325,7 +325,7 @@ fn write(engine: &DiskEngine, key: u32, value: impl Into<Bytes>) {
 }
 
 #[test]
-fn a_flipped_byte_anywhere_is_refused_or_harmless() {
+fn bit_flips_are_detected_or_harmless() {
     let disk = FaultDisk::new(3);
     let engine = open(&disk).unwrap();
     for key in 0..60 {
@@ -335,34 +335,34 @@ fn a_flipped_byte_anywhere_is_refused_or_harmless() {
         }
     }
     engine.sync().unwrap();
-    let (want, mut refused) = (all(&engine), 0);
+    let (want, mut rejected) = (all_pairs(&engine), 0);
     drop(engine);
     let names = disk.list().unwrap();
     for name in names.iter().filter(|name| name.ends_with(".wal")) {
-        for at in (0..disk.contents(name).unwrap().len()).step_by(37) {
+        for offset in (0..disk.contents(name).unwrap().len()).step_by(37) {
             let copy = FaultDisk::new(4);
             for other in &names {
                 let mut bytes = disk.contents(other).unwrap();
                 if other == name {
-                    bytes[at] ^= 16;
+                    bytes[offset] ^= 16;
                 }
                 copy.create(other).unwrap().write_at(&bytes, 0).unwrap();
             }
             match open(&copy) {
-                Ok(engine) => assert!(all(&engine) == want, "{name} at {at}: wrong data"),
-                Err(Error::Corrupt { what, .. }) => {
-                    assert!(what.contains(name.as_str()), "{name} at {at}: {what}");
-                    refused += 1;
+                Ok(engine) => assert!(all_pairs(&engine) == want, "{name} at {offset}: wrong data"),
+                Err(Error::Corrupt { subject, .. }) => {
+                    assert!(subject.contains(name.as_str()), "{name} at {offset}: {subject}");
+                    rejected += 1;
                 }
-                Err(error) => panic!("{name} at {at}: {error}"),
+                Err(error) => panic!("{name} at {offset}: {error}"),
             }
         }
     }
-    assert!(refused > 100, "{refused}");
+    assert!(rejected > 100, "{rejected}");
 }
 
 #[test]
-fn a_missing_segment_is_refused() {
+fn detects_missing_segment() {
     let disk = FaultDisk::new(3);
     let engine = open(&disk).unwrap();
     for key in 0..60 {
@@ -385,7 +385,7 @@ fn a_missing_segment_is_refused() {
 }
 
 #[test]
-fn space_is_used_again_and_given_back() {
+fn reuses_and_releases_space() {
     let disk = FaultDisk::new(5);
     let engine = open(&disk).unwrap();
     let on_disk = || -> usize {
@@ -406,36 +406,36 @@ fn space_is_used_again_and_given_back() {
     }
     let used = on_disk();
     assert!(used < 300_000, "{used} bytes for 40 kB of pairs after 2 MB of writes");
-    let pairs = all(&engine);
+    let pairs = all_pairs(&engine);
     let mut batch = WriteBatch::default();
     (0..40_u32).for_each(|key| batch.delete(key.to_be_bytes()));
     engine.write(batch).unwrap();
-    engine.give_back_space().unwrap();
+    engine.defragment().unwrap();
     assert!(on_disk() <= 2 * (16 << 10), "{} bytes for 3 kB", on_disk());
     assert!(engine.size_bytes().unwrap() < 4_000, "{}", engine.size_bytes().unwrap());
-    assert!(all(&engine).into_iter().eq(pairs.into_iter().skip(40)));
+    assert!(all_pairs(&engine).into_iter().eq(pairs.into_iter().skip(40)));
 }
 
 #[test]
-fn readers_find_values_while_they_move() {
+fn reads_succeed_during_relocation() {
     let dir = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(dir.path()).unwrap();
     for key in 0..200 {
         write(&engine, key, vec![u8::try_from(key).unwrap(); 9000]);
     }
     std::thread::scope(|scope| {
-        let moving = scope.spawn(|| {
+        let defragmenter = scope.spawn(|| {
             for _ in 0..30 {
-                engine.give_back_space().unwrap();
+                engine.defragment().unwrap();
                 write(&engine, 1000, vec![0; 200_000]);
             }
         });
-        while !moving.is_finished() {
+        while !defragmenter.is_finished() {
             for key in (0..200_u32).step_by(7) {
                 let value = engine.get(&key.to_be_bytes()).unwrap().unwrap();
                 assert!(value.len() == 9000 && u32::from(value[0]) == key);
             }
         }
-        moving.join().unwrap();
+        defragmenter.join().unwrap();
     });
 }

@@ -9,14 +9,14 @@ use crate::disk::Disk as _;
 #[derive(Clone, Debug)]
 enum Step {
     Append {
-        rows: u8,
+        entries: u8,
         bytes: usize,
     },
     Truncate {
-        rows: u64,
+        entries: u64,
     },
     Purge {
-        rows: u64,
+        entries: u64,
     },
     Meta {
         kind: u8,
@@ -27,12 +27,12 @@ enum Step {
     /// Shut and open without a sync.
     Reopen,
     Kill,
-    PowerCut,
+    PowerLoss,
     /// A power cut, and another while the log is being opened.
-    PowerCutTwice {
-        at: u64,
+    DoublePowerLoss {
+        nth: u64,
     },
-    Arm(Fault),
+    Inject(Fault),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,120 +49,123 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..40_000_u64).prop_map(Fault::Full),
     ];
     prop_oneof![
-        12 => (1..8_u8, 0..1500_usize).prop_map(|(rows, bytes)| Step::Append { rows, bytes }),
-        1 => (20_000..60_000_usize).prop_map(|bytes| Step::Append { rows: 1, bytes }),
-        3 => (0..12_u64).prop_map(|rows| Step::Truncate { rows }),
-        3 => (0..40_u64).prop_map(|rows| Step::Purge { rows }),
+        12 => (1..8_u8, 0..1500_usize).prop_map(|(entries, bytes)| Step::Append { entries, bytes }),
+        1 => (20_000..60_000_usize).prop_map(|bytes| Step::Append { entries: 1, bytes }),
+        3 => (0..12_u64).prop_map(|entries| Step::Truncate { entries }),
+        3 => (0..40_u64).prop_map(|entries| Step::Purge { entries }),
         3 => (0..3_u8, any::<u8>()).prop_map(|(kind, value)| Step::Meta { kind, value }),
         4 => Just(Step::Write),
         7 => Just(Step::Sync),
         1 => Just(Step::Reopen),
         1 => Just(Step::Kill),
-        2 => Just(Step::PowerCut),
-        1 => (1..20_u64).prop_map(|at| Step::PowerCutTwice { at }),
-        2 => fault.prop_map(Step::Arm),
+        2 => Just(Step::PowerLoss),
+        1 => (1..20_u64).prop_map(|nth| Step::DoublePowerLoss { nth }),
+        2 => fault.prop_map(Step::Inject),
     ]
 }
 
 /// What a log should hold.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Held {
-    rows: BTreeMap<u64, Vec<u8>>,
+struct LogState {
+    entries: BTreeMap<u64, Vec<u8>>,
     purged: Option<(u64, Vec<u8>)>,
     meta: BTreeMap<u8, Vec<u8>>,
 }
 
-impl Held {
-    fn next(&self) -> u64 {
-        let last = self.rows.keys().next_back().copied();
+impl LogState {
+    fn next_index(&self) -> u64 {
+        let last = self.entries.keys().next_back().copied();
         last.or(self.purged.as_ref().map(|(index, _)| *index)).map_or(1, |last| last + 1)
     }
 
     /// Rows as index:serial/bytes.
-    fn brief(&self) -> String {
-        let row = |(index, row): (&u64, &Vec<u8>)| {
-            format!("{index}:{}/{}", row.first().copied().unwrap_or_default(), row.len())
+    fn summary(&self) -> String {
+        let entry = |(index, entry): (&u64, &Vec<u8>)| {
+            format!("{index}:{}/{}", entry.first().copied().unwrap_or_default(), entry.len())
         };
-        let rows: Vec<String> = self.rows.iter().map(row).collect();
+        let entries: Vec<String> = self.entries.iter().map(entry).collect();
         let meta: Vec<_> = self.meta.iter().map(|(kind, meta)| (kind, meta.len())).collect();
-        format!("rows {} purged {:?} meta {meta:?}", rows.join(" "), self.purged)
+        format!("rows {} purged {:?} meta {meta:?}", entries.join(" "), self.purged)
     }
 
-    fn of(wal: &Wal) -> Self {
-        let rows = wal.read(0, u64::MAX, usize::MAX).unwrap();
+    fn from_wal(wal: &Wal) -> Self {
+        let entries = wal.read(0, u64::MAX, usize::MAX).unwrap();
         Self {
-            rows: rows.into_iter().map(|row| (row.index, row.payload.to_vec())).collect(),
+            entries: entries
+                .into_iter()
+                .map(|entry| (entry.index, entry.payload.to_vec()))
+                .collect(),
             purged: wal.purged().map(|(index, payload)| (index, payload.to_vec())),
             meta: (0..3).filter_map(|k| Some((k, wal.meta(k)?.to_vec()))).collect(),
         }
     }
 }
 
-struct Run {
+struct Harness {
     disk: FaultDisk,
     wal: Option<Wal>,
     /// Every state since the last sync; the first is durable.
-    states: Vec<Held>,
+    states: Vec<LogState>,
     /// Makes rows of the same index distinguishable.
     serial: u64,
     /// Faults that struck, power cuts, states found that were not the newest.
-    effects: [u32; 3],
+    fault_counts: [u32; 3],
 }
 
-impl Run {
+impl Harness {
     fn new(seed: u64) -> Self {
         let disk = FaultDisk::new(seed);
         let wal = Some(open(&disk).unwrap());
-        Self { disk, wal, states: vec![Held::default()], serial: 0, effects: [0; 3] }
+        Self { disk, wal, states: vec![LogState::default()], serial: 0, fault_counts: [0; 3] }
     }
 
-    fn newest(&self) -> Held {
+    fn newest(&self) -> LogState {
         self.states.last().cloned().unwrap_or_default()
     }
 
     /// Calls the log; the call may have reached the disk even if it fails.
-    fn call(&mut self, state: Held, call: impl FnOnce(&mut Wal) -> Result<(), Error>) {
+    fn call(&mut self, state: LogState, call: impl FnOnce(&mut Wal) -> Result<(), Error>) {
         self.states.push(state);
         let failed = call(self.wal.as_mut().unwrap()).is_err();
         if failed {
-            self.effects[0] += 1;
+            self.fault_counts[0] += 1;
             assert!(self.wal.as_mut().unwrap().sync().is_err(), "a failed log goes on");
             // Half of the time the machine goes too.
-            let power = self.serial.is_multiple_of(2);
-            self.stop(power);
+            let lose_power = self.serial.is_multiple_of(2);
+            self.stop(lose_power);
             self.reopen();
         }
     }
 
-    fn stop(&mut self, power: bool) {
+    fn stop(&mut self, lose_power: bool) {
         self.wal = None;
-        if power {
-            self.effects[1] += 1;
-            self.disk.power_cut();
+        if lose_power {
+            self.fault_counts[1] += 1;
+            self.disk.power_cycle();
         } else {
-            self.disk.process_killed();
+            self.disk.kill_process();
         }
     }
 
     fn reopen(&mut self) {
         let wal = match open(&self.disk) {
             Ok(wal) => wal,
-            Err(error) => panic!("does not open: {}", text(&error)),
+            Err(error) => panic!("does not open: {}", error_chain(&error)),
         };
-        let found = Held::of(&wal);
-        let at = self.states.iter().rposition(|state| *state == found);
-        let at = at.unwrap_or_else(|| {
+        let recovered = LogState::from_wal(&wal);
+        let index = self.states.iter().rposition(|state| *state == recovered);
+        let index = index.unwrap_or_else(|| {
             panic!(
                 "found what never was: {}\nof {} states, the newest {}",
-                found.brief(),
+                recovered.summary(),
                 self.states.len(),
-                self.newest().brief()
+                self.newest().summary()
             )
         });
-        if at + 1 < self.states.len() {
-            self.effects[2] += 1;
+        if index + 1 < self.states.len() {
+            self.fault_counts[2] += 1;
         }
-        self.states = vec![found];
+        self.states = vec![recovered];
         self.wal = Some(wal);
     }
 
@@ -170,27 +173,28 @@ impl Run {
         self.serial += 1;
         let mut state = self.newest();
         match *step {
-            Step::Append { rows, bytes } => {
-                for _ in 0..rows {
+            Step::Append { entries, bytes } => {
+                for _ in 0..entries {
                     let mut state = self.newest();
-                    let index = state.next();
+                    let index = state.next_index();
                     let mut payload = self.serial.to_le_bytes().to_vec();
                     payload.resize(bytes, u8::try_from(index % 251).unwrap());
-                    state.rows.insert(index, payload.clone());
+                    state.entries.insert(index, payload.clone());
                     self.call(state, |wal| wal.append(index, &[&payload]).map(drop));
                 }
             }
-            Step::Truncate { rows } => {
-                let keep = state.next().checked_sub(rows + 1);
-                state.rows.retain(|index, _| keep.is_some_and(|keep| *index <= keep));
+            Step::Truncate { entries } => {
+                let keep = state.next_index().checked_sub(entries + 1);
+                state.entries.retain(|index, _| keep.is_some_and(|keep| *index <= keep));
                 self.call(state, |wal| wal.truncate_after(keep));
             }
-            Step::Purge { rows } => {
-                let first = state.rows.keys().next().copied().unwrap_or_else(|| state.next());
-                let index = first + rows - rows.min(1);
+            Step::Purge { entries } => {
+                let first =
+                    state.entries.keys().next().copied().unwrap_or_else(|| state.next_index());
+                let index = first + entries - entries.min(1);
                 let payload = self.serial.to_le_bytes();
                 if state.purged.as_ref().is_none_or(|(purged, _)| *purged < index) {
-                    state.rows.retain(|row, _| *row > index);
+                    state.entries.retain(|entry, _| *entry > index);
                     state.purged = Some((index, payload.to_vec()));
                 }
                 self.call(state, |wal| wal.purge_to(index, &payload));
@@ -201,9 +205,9 @@ impl Run {
             }
             Step::Write => self.call(state, Wal::write),
             Step::Sync => {
-                let failures = self.effects[0];
+                let failures = self.fault_counts[0];
                 self.call(state.clone(), Wal::sync);
-                if self.effects[0] == failures {
+                if self.fault_counts[0] == failures {
                     self.states = vec![state];
                 }
             }
@@ -220,30 +224,30 @@ impl Run {
                 self.stop(false);
                 self.reopen();
             }
-            Step::PowerCut => {
+            Step::PowerLoss => {
                 self.stop(true);
                 self.reopen();
             }
-            Step::PowerCutTwice { at } => {
+            Step::DoublePowerLoss { nth } => {
                 self.stop(true);
-                let faults = Faults { power_fails_at_operation: Some(at), ..Faults::default() };
+                let faults = Faults { power_fails_at_operation: Some(nth), ..Faults::default() };
                 self.disk.set_faults(faults);
                 drop(open(&self.disk));
                 self.stop(true);
                 self.reopen();
             }
-            Step::Arm(fault) => {
+            Step::Inject(fault) => {
                 let none = Faults::default();
                 self.disk.set_faults(match fault {
-                    Fault::Power(at) => Faults { power_fails_at_operation: Some(at), ..none },
-                    Fault::Sync(at) => Faults { sync_fails_at: Some(at), ..none },
+                    Fault::Power(nth) => Faults { power_fails_at_operation: Some(nth), ..none },
+                    Fault::Sync(nth) => Faults { sync_fails_at: Some(nth), ..none },
                     Fault::Full(bytes) => Faults { free_bytes: Some(bytes), ..none },
                 });
             }
         }
         if let Some(wal) = &self.wal {
             let state = self.newest();
-            let bounds = state.rows.keys().next().zip(state.rows.keys().next_back());
+            let bounds = state.entries.keys().next().zip(state.entries.keys().next_back());
             assert_eq!(wal.bounds(), bounds.map(|(first, last)| (*first, *last)));
         }
     }
@@ -253,36 +257,36 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_synced_is_found_and_nothing_that_never_was(
+    fn recovers_synced_or_later_state(
         seed in any::<u64>(),
         steps in proptest::collection::vec(step(), 1..80),
     ) {
-        let mut run = Run::new(seed);
+        let mut harness = Harness::new(seed);
         for step in &steps {
-            run.step(step);
+            harness.step(step);
         }
-        run.disk.set_faults(Faults::default());
-        run.step(&Step::PowerCut);
+        harness.disk.set_faults(Faults::default());
+        harness.step(&Step::PowerLoss);
     }
 }
 
 /// The histories above are worth something only if faults strike in them.
 #[test]
-fn faults_strike_in_random_histories() {
+fn random_histories_trigger_faults() {
     use proptest::{
         strategy::ValueTree as _,
         test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
     };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-    let mut effects = [0; 3];
+    let mut fault_counts = [0; 3];
     for seed in 0..100 {
         let steps = proptest::collection::vec(step(), 80).new_tree(&mut runner).unwrap().current();
-        let mut run = Run::new(seed);
+        let mut harness = Harness::new(seed);
         for step in &steps {
-            run.step(step);
+            harness.step(step);
         }
-        effects = std::array::from_fn(|n| effects[n] + run.effects[n]);
+        fault_counts = std::array::from_fn(|n| fault_counts[n] + harness.fault_counts[n]);
     }
-    assert!(effects.iter().all(|effect| *effect > 50), "{effects:?}");
+    assert!(fault_counts.iter().all(|count| *count > 50), "{fault_counts:?}");
 }

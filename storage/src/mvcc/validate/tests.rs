@@ -23,17 +23,17 @@ fn nest(success: Vec<TxnOp>, failure: Vec<TxnOp>) -> TxnOp {
     TxnOp::Txn(Txn { compare: vec![], success, failure })
 }
 
-fn check(success: Vec<TxnOp>) -> Result<(), Invalid> {
-    let either = |success, failure| Txn { compare: vec![], success, failure };
-    let there = txn(&either(success.clone(), vec![]), TXN_OPS_MAX);
+fn check(success: Vec<TxnOp>) -> Result<(), ValidationError> {
+    let new_txn = |success, failure| Txn { compare: vec![], success, failure };
+    let result = txn(&new_txn(success.clone(), vec![]), TXN_OPS_MAX);
     // A branch that is not taken is checked all the same.
-    assert_eq!(txn(&either(vec![], success), TXN_OPS_MAX), there);
-    there
+    assert_eq!(txn(&new_txn(vec![], success), TXN_OPS_MAX), result);
+    result
 }
 
 #[test]
-fn duplicate_keys_are_found_as_etcd_finds_them() {
-    let duplicate = Err(Invalid::DuplicateKey);
+fn detects_duplicate_keys_like_etcd() {
+    let duplicate = Err(ValidationError::DuplicateKey);
     let cases = [
         ("put twice", vec![put_op("a"), put_op("a")], duplicate),
         ("two keys", vec![put_op("a"), put_op("b")], Ok(())),
@@ -41,7 +41,7 @@ fn duplicate_keys_are_found_as_etcd_finds_them() {
         ("in any order", vec![put_op("b"), rm("a", "c")], duplicate),
         ("at the end of a deleted range", vec![rm("a", "c"), put_op("c")], Ok(())),
         ("put of a deleted key", vec![rm("b", ""), put_op("b")], duplicate),
-        ("beside a deleted key", vec![rm("b", ""), put_op("b\0")], Ok(())),
+        ("next to a deleted key", vec![rm("b", ""), put_op("b\0")], Ok(())),
         ("delete from key is read literally", vec![rm("a", "\0"), put_op("b")], Ok(())),
         ("an inverted delete covers nothing", vec![rm("c", "a"), put_op("b")], Ok(())),
         ("deletes overlap freely", vec![rm("a", "c"), rm("b", "d"), rm("b", "")], Ok(())),
@@ -73,12 +73,12 @@ fn duplicate_keys_are_found_as_etcd_finds_them() {
             duplicate,
         ),
         (
-            "put in a child, delete beside it",
+            "put in a child, delete in the parent",
             vec![nest(vec![put_op("k")], vec![]), rm("k", "")],
             duplicate,
         ),
         (
-            "delete in a child, put beside it",
+            "delete in a child, put in the parent",
             vec![put_op("k"), nest(vec![rm("a", "z")], vec![])],
             duplicate,
         ),
@@ -99,14 +99,14 @@ fn duplicate_keys_are_found_as_etcd_finds_them() {
 }
 
 #[test]
-fn operations_are_counted_by_level_and_children_get_what_is_left() {
-    let many = |count: usize| (0..count).map(|at| put_op(&format!("k{at}"))).collect::<Vec<_>>();
-    let too_many = Err(Invalid::TooManyOps);
-    assert_eq!(check(many(128)), Ok(()));
-    assert_eq!(check(many(129)), too_many);
-    assert_eq!(check(vec![nest(many(127), vec![])]), Ok(()));
-    assert_eq!(check(vec![nest(many(128), vec![])]), too_many);
-    assert_eq!(check(vec![get("a"), nest(vec![], many(127))]), too_many);
+fn nested_txns_get_remaining_operation_limit() {
+    let puts = |count: usize| (0..count).map(|i| put_op(&format!("k{i}"))).collect::<Vec<_>>();
+    let too_many = Err(ValidationError::TooManyOps);
+    assert_eq!(check(puts(128)), Ok(()));
+    assert_eq!(check(puts(129)), too_many);
+    assert_eq!(check(vec![nest(puts(127), vec![])]), Ok(()));
+    assert_eq!(check(vec![nest(puts(128), vec![])]), too_many);
+    assert_eq!(check(vec![get("a"), nest(vec![], puts(127))]), too_many);
     let compare =
         Compare { result: 0, target: CompareTarget::Unknown, key: b("a"), range_end: b("") };
     let compares = Txn { compare: vec![compare; 129], ..Txn::default() };
@@ -120,22 +120,26 @@ fn operations_are_counted_by_level_and_children_get_what_is_left() {
 }
 
 #[test]
-fn the_first_fault_in_etcds_order_is_named() {
+fn reports_first_error_in_etcd_order() {
     let bad_value =
         TxnOp::Put(Put { ignore_value: true, value: b("v"), key: b("k"), ..Put::default() });
     let bad_lease = TxnOp::Put(Put { ignore_lease: true, lease: 1, key: b("k"), ..Put::default() });
     let bad_sort = TxnOp::Range(Range { sort_target: 9, key: b("k"), ..Range::default() });
     let cases = [
-        ("no key", vec![put_op("")], Invalid::EmptyKey),
-        ("no key in a delete", vec![rm("", "\0")], Invalid::EmptyKey),
-        ("no key in a range", vec![get("")], Invalid::EmptyKey),
-        ("no key in a child", vec![nest(vec![], vec![get("")])], Invalid::EmptyKey),
-        ("value", vec![bad_value], Invalid::ValueProvided),
-        ("lease", vec![bad_lease], Invalid::LeaseProvided),
-        ("sort", vec![bad_sort], Invalid::InvalidSortOption),
-        ("empty operation", vec![TxnOp::Empty], Invalid::KeyNotFound),
-        ("in order", vec![TxnOp::Empty, put_op("")], Invalid::KeyNotFound),
-        ("shape before duplicates", vec![put_op("a"), put_op("a"), put_op("")], Invalid::EmptyKey),
+        ("no key", vec![put_op("")], ValidationError::EmptyKey),
+        ("no key in a delete", vec![rm("", "\0")], ValidationError::EmptyKey),
+        ("no key in a range", vec![get("")], ValidationError::EmptyKey),
+        ("no key in a child", vec![nest(vec![], vec![get("")])], ValidationError::EmptyKey),
+        ("value", vec![bad_value], ValidationError::ValueProvided),
+        ("lease", vec![bad_lease], ValidationError::LeaseProvided),
+        ("sort", vec![bad_sort], ValidationError::InvalidSortOption),
+        ("empty operation", vec![TxnOp::Empty], ValidationError::KeyNotFound),
+        ("in order", vec![TxnOp::Empty, put_op("")], ValidationError::KeyNotFound),
+        (
+            "operations before duplicates",
+            vec![put_op("a"), put_op("a"), put_op("")],
+            ValidationError::EmptyKey,
+        ),
     ];
     for (name, ops, want) in cases {
         assert_eq!(check(ops), Err(want), "{name}");
@@ -143,19 +147,23 @@ fn the_first_fault_in_etcds_order_is_named() {
     let compare =
         Compare { result: 0, target: CompareTarget::Unknown, key: b(""), range_end: b("") };
     let both = Txn { compare: vec![compare], success: vec![TxnOp::Empty], failure: vec![] };
-    assert_eq!(txn(&both, TXN_OPS_MAX), Err(Invalid::EmptyKey), "compares before operations");
+    assert_eq!(
+        txn(&both, TXN_OPS_MAX),
+        Err(ValidationError::EmptyKey),
+        "compares before operations"
+    );
 }
 
 #[test]
-fn texts_are_those_of_etcd() {
+fn messages_match_etcd() {
     let texts = [
-        (Invalid::EmptyKey, "etcdserver: key is not provided"),
-        (Invalid::TooManyOps, "etcdserver: too many operations in txn request"),
-        (Invalid::DuplicateKey, "etcdserver: duplicate key given in txn request"),
-        (Invalid::ValueProvided, "etcdserver: value is provided"),
-        (Invalid::LeaseProvided, "etcdserver: lease is provided"),
-        (Invalid::KeyNotFound, "etcdserver: key not found"),
-        (Invalid::InvalidSortOption, "etcdserver: invalid sort option"),
+        (ValidationError::EmptyKey, "etcdserver: key is not provided"),
+        (ValidationError::TooManyOps, "etcdserver: too many operations in txn request"),
+        (ValidationError::DuplicateKey, "etcdserver: duplicate key given in txn request"),
+        (ValidationError::ValueProvided, "etcdserver: value is provided"),
+        (ValidationError::LeaseProvided, "etcdserver: lease is provided"),
+        (ValidationError::KeyNotFound, "etcdserver: key not found"),
+        (ValidationError::InvalidSortOption, "etcdserver: invalid sort option"),
     ];
     for (invalid, text) in texts {
         assert_eq!(invalid.to_string(), text);
@@ -163,7 +171,7 @@ fn texts_are_those_of_etcd() {
 }
 
 #[test]
-fn only_ranges_at_the_top_are_read_only() {
+fn only_top_level_ranges_are_read_only() {
     let txn = |success, failure| Txn { compare: vec![], success, failure };
     assert!(is_read_only(&txn(vec![], vec![])));
     assert!(is_read_only(&txn(vec![get("a")], vec![get("b")])));
@@ -173,7 +181,7 @@ fn only_ranges_at_the_top_are_read_only() {
 
 /// etcd 3.6.14: what was nested did not count.
 #[test]
-fn quota_counts_the_costlier_branch_with_what_is_nested() {
+fn quota_counts_costlier_branch_including_nested() {
     let txn = |success, failure| {
         quota_cost_bytes(&Command::Txn(Txn { compare: vec![], success, failure }))
     };

@@ -6,7 +6,7 @@ use super::*;
 
 /// One node, by its path.
 #[derive(Clone, Debug, PartialEq)]
-struct Naive {
+struct ModelNode {
     path: String,
     /// `None`: a directory.
     value: Option<String>,
@@ -18,33 +18,33 @@ struct Naive {
 /// All nodes in a list; every question is a search through it.
 #[derive(Clone, Debug, Default)]
 struct Model {
-    nodes: Vec<Naive>,
+    nodes: Vec<ModelNode>,
     index: u64,
 }
 
-type Answer = Result<(Option<Naive>, Option<Naive>), u16>;
+type WriteResult = Result<(Option<ModelNode>, Option<ModelNode>), u16>;
 
 impl Model {
-    fn at(&self, path: &str) -> Option<&Naive> {
+    fn get(&self, path: &str) -> Option<&ModelNode> {
         self.nodes.iter().find(|node| node.path == path)
     }
 
-    fn look(&self, path: &str) -> Result<Naive, u16> {
+    fn lookup(&self, path: &str) -> Result<ModelNode, u16> {
         let parts: Vec<&str> = path.split('/').skip(1).collect();
         for upto in 1..=parts.len() {
             let prefix = format!("/{}", parts[..upto].join("/"));
-            match self.at(&prefix) {
+            match self.get(&prefix) {
                 None => return Err(100),
                 Some(node) if upto < parts.len() && node.value.is_some() => return Err(104),
                 Some(_) => {}
             }
         }
-        Ok(self.at(path).unwrap().clone())
+        Ok(self.get(path).unwrap().clone())
     }
 
     fn drop_tree(&mut self, path: &str) {
-        let below = format!("{path}/");
-        self.nodes.retain(|node| node.path != path && !node.path.starts_with(&below));
+        let prefix = format!("{path}/");
+        self.nodes.retain(|node| node.path != path && !node.path.starts_with(&prefix));
     }
 
     fn add(
@@ -52,12 +52,12 @@ impl Model {
         path: &str,
         value: Option<String>,
         expires: Option<i64>,
-    ) -> Result<Naive, u16> {
+    ) -> Result<ModelNode, u16> {
         let parts: Vec<&str> = path.split('/').skip(1).collect();
         let mut missing = Vec::new();
         for upto in 1..parts.len() {
             let prefix = format!("/{}", parts[..upto].join("/"));
-            match self.at(&prefix) {
+            match self.get(&prefix) {
                 Some(node) if node.value.is_some() => return Err(104),
                 Some(_) => {}
                 None => missing.push((prefix, None, None)),
@@ -66,12 +66,12 @@ impl Model {
         missing.push((path.to_owned(), value, expires));
         for (path, value, expires) in missing {
             let (modified, created) = (self.index + 1, self.index + 1);
-            self.nodes.push(Naive { path, value, modified, created, expires });
+            self.nodes.push(ModelNode { path, value, modified, created, expires });
         }
         Ok(self.nodes.last().unwrap().clone())
     }
 
-    fn rewrite(&mut self, path: &str, write: &Write, value: &str) -> (Naive, Naive) {
+    fn rewrite(&mut self, path: &str, write: &Write, value: &str) -> (ModelNode, ModelNode) {
         let index = self.index + 1;
         let node = self.nodes.iter_mut().find(|node| node.path == path).unwrap();
         let before = node.clone();
@@ -82,21 +82,21 @@ impl Model {
             node.modified = index;
         }
         node.expires = write.expires_ns;
-        (Naive { modified: index, ..node.clone() }, before)
+        (ModelNode { modified: index, ..node.clone() }, before)
     }
 
-    fn write(&mut self, write: &Write) -> Answer {
+    fn write(&mut self, write: &Write) -> WriteResult {
         let path = std::str::from_utf8(&write.key).unwrap();
         let text = |value: &Bytes| String::from_utf8(value.to_vec()).unwrap();
-        let holds = |node: &Naive, condition: &Condition| {
+        let check = |node: &ModelNode, condition: &Condition| {
             let value = node.value.clone().ok_or(102_u16)?;
             let ok = (condition.value.is_empty() || text(&condition.value) == value)
                 && (condition.index == 0 || condition.index == node.modified);
             if ok { Ok(()) } else { Err(101_u16) }
         };
-        let answer = match &write.op {
+        let result = match &write.op {
             Op::Set { dir, value } => {
-                let old = match self.look(path) {
+                let old = match self.lookup(path) {
                     Err(100) if !write.refresh => None,
                     found => Some(found?),
                 };
@@ -113,45 +113,45 @@ impl Model {
             Op::Create { dir, value, unique } => {
                 let path =
                     if *unique { format!("{path}/{:020}", self.index + 1) } else { path.into() };
-                if self.look(&path).is_ok() {
+                if self.lookup(&path).is_ok() {
                     return Err(105);
                 }
                 (self.add(&path, (!dir).then(|| text(value)), write.expires_ns)?, None)
             }
             Op::Update { value } => {
-                if self.look(path)?.value.is_none() && !value.is_empty() {
+                if self.lookup(path)?.value.is_none() && !value.is_empty() {
                     return Err(102);
                 }
                 let (new, old) = self.rewrite(path, write, &text(value));
                 (new, Some(old))
             }
             Op::CompareAndSwap { value, condition } => {
-                holds(&self.look(path)?, condition)?;
+                check(&self.lookup(path)?, condition)?;
                 let (new, old) = self.rewrite(path, write, &text(value));
                 (new, Some(old))
             }
             Op::Delete { dir, recursive } => {
-                let old = self.look(path)?;
-                let below = format!("{path}/");
-                let is_full = self.nodes.iter().any(|node| node.path.starts_with(&below));
+                let old = self.lookup(path)?;
+                let prefix = format!("{path}/");
+                let has_children = self.nodes.iter().any(|node| node.path.starts_with(&prefix));
                 if old.value.is_none() && !dir && !recursive {
                     return Err(102);
                 }
-                if is_full && !recursive {
+                if has_children && !recursive {
                     return Err(108);
                 }
                 self.drop_tree(path);
-                (Naive { value: None, modified: self.index + 1, ..old.clone() }, Some(old))
+                (ModelNode { value: None, modified: self.index + 1, ..old.clone() }, Some(old))
             }
             Op::CompareAndDelete { condition } => {
-                let old = self.look(path)?;
-                holds(&old, condition)?;
+                let old = self.lookup(path)?;
+                check(&old, condition)?;
                 self.drop_tree(path);
-                (Naive { value: None, modified: self.index + 1, ..old.clone() }, Some(old))
+                (ModelNode { value: None, modified: self.index + 1, ..old.clone() }, Some(old))
             }
         };
         self.index += 1;
-        Ok((Some(answer.0), answer.1))
+        Ok((Some(result.0), result.1))
     }
 
     fn expire(&mut self, cutoff: i64) {
@@ -166,7 +166,7 @@ impl Model {
         }
     }
 
-    fn sorted(&self) -> Vec<Naive> {
+    fn sorted(&self) -> Vec<ModelNode> {
         let mut nodes = self.nodes.clone();
         nodes.sort_by(|a, b| a.path.cmp(&b.path));
         nodes
@@ -177,8 +177,8 @@ fn text(bytes: &Bytes) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-fn naive(view: &NodeView) -> Naive {
-    Naive {
+fn to_model_node(view: &NodeView) -> ModelNode {
+    ModelNode {
         path: text(&view.key),
         value: view.value.as_ref().map(text),
         modified: view.modified,
@@ -188,10 +188,10 @@ fn naive(view: &NodeView) -> Naive {
 }
 
 /// The contents as listings show them; keys of the test are not hidden.
-fn contents(tree: &Tree) -> Vec<Naive> {
-    fn walk(view: &NodeView, all: &mut Vec<Naive>) {
+fn contents(tree: &Tree) -> Vec<ModelNode> {
+    fn walk(view: &NodeView, all: &mut Vec<ModelNode>) {
         for node in &view.nodes {
-            all.push(naive(node));
+            all.push(to_model_node(node));
             walk(node, all);
         }
     }
@@ -237,7 +237,7 @@ pub(super) fn any_change() -> impl Strategy<Value = Change> {
 
 proptest! {
     #[test]
-    fn the_tree_does_what_a_list_of_nodes_would(
+    fn tree_matches_model(
         changes in prop::collection::vec(any_change(), 1..60),
     ) {
         let mut tree = Tree::default();
@@ -251,13 +251,13 @@ proptest! {
                 Change::Write(write) => {
                     let got = tree.write(write);
                     let got = got.map(|event| {
-                        (Some(naive(&event.node)), event.prev.as_ref().map(naive))
+                        (Some(to_model_node(&event.node)), event.prev.as_ref().map(to_model_node))
                     });
                     let got = got.map_err(|error| error.code.describe().0);
                     let mut want = model.write(write);
-                    let is_end =
+                    let is_delete =
                         matches!(write.op, Op::Delete { .. } | Op::CompareAndDelete { .. });
-                    if let Ok((Some(node), _)) = &mut want && is_end {
+                    if let Ok((Some(node), _)) = &mut want && is_delete {
                         node.expires = None;
                     }
                     prop_assert_eq!(got, want, "{:?}", write);
@@ -268,8 +268,8 @@ proptest! {
             let due = model.nodes.iter().filter_map(|node| node.expires).min();
             prop_assert_eq!(tree.next_deadline_ns(), due);
         }
-        for at in FIRST_INDEX + 1..=tree.index() {
-            prop_assert!(tree.history.events.contains_key(&at), "every index has its event");
+        for index in FIRST_INDEX + 1..=tree.index() {
+            prop_assert!(tree.history.events.contains_key(&index), "every index has its event");
         }
     }
 }

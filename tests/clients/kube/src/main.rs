@@ -17,12 +17,12 @@ use kube::{
 use serde_json::json;
 
 /// For all of it.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MANAGER: &str = "kube-smoke";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tokio::time::timeout(LIMIT, smoke()).await??;
+    tokio::time::timeout(TIMEOUT, smoke()).await??;
     println!("kube ok");
     Ok(())
 }
@@ -31,26 +31,26 @@ async fn smoke() -> Result<(), Box<dyn Error>> {
     let client = Client::try_default().await?;
     let version = client.apiserver_version().await?;
     assert_eq!((version.major.as_str(), version.minor.as_str()), ("1", "36"));
-    writing(&client).await?;
-    let store = following(&client).await?;
-    controlling(&client).await?;
+    check_crud(&client).await?;
+    let store = check_reflector(&client).await?;
+    check_controller(&client).await?;
     store.abort();
     Ok(())
 }
 
 /// Objects in typed form: made, changed, applied, refused, deleted.
-async fn writing(client: &Client) -> Result<(), Box<dyn Error>> {
+async fn check_crud(client: &Client) -> Result<(), Box<dyn Error>> {
     let maps: Api<ConfigMap> = Api::default_namespaced(client.clone());
     let map: ConfigMap =
         serde_json::from_value(json!({ "metadata": { "name": "kube" }, "data": { "a": "1" } }))?;
-    let made = maps.create(&PostParams::default(), &map).await?;
+    let created = maps.create(&PostParams::default(), &map).await?;
     let twice = maps.create(&PostParams::default(), &map).await.unwrap_err();
     assert!(matches!(&twice, kube::Error::Api(status) if status.is_already_exists()), "{twice}");
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed.data.get_or_insert_default().insert("b".into(), "2".into());
     maps.replace("kube", &PostParams::default(), &changed).await?;
-    let late = maps.replace("kube", &PostParams::default(), &changed).await.unwrap_err();
-    assert!(matches!(&late, kube::Error::Api(status) if status.is_conflict()), "{late}");
+    let stale = maps.replace("kube", &PostParams::default(), &changed).await.unwrap_err();
+    assert!(matches!(&stale, kube::Error::Api(status) if status.is_conflict()), "{stale}");
     let patch = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": { "c": "3" } });
     let applied = maps.patch("kube", &PatchParams::apply(MANAGER), &Patch::Apply(patch)).await?;
     let data: Vec<_> = applied.data.into_iter().flatten().collect();
@@ -61,7 +61,7 @@ async fn writing(client: &Client) -> Result<(), Box<dyn Error>> {
             .managed_fields
             .unwrap()
             .iter()
-            .any(|one| one.manager.as_deref() == Some(MANAGER))
+            .any(|entry| entry.manager.as_deref() == Some(MANAGER))
     );
     maps.delete("kube", &DeleteParams::default()).await?;
     assert!(maps.get_opt("kube").await?.is_none());
@@ -69,12 +69,12 @@ async fn writing(client: &Client) -> Result<(), Box<dyn Error>> {
 }
 
 /// A reflector of pods, fed by a streaming list, while a Deployment makes some.
-async fn following(client: &Client) -> Result<tokio::task::JoinHandle<()>, Box<dyn Error>> {
+async fn check_reflector(client: &Client) -> Result<tokio::task::JoinHandle<()>, Box<dyn Error>> {
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
     let (reader, writer) = reflector::store();
     let config = watcher::Config::default().labels("app=kube").streaming_lists();
     let stream = watcher(pods.clone(), config).default_backoff().reflect(writer).applied_objects();
-    let feeding = tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let mut stream = pin!(stream);
         while stream.next().await.is_some() {}
     });
@@ -109,11 +109,11 @@ async fn following(client: &Client) -> Result<tokio::task::JoinHandle<()>, Box<d
     ];
     names.iter_mut().for_each(|names| names.sort());
     assert_eq!(names[0], names[1]);
-    Ok(feeding)
+    Ok(task)
 }
 
 /// A controller that keeps a ConfigMap beside each Deployment, and makes it again when somebody deletes it.
-async fn controlling(client: &Client) -> Result<(), Box<dyn Error>> {
+async fn check_controller(client: &Client) -> Result<(), Box<dyn Error>> {
     async fn reconcile(
         deployment: Arc<Deployment>,
         client: Arc<Client>,
@@ -139,24 +139,24 @@ async fn controlling(client: &Client) -> Result<(), Box<dyn Error>> {
             Arc::new(client.clone()),
         );
     let running = tokio::spawn(controller.for_each(|_| async {}));
-    let of = async |replicas: &str| loop {
+    let wait_for_replicas = async |replicas: &str| loop {
         let found = maps.get_opt("kube-facts").await?;
         if found.is_some_and(|map| map.data.is_some_and(|data| data["replicas"] == replicas)) {
             return Ok::<_, kube::Error>(());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    of("3").await?;
+    wait_for_replicas("3").await?;
     maps.delete("kube-facts", &DeleteParams::default()).await?;
-    of("3").await?;
+    wait_for_replicas("3").await?;
     let scale = json!({ "spec": { "replicas": 1 } });
     deployments.patch_scale("kube", &PatchParams::default(), &Patch::Merge(scale)).await?;
-    of("1").await?;
+    wait_for_replicas("1").await?;
     // Foreground: what it owns goes before it.
     deployments.delete("kube", &DeleteParams::foreground()).await?;
     running.abort();
-    let mut gone = pin!(watcher::watch_object(deployments, "kube"));
-    while gone.try_next().await?.flatten().is_some() {}
+    let mut updates = pin!(watcher::watch_object(deployments, "kube"));
+    while updates.try_next().await?.flatten().is_some() {}
     assert!(maps.get_opt("kube-facts").await?.is_none());
     Ok(())
 }

@@ -20,10 +20,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 fn options() -> Result<ConnectOptions, Box<dyn Error>> {
     let mut options = ConnectOptions::new();
-    if let Ok(authority) = env::var("SMOKE_CA") {
+    if let Ok(ca_path) = env::var("SMOKE_CA") {
         let (certificate, key) = (env::var("SMOKE_CERT")?, env::var("SMOKE_KEY")?);
         let tls = TlsOptions::new()
-            .ca_certificate(Certificate::from_pem(fs::read(authority)?))
+            .ca_certificate(Certificate::from_pem(fs::read(ca_path)?))
             .identity(Identity::from_pem(fs::read(certificate)?, fs::read(key)?));
         options = options.with_tls(tls);
     }
@@ -55,9 +55,9 @@ async fn smoke() -> Result<(), Box<dyn Error>> {
 
     let lease = client.lease_grant(60, None).await?.id();
     client.put("rs/leased", "x", Some(PutOptions::new().with_lease(lease))).await?;
-    let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
+    let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    assert_eq!(answers.message().await?.map(|answer| answer.ttl()), Some(60));
+    assert_eq!(responses.message().await?.map(|response| response.ttl()), Some(60));
     client.lease_revoke(lease).await?;
     assert_eq!(client.get("rs/leased", None).await?.count(), 0);
 

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::{Positional, RangeOfKeys};
+use super::{PermissionArgs, Positional};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::ctl) enum AuthCommand {
@@ -67,7 +67,7 @@ pub(in crate::ctl) enum RoleCommand {
     /// All roles
     List(Positional),
     /// Let a role read, write or readwrite a key or range
-    GrantPermission(RangeOfKeys),
+    GrantPermission(PermissionArgs),
     /// Take that from it
-    RevokePermission(RangeOfKeys),
+    RevokePermission(PermissionArgs),
 }

@@ -32,7 +32,7 @@ pub(super) struct Load<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum Pace {
     /// This many puts a second for this time. What the server is late with is not made up for.
-    Rate { per_s: u32, time: Duration },
+    Rate { per_s: u32, duration: Duration },
     /// This many puts, as fast as they go.
     Count(u64),
 }
@@ -49,9 +49,9 @@ pub(super) struct Outcome {
 
 impl Outcome {
     /// Counts one put.
-    pub(super) fn add(&mut self, took: Duration, error: Option<String>) {
+    pub(super) fn add(&mut self, latency: Duration, error: Option<String>) {
         match error {
-            None => self.latencies_s.push(took.as_secs_f64()),
+            None => self.latencies_s.push(latency.as_secs_f64()),
             Some(error) => *self.errors.entry(error).or_default() += 1,
         }
     }
@@ -61,7 +61,7 @@ impl Outcome {
     }
 
     /// Puts that succeeded, a second.
-    pub(super) fn per_s(&self) -> f64 {
+    pub(super) fn throughput(&self) -> f64 {
         self.count() / self.elapsed.as_secs_f64().max(f64::EPSILON)
     }
 
@@ -71,12 +71,12 @@ impl Outcome {
     }
 
     /// Standard deviation of the times, in seconds.
-    pub(super) fn spread_s(&self) -> f64 {
+    pub(super) fn stddev_s(&self) -> f64 {
         if self.latencies_s.is_empty() {
             return 0.0;
         }
         let mean = self.latencies_s.iter().sum::<f64>() / self.count();
-        let squares = self.latencies_s.iter().map(|took| (took - mean).powi(2));
+        let squares = self.latencies_s.iter().map(|latency| (latency - mean).powi(2));
         (squares.sum::<f64>() / self.count()).sqrt()
     }
 }
@@ -84,7 +84,7 @@ impl Outcome {
 /// What the clients share.
 struct Run<'a> {
     load: &'a Load<'a>,
-    began: Instant,
+    started: Instant,
     sent: Cell<u64>,
     /// When the next put may be sent.
     next: Cell<Instant>,
@@ -103,46 +103,46 @@ pub(super) async fn put(
 ) -> Result<Outcome, Exit> {
     let endpoints = global.endpoints.iter().cycle().take(load.clients);
     let clients = endpoints
-        .map(|endpoint| session.client.single(global, endpoint))
+        .map(|endpoint| session.client.for_endpoint(global, endpoint))
         .collect::<Result<Vec<_>, _>>()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let run = Run {
         load,
-        began,
+        started,
         sent: Cell::new(0),
-        next: Cell::new(began),
+        next: Cell::new(started),
         outcome: RefCell::default(),
         progress: RefCell::new(Progress::new(run_length(load.pace))),
     };
-    join_all(clients.iter().map(|client| run.work(client))).await;
+    join_all(clients.iter().map(|client| run.run_client(client))).await;
     run.progress.borrow().finish();
     let mut outcome = run.outcome.into_inner();
-    outcome.elapsed = began.elapsed();
+    outcome.elapsed = started.elapsed();
     Ok(outcome)
 }
 
 /// Seconds or puts.
 fn run_length(pace: Pace) -> u64 {
     match pace {
-        Pace::Rate { time, .. } => time.as_secs(),
+        Pace::Rate { duration, .. } => duration.as_secs(),
         Pace::Count(count) => count,
     }
 }
 
 impl Run<'_> {
     /// One client's puts until the load is done.
-    async fn work(&self, client: &Client) {
-        while let Some(number) = self.turn().await {
+    async fn run_client(&self, client: &Client) {
+        while let Some(number) = self.next_ticket().await {
             let request = PutRequest {
                 key: key(self.load.prefix, number, self.load.key_bytes).into(),
                 value: vec![0; self.load.value_bytes].into(),
                 ..PutRequest::default()
             };
-            let began = Instant::now();
-            let done = client.call(Effect::Writes, &request).await;
-            self.outcome.borrow_mut().add(began.elapsed(), done.err().map(|exit| exit.message));
+            let started = Instant::now();
+            let result = client.call(Effect::Writes, &request).await;
+            self.outcome.borrow_mut().add(started.elapsed(), result.err().map(|exit| exit.message));
             let position = match self.load.pace {
-                Pace::Rate { .. } => self.began.elapsed().as_secs(),
+                Pace::Rate { .. } => self.started.elapsed().as_secs(),
                 Pace::Count(_) => number + 1,
             };
             let length = run_length(self.load.pace);
@@ -151,13 +151,13 @@ impl Run<'_> {
     }
 
     /// Waits for this client's turn to put; the number of the put, none once the load is done.
-    async fn turn(&self) -> Option<u64> {
+    async fn next_ticket(&self) -> Option<u64> {
         match self.load.pace {
             Pace::Count(count) if self.sent.get() >= count => return None,
             Pace::Count(_) => {}
-            Pace::Rate { per_s, time } => {
+            Pace::Rate { per_s, duration } => {
                 let due = self.next.get().max(Instant::now());
-                if due.duration_since(self.began) >= time {
+                if due.duration_since(self.started) >= duration {
                     return None;
                 }
                 self.next.set(due + Duration::from_secs(1) / per_s.max(1));

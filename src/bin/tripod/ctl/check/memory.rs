@@ -17,7 +17,7 @@ use super::super::{
 /// The metric.
 const METRIC: &str = "process_resident_memory_bytes";
 /// Bytes of an answer that are read; a server's metrics have some hundred thousand.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 /// Time for question and answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -26,21 +26,23 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Certificates of the flags that cannot be used.
 pub(super) async fn resident_bytes(global: &Global, endpoint: &str) -> Result<Option<f64>, Exit> {
-    let Address { secure, authority } = &Address::of(endpoint, global);
+    let Address { secure, authority } = &Address::parse(endpoint, global);
     let connector = if *secure { Some(dial::connector(global, &[b"http/1.1"])?) } else { None };
     let host = authority.rsplit_once(':').map_or(authority.as_str(), |(host, _)| host);
-    let asked = async {
+    let request = async {
         let socket = TcpStream::connect(authority).await?;
         match connector {
-            Some(connector) => ask(connector.connect(socket, host).await?, authority).await,
-            None => ask(socket, authority).await,
+            Some(connector) => {
+                fetch_metrics(connector.connect(socket, host).await?, authority).await
+            }
+            None => fetch_metrics(socket, authority).await,
         }
     };
-    let answer = timeout(TIMEOUT, asked).await.ok().and_then(Result::ok);
-    Ok(answer.and_then(|text| find(&text)))
+    let response = timeout(TIMEOUT, request).await.ok().and_then(Result::ok);
+    Ok(response.and_then(|text| parse_metric(&text)))
 }
 
-async fn ask(
+async fn fetch_metrics(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     authority: &str,
 ) -> std::io::Result<String> {
@@ -50,12 +52,12 @@ async fn ask(
     stream.flush().await?;
     let mut bytes = Vec::new();
     // A server that closes without a farewell has answered as well.
-    let _ = stream.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes).await;
+    let _ = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes).await;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The metric's value in Prometheus' text form.
-fn find(text: &str) -> Option<f64> {
+fn parse_metric(text: &str) -> Option<f64> {
     let line = text.lines().find(|line| line.split(' ').next() == Some(METRIC))?;
     line.split(' ').nth(1)?.trim().parse().ok().filter(|bytes| *bytes > 0.0)
 }
@@ -65,11 +67,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metric_is_found_in_prometheus_text() {
+    fn parses_metric_from_prometheus_text() {
         let text = "HTTP/1.1 200 OK\r\n\r\n# TYPE process_resident_memory_bytes gauge\n\
                     process_resident_memory_bytes 2.3339008e+07\nother 1\n";
-        assert_eq!(find(text), Some(23_339_008.0));
-        assert_eq!(find("process_resident_memory_bytes 0\n"), None);
-        assert_eq!(find("process_resident_memory_bytes_x 1\n"), None);
+        assert_eq!(parse_metric(text), Some(23_339_008.0));
+        assert_eq!(parse_metric("process_resident_memory_bytes 0\n"), None);
+        assert_eq!(parse_metric("process_resident_memory_bytes_x 1\n"), None);
     }
 }

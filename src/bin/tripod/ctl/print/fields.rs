@@ -7,7 +7,7 @@ use tripod::{
     etcd::proto::{etcdserverpb as pb, mvccpb},
 };
 
-use super::{Answer, alarm_name, is_placed, permission_name, unsupported};
+use super::{Output, alarm_name, has_locations, permission_name, unsupported};
 use crate::ctl::{args::Format, exit::Exit, go::quote};
 
 /// Lines under construction.
@@ -46,36 +46,36 @@ impl Fields {
         self.field(&format!("{prefix}Lease"), pair.lease);
     }
 
-    fn put(&mut self, answer: &pb::PutResponse) {
-        self.header(&answer.header);
-        if let Some(previous) = &answer.prev_kv {
+    fn put(&mut self, response: &pb::PutResponse) {
+        self.header(&response.header);
+        if let Some(previous) = &response.prev_kv {
             self.pair("Prev", previous);
         }
     }
 
-    fn range(&mut self, answer: &pb::RangeResponse) {
-        self.header(&answer.header);
-        for pair in &answer.kvs {
+    fn range(&mut self, response: &pb::RangeResponse) {
+        self.header(&response.header);
+        for pair in &response.kvs {
             self.pair("", pair);
         }
-        self.field("More", answer.more);
-        self.field("Count", answer.count);
+        self.field("More", response.more);
+        self.field("Count", response.count);
     }
 
-    fn delete(&mut self, answer: &pb::DeleteRangeResponse) {
-        self.header(&answer.header);
-        self.field("Deleted", answer.deleted);
-        for pair in &answer.prev_kvs {
+    fn delete(&mut self, response: &pb::DeleteRangeResponse) {
+        self.header(&response.header);
+        self.field("Deleted", response.deleted);
+        for pair in &response.prev_kvs {
             self.pair("Prev", pair);
         }
     }
 
-    fn txn(&mut self, answer: &pb::TxnResponse) {
+    fn txn(&mut self, response: &pb::TxnResponse) {
         use pb::response_op::Response;
-        self.header(&answer.header);
-        self.field("Succeeded", answer.succeeded);
-        for response in &answer.responses {
-            match &response.response {
+        self.header(&response.header);
+        self.field("Succeeded", response.succeeded);
+        for op in &response.responses {
+            match &op.response {
                 Some(Response::ResponsePut(put)) => self.put(put),
                 Some(Response::ResponseRange(range)) => self.range(range),
                 Some(Response::ResponseDeleteRange(delete)) => self.delete(delete),
@@ -85,9 +85,9 @@ impl Fields {
         }
     }
 
-    fn watch(&mut self, answer: &pb::WatchResponse) {
-        self.header(&Some(answer.header.unwrap_or_default()));
-        for event in &answer.events {
+    fn watch(&mut self, response: &pb::WatchResponse) {
+        self.header(&Some(response.header.unwrap_or_default()));
+        for event in &response.events {
             self.field("Type", event.r#type().as_str_name());
             if let Some(previous) = &event.prev_kv {
                 self.pair("Prev", previous);
@@ -98,9 +98,9 @@ impl Fields {
         }
     }
 
-    fn members(&mut self, answer: &pb::MemberListResponse) {
-        self.header(&answer.header);
-        for member in &answer.members {
+    fn members(&mut self, response: &pb::MemberListResponse) {
+        self.header(&response.header);
+        for member in &response.members {
             self.field("ID", member.id);
             self.quoted("Name", member.name.as_bytes());
             for url in &member.peer_ur_ls {
@@ -110,7 +110,7 @@ impl Fields {
                 self.quoted("ClientURL", url.as_bytes());
             }
             self.field("IsLearner", member.is_learner);
-            if is_placed(&answer.members) {
+            if has_locations(&response.members) {
                 self.quoted("Center", member.center.as_bytes());
                 self.quoted("Site", member.site.as_bytes());
             }
@@ -134,44 +134,44 @@ impl Fields {
 }
 
 /// The answer as fields.
-pub(super) fn print(answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
+pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     let mut fields = Fields::default();
-    match answer {
-        Answer::Put(answer) => fields.put(answer),
-        Answer::Range(answer) => fields.range(answer),
-        Answer::Delete(answer) => fields.delete(answer),
-        Answer::Txn(answer) => fields.txn(answer),
-        Answer::Watch(answer) => fields.watch(answer),
-        Answer::Grant(answer) => {
-            fields.header(&answer.header);
-            fields.field("ID", answer.id);
-            fields.field("TTL", answer.ttl);
+    match output {
+        Output::Put(response) => fields.put(response),
+        Output::Range(response) => fields.range(response),
+        Output::Delete(response) => fields.delete(response),
+        Output::Txn(response) => fields.txn(response),
+        Output::Watch(response) => fields.watch(response),
+        Output::Grant(response) => {
+            fields.header(&response.header);
+            fields.field("ID", response.id);
+            fields.field("TTL", response.ttl);
         }
-        Answer::Revoke(_, answer) => fields.header(&answer.header),
-        Answer::KeepAlive(answer) => {
-            fields.header(&answer.header);
-            fields.field("ID", answer.id);
-            fields.field("TTL", answer.ttl);
+        Output::Revoke(_, response) => fields.header(&response.header),
+        Output::KeepAlive(response) => {
+            fields.header(&response.header);
+            fields.field("ID", response.id);
+            fields.field("TTL", response.ttl);
         }
-        Answer::TimeToLive { answer, .. } => {
-            fields.header(&answer.header);
-            fields.field("ID", answer.id);
-            fields.field("TTL", answer.ttl);
-            fields.field("GrantedTTL", answer.granted_ttl);
-            for key in &answer.keys {
+        Output::TimeToLive { response, .. } => {
+            fields.header(&response.header);
+            fields.field("ID", response.id);
+            fields.field("TTL", response.ttl);
+            fields.field("GrantedTTL", response.granted_ttl);
+            for key in &response.keys {
                 fields.quoted("Key", key);
             }
         }
-        Answer::Leases(answer) => {
-            fields.header(&answer.header);
-            for lease in &answer.leases {
+        Output::Leases(response) => {
+            fields.header(&response.header);
+            for lease in &response.leases {
                 fields.field("ID", lease.id);
             }
         }
-        Answer::Changed { header, .. } => fields.header(header),
-        Answer::Role(_, answer) => {
-            fields.header(&answer.header);
-            for permission in &answer.perm {
+        Output::Changed { header, .. } => fields.header(header),
+        Output::Role(_, response) => {
+            fields.header(&response.header);
+            for permission in &response.perm {
                 // Two spaces, as etcdctl has it.
                 let kind = format_args!(" {}", permission_name(permission.perm_type)).to_string();
                 fields.field("PermType", kind);
@@ -179,33 +179,33 @@ pub(super) fn print(answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
                 fields.quoted("RangeEnd", &permission.range_end);
             }
         }
-        Answer::Roles(answer) => {
-            fields.header(&answer.header);
-            let names: Vec<_> = answer.roles.iter().map(|name| quote(name.as_bytes())).collect();
+        Output::Roles(response) => {
+            fields.header(&response.header);
+            let names: Vec<_> = response.roles.iter().map(|name| quote(name.as_bytes())).collect();
             fields.field("Roles", names.join(" "));
         }
-        Answer::MemberList(answer) => fields.members(answer),
-        Answer::Alarms(answer) => {
-            fields.header(&answer.header);
-            for alarm in &answer.alarms {
+        Output::MemberList(response) => fields.members(response),
+        Output::Alarms(response) => {
+            fields.header(&response.header);
+            for alarm in &response.alarms {
                 fields.field("MemberID", alarm.member_id);
                 fields.field("AlarmType", alarm_name(alarm.alarm));
                 fields.blank();
             }
         }
-        Answer::Status(list) => {
+        Output::Status(list) => {
             list.iter().for_each(|entry| fields.status(&entry.endpoint, &entry.status));
         }
-        Answer::Health(list) => {
+        Output::Health(list) => {
             for health in *list {
                 fields.quoted("Endpoint", health.endpoint.as_bytes());
                 fields.field("Health", health.error.is_empty());
-                fields.field("Took", duration::format(health.took));
+                fields.field("Took", duration::format(health.latency));
                 fields.field("Error", &health.error);
                 fields.blank();
             }
         }
-        Answer::Hashes(list) => {
+        Output::Hashes(list) => {
             for entry in *list {
                 fields.header(&entry.hash.header);
                 fields.quoted("Endpoint", entry.endpoint.as_bytes());
@@ -213,20 +213,20 @@ pub(super) fn print(answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
                 fields.blank();
             }
         }
-        Answer::File(file) => {
+        Output::File(file) => {
             fields.field("Hash", file.hash);
             fields.field("Revision", file.revision);
             fields.field("Keys", file.total_keys);
             fields.field("Size", file.total_bytes);
         }
-        Answer::AuthStatus(_)
-        | Answer::User(..)
-        | Answer::Users(_)
-        | Answer::MemberAdd(_)
-        | Answer::MemberRemove(..)
-        | Answer::MemberUpdate(..)
-        | Answer::MemberPromote(..)
-        | Answer::MoveLeader { .. } => return Err(unsupported(Format::Fields)),
+        Output::AuthStatus(_)
+        | Output::User(..)
+        | Output::Users(_)
+        | Output::MemberAdd(_)
+        | Output::MemberRemove(..)
+        | Output::MemberUpdate(..)
+        | Output::MemberPromote(..)
+        | Output::MoveLeader { .. } => return Err(unsupported(Format::Fields)),
     }
     Ok(fields.0.into_bytes())
 }

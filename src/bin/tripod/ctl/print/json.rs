@@ -9,26 +9,26 @@ use tripod::{
     etcd::proto::{authpb, etcdserverpb as pb, mvccpb},
 };
 
-use super::{Answer, EndpointHash, EndpointHealth, EndpointStatus};
+use super::{EndpointHash, EndpointHealth, EndpointStatus, Output};
 use crate::ctl::go::json_string;
 
 /// One member of an object, absent if its value is left out.
-type Part = Option<String>;
+type Field = Option<String>;
 
 /// A member that is always there.
-fn always(name: &str, json: impl Display) -> Part {
+fn required(name: &str, json: impl Display) -> Field {
     Some(format!("\"{name}\":{json}"))
 }
 
-fn number<T: Default + PartialEq + Display>(name: &str, value: T) -> Part {
+fn number<T: Default + PartialEq + Display>(name: &str, value: T) -> Field {
     (value != T::default()).then(|| format!("\"{name}\":{value}"))
 }
 
-fn text(name: &str, value: &str) -> Part {
+fn string(name: &str, value: &str) -> Field {
     (!value.is_empty()).then(|| format!("\"{name}\":{}", json_string(value)))
 }
 
-fn bytes(name: &str, value: &[u8]) -> Part {
+fn bytes(name: &str, value: &[u8]) -> Field {
     (!value.is_empty()).then(|| format!("\"{name}\":{}", base64(value)))
 }
 
@@ -36,7 +36,7 @@ fn base64(value: &[u8]) -> String {
     format!("\"{}\"", STANDARD.encode(value))
 }
 
-fn list(name: &str, items: Vec<String>) -> Part {
+fn list(name: &str, items: Vec<String>) -> Field {
     (!items.is_empty()).then(|| format!("\"{name}\":{}", array(items)))
 }
 
@@ -44,27 +44,27 @@ fn array(items: Vec<String>) -> String {
     format!("[{}]", items.join(","))
 }
 
-fn texts(name: &str, values: &[String]) -> Part {
+fn strings(name: &str, values: &[String]) -> Field {
     list(name, values.iter().map(|value| json_string(value)).collect())
 }
 
-fn object(parts: impl IntoIterator<Item = Part>) -> String {
-    let parts: Vec<String> = parts.into_iter().flatten().collect();
-    format!("{{{}}}", parts.join(","))
+fn object(fields: impl IntoIterator<Item = Field>) -> String {
+    let fields: Vec<String> = fields.into_iter().flatten().collect();
+    format!("{{{}}}", fields.join(","))
 }
 
 /// Ids as numbers, or as hexadecimal text.
 #[derive(Clone, Copy)]
-struct Ids {
+struct IdFormat {
     hex: bool,
 }
 
-impl Ids {
-    fn id(self, name: &str, id: u64) -> Part {
-        if self.hex { always(name, format_args!("\"{id:x}\"")) } else { number(name, id) }
+impl IdFormat {
+    fn id(self, name: &str, id: u64) -> Field {
+        if self.hex { required(name, format_args!("\"{id:x}\"")) } else { number(name, id) }
     }
 
-    fn header_parts(self, header: &Option<pb::ResponseHeader>) -> [Part; 4] {
+    fn header_fields(self, header: &Option<pb::ResponseHeader>) -> [Field; 4] {
         let Some(header) = header else { return [None, None, None, None] };
         [
             self.id("cluster_id", header.cluster_id),
@@ -74,9 +74,9 @@ impl Ids {
         ]
     }
 
-    fn header(self, header: &Option<pb::ResponseHeader>) -> Part {
+    fn header(self, header: &Option<pb::ResponseHeader>) -> Field {
         header.as_ref()?;
-        always("header", object(self.header_parts(header)))
+        required("header", object(self.header_fields(header)))
     }
 
     fn member(self, member: &pb::Member) -> String {
@@ -84,22 +84,22 @@ impl Ids {
         let client_urls = if self.hex { "clientURLS" } else { "clientURLs" };
         object([
             self.id("ID", member.id),
-            text("name", &member.name),
-            texts("peerURLs", &member.peer_ur_ls),
-            texts(client_urls, &member.client_ur_ls),
+            string("name", &member.name),
+            strings("peerURLs", &member.peer_ur_ls),
+            strings(client_urls, &member.client_ur_ls),
             number("isLearner", member.is_learner),
-            text("center", &member.center),
-            text("site", &member.site),
+            string("center", &member.center),
+            string("site", &member.site),
         ])
     }
 
-    fn members(self, members: &[pb::Member]) -> Part {
+    fn members(self, members: &[pb::Member]) -> Field {
         list("members", members.iter().map(|member| self.member(member)).collect())
     }
 }
 
 /// Numbers, as everywhere but in answers about members.
-const PLAIN: Ids = Ids { hex: false };
+const DECIMAL: IdFormat = IdFormat { hex: false };
 
 fn pair(pair: &mvccpb::KeyValue) -> String {
     object([
@@ -112,53 +112,53 @@ fn pair(pair: &mvccpb::KeyValue) -> String {
     ])
 }
 
-fn optional_pair(name: &str, value: &Option<mvccpb::KeyValue>) -> Part {
-    value.as_ref().and_then(|value| always(name, pair(value)))
+fn optional_pair(name: &str, value: &Option<mvccpb::KeyValue>) -> Field {
+    value.as_ref().and_then(|value| required(name, pair(value)))
 }
 
-fn put(answer: &pb::PutResponse) -> String {
-    object([PLAIN.header(&answer.header), optional_pair("prev_kv", &answer.prev_kv)])
+fn put(response: &pb::PutResponse) -> String {
+    object([DECIMAL.header(&response.header), optional_pair("prev_kv", &response.prev_kv)])
 }
 
-fn range(answer: &pb::RangeResponse) -> String {
+fn range(response: &pb::RangeResponse) -> String {
     object([
-        PLAIN.header(&answer.header),
-        list("kvs", answer.kvs.iter().map(pair).collect()),
-        number("more", answer.more),
-        number("count", answer.count),
+        DECIMAL.header(&response.header),
+        list("kvs", response.kvs.iter().map(pair).collect()),
+        number("more", response.more),
+        number("count", response.count),
     ])
 }
 
-fn delete(answer: &pb::DeleteRangeResponse) -> String {
+fn delete(response: &pb::DeleteRangeResponse) -> String {
     object([
-        PLAIN.header(&answer.header),
-        number("deleted", answer.deleted),
-        list("prev_kvs", answer.prev_kvs.iter().map(pair).collect()),
+        DECIMAL.header(&response.header),
+        number("deleted", response.deleted),
+        list("prev_kvs", response.prev_kvs.iter().map(pair).collect()),
     ])
 }
 
-fn txn(answer: &pb::TxnResponse) -> String {
+fn txn(response: &pb::TxnResponse) -> String {
     use pb::response_op::Response;
-    let response = |op: &pb::ResponseOp| {
+    let encode_op = |op: &pb::ResponseOp| {
         let inner = match &op.response {
-            Some(Response::ResponseRange(answer)) => always("response_range", range(answer)),
-            Some(Response::ResponsePut(answer)) => always("response_put", put(answer)),
-            Some(Response::ResponseDeleteRange(answer)) => {
-                always("response_delete_range", delete(answer))
+            Some(Response::ResponseRange(response)) => required("response_range", range(response)),
+            Some(Response::ResponsePut(response)) => required("response_put", put(response)),
+            Some(Response::ResponseDeleteRange(response)) => {
+                required("response_delete_range", delete(response))
             }
-            Some(Response::ResponseTxn(answer)) => always("response_txn", txn(answer)),
-            None => return object([always("Response", "null")]),
+            Some(Response::ResponseTxn(response)) => required("response_txn", txn(response)),
+            None => return object([required("Response", "null")]),
         };
-        object([always("Response", object([inner]))])
+        object([required("Response", object([inner]))])
     };
     object([
-        PLAIN.header(&answer.header),
-        number("succeeded", answer.succeeded),
-        list("responses", answer.responses.iter().map(response).collect()),
+        DECIMAL.header(&response.header),
+        number("succeeded", response.succeeded),
+        list("responses", response.responses.iter().map(encode_op).collect()),
     ])
 }
 
-fn watch(answer: &pb::WatchResponse) -> String {
+fn watch(response: &pb::WatchResponse) -> String {
     let event = |event: &mvccpb::Event| {
         object([
             number("type", event.r#type),
@@ -167,140 +167,144 @@ fn watch(answer: &pb::WatchResponse) -> String {
         ])
     };
     // A watcher the server never made has no list of events, which Go tells from an empty one.
-    let events = if answer.canceled && answer.created {
+    let events = if response.canceled && response.created {
         "null".to_owned()
     } else {
-        array(answer.events.iter().map(event).collect())
+        array(response.events.iter().map(event).collect())
     };
-    let header = if answer.canceled && answer.created { &None } else { &answer.header };
+    let header = if response.canceled && response.created { &None } else { &response.header };
     object([
-        always("Header", object(PLAIN.header_parts(header))),
-        always("Events", events),
-        always("CompactRevision", answer.compact_revision),
-        always("Canceled", answer.canceled),
-        always("Created", false),
+        required("Header", object(DECIMAL.header_fields(header))),
+        required("Events", events),
+        required("CompactRevision", response.compact_revision),
+        required("Canceled", response.canceled),
+        required("Created", false),
     ])
 }
 
 /// An answer whose header stands among its own members, as etcd's lease client has it.
-fn flat(header: &Option<pb::ResponseHeader>, parts: impl IntoIterator<Item = Part>) -> String {
-    object(PLAIN.header_parts(header).into_iter().chain(parts))
+fn with_inline_header(
+    header: &Option<pb::ResponseHeader>,
+    fields: impl IntoIterator<Item = Field>,
+) -> String {
+    object(DECIMAL.header_fields(header).into_iter().chain(fields))
 }
 
-fn time_to_live(answer: &pb::LeaseTimeToLiveResponse) -> String {
-    let keys = if answer.keys.is_empty() {
+fn time_to_live(response: &pb::LeaseTimeToLiveResponse) -> String {
+    let keys = if response.keys.is_empty() {
         "null".to_owned()
     } else {
-        array(answer.keys.iter().map(|key| base64(key)).collect())
+        array(response.keys.iter().map(|key| base64(key)).collect())
     };
-    flat(
-        &answer.header,
+    with_inline_header(
+        &response.header,
         [
-            always("id", answer.id),
-            always("ttl", answer.ttl),
-            always("granted-ttl", answer.granted_ttl),
-            always("keys", keys),
+            required("id", response.id),
+            required("ttl", response.ttl),
+            required("granted-ttl", response.granted_ttl),
+            required("keys", keys),
         ],
     )
 }
 
-fn alarms(answer: &pb::AlarmResponse) -> String {
+fn alarms(response: &pb::AlarmResponse) -> String {
     let alarm = |alarm: &pb::AlarmMember| {
         object([number("memberID", alarm.member_id), number("alarm", alarm.alarm)])
     };
     object([
-        PLAIN.header(&answer.header),
-        list("alarms", answer.alarms.iter().map(alarm).collect()),
+        DECIMAL.header(&response.header),
+        list("alarms", response.alarms.iter().map(alarm).collect()),
     ])
 }
 
 fn status(entry: &EndpointStatus) -> String {
     let status = &entry.status;
     let json = object([
-        PLAIN.header(&status.header),
-        text("version", &status.version),
+        DECIMAL.header(&status.header),
+        string("version", &status.version),
         number("dbSize", status.db_size),
         number("leader", status.leader),
         number("raftIndex", status.raft_index),
         number("raftTerm", status.raft_term),
         number("raftAppliedIndex", status.raft_applied_index),
-        texts("errors", &status.errors),
+        strings("errors", &status.errors),
         number("dbSizeInUse", status.db_size_in_use),
         number("isLearner", status.is_learner),
     ]);
-    object([always("Endpoint", json_string(&entry.endpoint)), always("Status", json)])
+    object([required("Endpoint", json_string(&entry.endpoint)), required("Status", json)])
 }
 
 fn health(health: &EndpointHealth) -> String {
     object([
-        always("endpoint", json_string(&health.endpoint)),
-        always("health", health.error.is_empty()),
-        always("took", json_string(&duration::format(health.took))),
-        text("error", &health.error),
+        required("endpoint", json_string(&health.endpoint)),
+        required("health", health.error.is_empty()),
+        required("took", json_string(&duration::format(health.latency))),
+        string("error", &health.error),
     ])
 }
 
 fn hash(entry: &EndpointHash) -> String {
     let hash = object([
-        PLAIN.header(&entry.hash.header),
+        DECIMAL.header(&entry.hash.header),
         number("hash", entry.hash.hash),
         number("compact_revision", entry.hash.compact_revision),
     ]);
-    object([always("Endpoint", json_string(&entry.endpoint)), always("HashKV", hash)])
+    object([required("Endpoint", json_string(&entry.endpoint)), required("HashKV", hash)])
 }
 
 /// The answer as one line of JSON. `hex` writes the ids of members in hexadecimal.
-pub(super) fn print(answer: &Answer<'_>, hex: bool) -> String {
-    let ids = Ids { hex };
+pub(super) fn print(output: &Output<'_>, hex: bool) -> String {
+    let ids = IdFormat { hex };
     let members = |header: &Option<pb::ResponseHeader>, members: &[pb::Member]| {
         object([ids.header(header), ids.members(members)])
     };
-    let line = match answer {
-        Answer::Put(answer) => put(answer),
-        Answer::Range(answer) => range(answer),
-        Answer::Delete(answer) => delete(answer),
-        Answer::Txn(answer) => txn(answer),
-        Answer::Watch(answer) => watch(answer),
-        Answer::Grant(answer) => flat(
-            &answer.header,
+    let line = match output {
+        Output::Put(response) => put(response),
+        Output::Range(response) => range(response),
+        Output::Delete(response) => delete(response),
+        Output::Txn(response) => txn(response),
+        Output::Watch(response) => watch(response),
+        Output::Grant(response) => with_inline_header(
+            &response.header,
             [
-                always("ID", answer.id),
-                always("TTL", answer.ttl),
-                always("Error", json_string(&answer.error)),
+                required("ID", response.id),
+                required("TTL", response.ttl),
+                required("Error", json_string(&response.error)),
             ],
         ),
-        Answer::Revoke(_, answer) => object([PLAIN.header(&answer.header)]),
-        Answer::KeepAlive(answer) => {
-            flat(&answer.header, [always("ID", answer.id), always("TTL", answer.ttl)])
+        Output::Revoke(_, response) => object([DECIMAL.header(&response.header)]),
+        Output::KeepAlive(response) => with_inline_header(
+            &response.header,
+            [required("ID", response.id), required("TTL", response.ttl)],
+        ),
+        Output::TimeToLive { response, .. } => time_to_live(response),
+        Output::Leases(response) => {
+            let lease = |lease: &pb::LeaseStatus| object([required("id", lease.id)]);
+            let leases = array(response.leases.iter().map(lease).collect());
+            with_inline_header(&response.header, [required("leases", leases)])
         }
-        Answer::TimeToLive { answer, .. } => time_to_live(answer),
-        Answer::Leases(answer) => {
-            let lease = |lease: &pb::LeaseStatus| object([always("id", lease.id)]);
-            let leases = array(answer.leases.iter().map(lease).collect());
-            flat(&answer.header, [always("leases", leases)])
-        }
-        Answer::MemberList(answer) => members(&answer.header, &answer.members),
-        Answer::MemberAdd(answer) => object([
-            ids.header(&answer.header),
-            answer.member.as_ref().and_then(|member| always("member", ids.member(member))),
-            ids.members(&answer.members),
+        Output::MemberList(response) => members(&response.header, &response.members),
+        Output::MemberAdd(response) => object([
+            ids.header(&response.header),
+            response.member.as_ref().and_then(|member| required("member", ids.member(member))),
+            ids.members(&response.members),
         ]),
-        Answer::MemberRemove(_, answer) => members(&answer.header, &answer.members),
-        Answer::MemberUpdate(_, answer) => members(&answer.header, &answer.members),
-        Answer::MemberPromote(_, answer) => members(&answer.header, &answer.members),
-        Answer::Changed { header, .. } => object([PLAIN.header(header)]),
-        Answer::AuthStatus(answer) => object([
-            PLAIN.header(&answer.header),
-            number("enabled", answer.enabled),
-            number("authRevision", answer.auth_revision),
+        Output::MemberRemove(_, response) => members(&response.header, &response.members),
+        Output::MemberUpdate(_, response) => members(&response.header, &response.members),
+        Output::MemberPromote(_, response) => members(&response.header, &response.members),
+        Output::Changed { header, .. } => object([DECIMAL.header(header)]),
+        Output::AuthStatus(response) => object([
+            DECIMAL.header(&response.header),
+            number("enabled", response.enabled),
+            number("authRevision", response.auth_revision),
         ]),
-        Answer::User(_, answer) => {
-            object([PLAIN.header(&answer.header), texts("roles", &answer.roles)])
+        Output::User(_, response) => {
+            object([DECIMAL.header(&response.header), strings("roles", &response.roles)])
         }
-        Answer::Users(answer) => {
-            object([PLAIN.header(&answer.header), texts("users", &answer.users)])
+        Output::Users(response) => {
+            object([DECIMAL.header(&response.header), strings("users", &response.users)])
         }
-        Answer::Role(_, answer) => {
+        Output::Role(_, response) => {
             let permission = |permission: &authpb::Permission| {
                 object([
                     number("permType", permission.perm_type),
@@ -308,23 +312,23 @@ pub(super) fn print(answer: &Answer<'_>, hex: bool) -> String {
                     bytes("range_end", &permission.range_end),
                 ])
             };
-            let permissions = answer.perm.iter().map(permission).collect();
-            object([PLAIN.header(&answer.header), list("perm", permissions)])
+            let permissions = response.perm.iter().map(permission).collect();
+            object([DECIMAL.header(&response.header), list("perm", permissions)])
         }
-        Answer::Roles(answer) => {
-            object([PLAIN.header(&answer.header), texts("roles", &answer.roles)])
+        Output::Roles(response) => {
+            object([DECIMAL.header(&response.header), strings("roles", &response.roles)])
         }
-        Answer::Alarms(answer) => alarms(answer),
-        Answer::MoveLeader { answer, .. } => object([PLAIN.header(&answer.header)]),
-        Answer::Status(entries) => array(entries.iter().map(status).collect()),
-        Answer::Health(entries) => array(entries.iter().map(health).collect()),
-        Answer::Hashes(entries) => array(entries.iter().map(hash).collect()),
-        Answer::File(file) => object([
-            always("hash", file.hash),
-            always("revision", file.revision),
-            always("totalKey", file.total_keys),
-            always("totalSize", file.total_bytes),
-            text("version", &file.version),
+        Output::Alarms(response) => alarms(response),
+        Output::MoveLeader { response, .. } => object([DECIMAL.header(&response.header)]),
+        Output::Status(entries) => array(entries.iter().map(status).collect()),
+        Output::Health(entries) => array(entries.iter().map(health).collect()),
+        Output::Hashes(entries) => array(entries.iter().map(hash).collect()),
+        Output::File(file) => object([
+            required("hash", file.hash),
+            required("revision", file.revision),
+            required("totalKey", file.total_keys),
+            required("totalSize", file.total_bytes),
+            string("version", &file.version),
         ]),
     };
     line + "\n"

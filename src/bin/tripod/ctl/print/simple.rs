@@ -2,7 +2,7 @@
 
 use tripod::etcd::proto::{authpb, etcdserverpb as pb, mvccpb};
 
-use super::{Answer, Style, alarm_name, table};
+use super::{Output, Style, alarm_name, table};
 use crate::ctl::kv::prefix_end;
 
 /// Lines under construction; keys and values are any bytes.
@@ -35,32 +35,32 @@ impl Lines {
         self.bytes(&pair.value);
     }
 
-    fn put(&mut self, answer: &pb::PutResponse) {
+    fn put(&mut self, response: &pb::PutResponse) {
         self.line("OK");
-        if let Some(previous) = &answer.prev_kv {
+        if let Some(previous) = &response.prev_kv {
             self.pair(previous);
         }
     }
 
-    fn range(&mut self, answer: &pb::RangeResponse) {
-        for pair in &answer.kvs {
+    fn range(&mut self, response: &pb::RangeResponse) {
+        for pair in &response.kvs {
             self.pair(pair);
         }
     }
 
-    fn delete(&mut self, answer: &pb::DeleteRangeResponse) {
-        self.line(answer.deleted.to_string());
-        for pair in &answer.prev_kvs {
+    fn delete(&mut self, response: &pb::DeleteRangeResponse) {
+        self.line(response.deleted.to_string());
+        for pair in &response.prev_kvs {
             self.pair(pair);
         }
     }
 
-    fn txn(&mut self, answer: &pb::TxnResponse) {
+    fn txn(&mut self, response: &pb::TxnResponse) {
         use pb::response_op::Response;
-        self.line(if answer.succeeded { "SUCCESS" } else { "FAILURE" });
-        for response in &answer.responses {
+        self.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
+        for op in &response.responses {
             self.line("");
-            match &response.response {
+            match &op.response {
                 Some(Response::ResponsePut(put)) => self.put(put),
                 Some(Response::ResponseRange(range)) => self.range(range),
                 Some(Response::ResponseDeleteRange(delete)) => self.delete(delete),
@@ -70,8 +70,8 @@ impl Lines {
         }
     }
 
-    fn watch(&mut self, answer: &pb::WatchResponse) {
-        for event in &answer.events {
+    fn watch(&mut self, response: &pb::WatchResponse) {
+        for event in &response.events {
             self.line(event.r#type().as_str_name());
             if let Some(previous) = &event.prev_kv {
                 self.pair(previous);
@@ -82,11 +82,11 @@ impl Lines {
         }
     }
 
-    fn role(&mut self, name: &str, answer: &pb::AuthRoleGetResponse) {
+    fn role(&mut self, name: &str, response: &pb::AuthRoleGetResponse) {
         self.line(format!("Role {name}"));
-        for (title, wanted) in [("KV Read:", [0, 2]), ("KV Write:", [1, 2])] {
+        for (title, perm_types) in [("KV Read:", [0, 2]), ("KV Write:", [1, 2])] {
             self.line(title);
-            for permission in answer.perm.iter().filter(|p| wanted.contains(&p.perm_type)) {
+            for permission in response.perm.iter().filter(|p| perm_types.contains(&p.perm_type)) {
                 self.permission(permission);
             }
         }
@@ -105,18 +105,20 @@ impl Lines {
         self.line("");
     }
 
-    fn time_to_live(&mut self, answer: &pb::LeaseTimeToLiveResponse, keys: bool) {
-        if answer.granted_ttl == 0 && answer.ttl == -1 {
-            self.line(format!("lease {:016x} already expired", answer.id));
+    fn time_to_live(&mut self, response: &pb::LeaseTimeToLiveResponse, keys: bool) {
+        if response.granted_ttl == 0 && response.ttl == -1 {
+            self.line(format!("lease {:016x} already expired", response.id));
             return;
         }
-        let (granted, left) = (answer.granted_ttl, answer.ttl);
-        let text =
-            format!("lease {:016x} granted with TTL({granted}s), remaining({left}s)", answer.id);
+        let (granted, remaining) = (response.granted_ttl, response.ttl);
+        let text = format!(
+            "lease {:016x} granted with TTL({granted}s), remaining({remaining}s)",
+            response.id
+        );
         self.out.extend_from_slice(text.as_bytes());
         if keys {
             self.out.extend_from_slice(b", attached keys([");
-            self.out.extend_from_slice(&answer.keys.join(&b' '));
+            self.out.extend_from_slice(&response.keys.join(&b' '));
             self.out.extend_from_slice(b"])");
         }
         self.line("");
@@ -132,84 +134,84 @@ pub(super) fn range(key: &[u8], range_end: &[u8]) -> Vec<u8> {
 }
 
 /// The answer as lines.
-pub(super) fn print(style: Style, answer: &Answer<'_>) -> Vec<u8> {
+pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
     let mut lines = Lines { out: Vec::new(), style };
     let cluster = |header: &Option<pb::ResponseHeader>| {
         header.as_ref().map(|header| header.cluster_id).unwrap_or_default()
     };
-    match answer {
-        Answer::Put(answer) => lines.put(answer),
-        Answer::Range(answer) => lines.range(answer),
-        Answer::Delete(answer) => lines.delete(answer),
-        Answer::Txn(answer) => lines.txn(answer),
-        Answer::Watch(answer) => lines.watch(answer),
-        Answer::Grant(answer) => {
-            lines.line(format!("lease {:016x} granted with TTL({}s)", answer.id, answer.ttl));
+    match output {
+        Output::Put(response) => lines.put(response),
+        Output::Range(response) => lines.range(response),
+        Output::Delete(response) => lines.delete(response),
+        Output::Txn(response) => lines.txn(response),
+        Output::Watch(response) => lines.watch(response),
+        Output::Grant(response) => {
+            lines.line(format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl));
         }
-        Answer::Revoke(id, _) => lines.line(format!("lease {id:016x} revoked")),
-        Answer::KeepAlive(answer) => {
-            lines.line(format!("lease {:016x} keepalived with TTL({})", answer.id, answer.ttl));
+        Output::Revoke(id, _) => lines.line(format!("lease {id:016x} revoked")),
+        Output::KeepAlive(response) => {
+            lines.line(format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl));
         }
-        Answer::TimeToLive { answer, keys } => lines.time_to_live(answer, *keys),
-        Answer::Leases(answer) => {
-            lines.line(format!("found {} leases", answer.leases.len()));
-            for lease in &answer.leases {
+        Output::TimeToLive { response, keys } => lines.time_to_live(response, *keys),
+        Output::Leases(response) => {
+            lines.line(format!("found {} leases", response.leases.len()));
+            for lease in &response.leases {
                 lines.line(format!("{:016x}", lease.id));
             }
         }
-        Answer::MemberAdd(answer) => {
-            let id = answer.member.as_ref().map(|member| member.id).unwrap_or_default();
-            let cluster = cluster(&answer.header);
-            let is_learner = answer.member.as_ref().is_some_and(|member| member.is_learner);
+        Output::MemberAdd(response) => {
+            let id = response.member.as_ref().map(|member| member.id).unwrap_or_default();
+            let cluster = cluster(&response.header);
+            let is_learner = response.member.as_ref().is_some_and(|member| member.is_learner);
             // Since etcd 3.6; scripts wait for it.
             let role = if is_learner { "as learner " } else { "" };
             lines.line(format!("Member {id:16x} added {role}to cluster {cluster:16x}"));
         }
-        Answer::MemberRemove(id, answer) => {
-            let cluster = cluster(&answer.header);
+        Output::MemberRemove(id, response) => {
+            let cluster = cluster(&response.header);
             lines.line(format!("Member {id:16x} removed from cluster {cluster:16x}"));
         }
-        Answer::MemberUpdate(id, answer) => {
-            let cluster = cluster(&answer.header);
+        Output::MemberUpdate(id, response) => {
+            let cluster = cluster(&response.header);
             lines.line(format!("Member {id:16x} updated in cluster {cluster:16x}"));
         }
-        Answer::MemberPromote(id, answer) => {
-            let cluster = cluster(&answer.header);
+        Output::MemberPromote(id, response) => {
+            let cluster = cluster(&response.header);
             lines.line(format!("Member {id:16x} promoted in cluster {cluster:16x}"));
         }
-        Answer::Changed { text, .. } => lines.line(text),
-        Answer::AuthStatus(answer) => {
-            lines.line(format!("Authentication Status: {}", answer.enabled));
-            lines.line(format!("AuthRevision: {}", answer.auth_revision));
+        Output::Changed { text, .. } => lines.line(text),
+        Output::AuthStatus(response) => {
+            lines.line(format!("Authentication Status: {}", response.enabled));
+            lines.line(format!("AuthRevision: {}", response.auth_revision));
         }
-        Answer::User(name, answer) => {
+        Output::User(name, response) => {
             lines.line(format!("User: {name}"));
-            let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
+            let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
             lines.line(format!("Roles:{roles}"));
         }
-        Answer::Users(answer) => answer.users.iter().for_each(|name| lines.line(name)),
-        Answer::Role(name, answer) => lines.role(name, answer),
-        Answer::Roles(answer) => answer.roles.iter().for_each(|name| lines.line(name)),
-        Answer::Alarms(answer) => {
-            for alarm in &answer.alarms {
+        Output::Users(response) => response.users.iter().for_each(|name| lines.line(name)),
+        Output::Role(name, response) => lines.role(name, response),
+        Output::Roles(response) => response.roles.iter().for_each(|name| lines.line(name)),
+        Output::Alarms(response) => {
+            for alarm in &response.alarms {
                 let (member, name) = (alarm.member_id, alarm_name(alarm.alarm));
                 lines.line(format!("memberID:{member} alarm:{name} "));
             }
         }
-        Answer::MoveLeader { from, to, .. } => {
+        Output::MoveLeader { from, to, .. } => {
             lines.line(format!("Leadership transferred from {from:x} to {to:x}"));
         }
-        Answer::Health(list) => {
+        Output::Health(list) => {
             for health in list.iter().filter(|health| health.error.is_empty()) {
-                let took = tripod::config::duration::format(health.took);
+                let took = tripod::config::duration::format(health.latency);
                 lines.line(format!(
                     "{} is healthy: successfully committed proposal: took = {took}",
                     health.endpoint
                 ));
             }
         }
-        Answer::MemberList(_) | Answer::Status(_) | Answer::Hashes(_) | Answer::File(_) => {
-            for row in table::rows(answer).map(|table| table.rows).unwrap_or_default() {
+        Output::MemberList(_) | Output::Status(_) | Output::Hashes(_) | Output::File(_) => {
+            for row in table::rows(output).map(|table| table.rows).unwrap_or_default() {
                 lines.line(row.join(", "));
             }
         }

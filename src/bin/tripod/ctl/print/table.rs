@@ -2,7 +2,7 @@
 
 use tripod::{config::duration, etcd::proto::etcdserverpb as pb};
 
-use super::{Answer, is_placed, unsupported};
+use super::{Output, has_locations, unsupported};
 use crate::ctl::{args::Format, exit::Exit, go::byte_size};
 
 /// Header and rows.
@@ -12,11 +12,12 @@ pub(super) struct Table {
 }
 
 /// Columns of a list of members; the last two only where a member has a place.
-static MEMBERS: [&str; 8] =
+static MEMBER_COLUMNS: [&str; 8] =
     ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER", "CENTER", "SITE"];
 
 fn members(members: &[pb::Member]) -> Table {
-    let columns = if is_placed(members) { MEMBERS.len() } else { MEMBERS.len() - 2 };
+    let columns =
+        if has_locations(members) { MEMBER_COLUMNS.len() } else { MEMBER_COLUMNS.len() - 2 };
     let row = |member: &pb::Member| {
         let status = if member.name.is_empty() { "unstarted" } else { "started" };
         let mut row = vec![
@@ -32,14 +33,14 @@ fn members(members: &[pb::Member]) -> Table {
         row.truncate(columns);
         row
     };
-    Table { header: &MEMBERS[..columns], rows: members.iter().map(row).collect() }
+    Table { header: &MEMBER_COLUMNS[..columns], rows: members.iter().map(row).collect() }
 }
 
 /// The answer as rows, if it is a list of members or endpoints.
-pub(super) fn rows(answer: &Answer<'_>) -> Option<Table> {
-    Some(match answer {
-        Answer::MemberList(answer) => members(&answer.members),
-        Answer::Status(list) => Table {
+pub(super) fn rows(output: &Output<'_>) -> Option<Table> {
+    Some(match output {
+        Output::MemberList(response) => members(&response.members),
+        Output::Status(list) => Table {
             header: &[
                 "ENDPOINT",
                 "ID",
@@ -72,7 +73,7 @@ pub(super) fn rows(answer: &Answer<'_>) -> Option<Table> {
                 })
                 .collect(),
         },
-        Answer::Health(list) => Table {
+        Output::Health(list) => Table {
             header: &["ENDPOINT", "HEALTH", "TOOK", "ERROR"],
             rows: list
                 .iter()
@@ -80,20 +81,20 @@ pub(super) fn rows(answer: &Answer<'_>) -> Option<Table> {
                     vec![
                         health.endpoint.clone(),
                         health.error.is_empty().to_string(),
-                        duration::format(health.took),
+                        duration::format(health.latency),
                         health.error.clone(),
                     ]
                 })
                 .collect(),
         },
-        Answer::Hashes(list) => Table {
+        Output::Hashes(list) => Table {
             header: &["ENDPOINT", "HASH"],
             rows: list
                 .iter()
                 .map(|entry| vec![entry.endpoint.clone(), entry.hash.hash.to_string()])
                 .collect(),
         },
-        Answer::File(file) => {
+        Output::File(file) => {
             let mut row = vec![
                 format!("{:x}", file.hash),
                 file.revision.to_string(),
@@ -114,8 +115,8 @@ pub(super) fn rows(answer: &Answer<'_>) -> Option<Table> {
 }
 
 /// The answer with lines around it: headers in the middle, cells to the right.
-pub(super) fn print(answer: &Answer<'_>) -> Result<Vec<u8>, Exit> {
-    let table = rows(answer).ok_or_else(|| unsupported(Format::Table))?;
+pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
+    let table = rows(output).ok_or_else(|| unsupported(Format::Table))?;
     let width = |text: &str| text.chars().count();
     let mut widths: Vec<usize> = table.header.iter().map(|name| width(name)).collect();
     for row in &table.rows {

@@ -48,21 +48,21 @@ fn pair(
     }
 }
 
-fn print(format: Format, answer: &Answer<'_>) -> String {
-    print_styled(Style { format, hex: false, value_only: false }, answer)
+fn print(format: Format, output: &Output<'_>) -> String {
+    print_styled(Style { format, hex: false, value_only: false }, output)
 }
 
-fn print_styled(style: Style, answer: &Answer<'_>) -> String {
-    String::from_utf8_lossy(&style.print(answer).unwrap()).into_owned()
+fn print_styled(style: Style, output: &Output<'_>) -> String {
+    String::from_utf8_lossy(&style.print(output).unwrap()).into_owned()
 }
 
 #[test]
-fn put_with_the_previous_pair() {
-    let answer = pb::PutResponse { header: header(6), prev_kv: Some(pair("a", b"1", 5, 5, 1)) };
-    let answer = Answer::Put(&answer);
-    assert_eq!(print(Simple, &answer), "OK\na\n1\n");
+fn put_with_prev_kv() {
+    let response = pb::PutResponse { header: header(6), prev_kv: Some(pair("a", b"1", 5, 5, 1)) };
+    let output = Output::Put(&response);
+    assert_eq!(print(Simple, &output), "OK\na\n1\n");
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         format!(
             "{{\"header\":{{{}}},\"prev_kv\":{{\"key\":\"YQ==\",\"create_revision\":5,\
              \"mod_revision\":5,\"version\":1,\"value\":\"MQ==\"}}}}\n",
@@ -70,27 +70,27 @@ fn put_with_the_previous_pair() {
         )
     );
     assert_eq!(
-        print(Fields, &answer),
+        print(Fields, &output),
         header_fields(6)
             + "\"PrevKey\" : \"a\"\n\"PrevCreateRevision\" : 5\n\"PrevModRevision\" : 5\n\
                \"PrevVersion\" : 1\n\"PrevValue\" : \"1\"\n\"PrevLease\" : 0\n"
     );
     let style = Style { format: Table, hex: false, value_only: false };
-    let exit = style.print(&answer).unwrap_err();
+    let exit = style.print(&output).unwrap_err();
     assert_eq!((exit.code, exit.message.as_str()), (4, "table not supported as output format"));
 }
 
 #[test]
-fn range_with_binary_value_cut_by_its_limit() {
-    let answer = pb::RangeResponse {
+fn limited_range_with_binary_value() {
+    let response = pb::RangeResponse {
         header: header(27),
         kvs: vec![pair("k\"2", b"bin\x01\xff\n", 21, 21, 1)],
         more: true,
         count: 3,
     };
-    let answer = Answer::Range(&answer);
+    let output = Output::Range(&response);
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         format!(
             "{{\"header\":{{{}}},\"kvs\":[{{\"key\":\"ayIy\",\"create_revision\":21,\
              \"mod_revision\":21,\"version\":1,\"value\":\"YmluAf8K\"}}],\"more\":true,\
@@ -99,36 +99,36 @@ fn range_with_binary_value_cut_by_its_limit() {
         )
     );
     assert_eq!(
-        print(Fields, &answer),
+        print(Fields, &output),
         header_fields(27)
             + "\"Key\" : \"k\\\"2\"\n\"CreateRevision\" : 21\n\"ModRevision\" : 21\n\
                \"Version\" : 1\n\"Value\" : \"bin\\x01\\xff\\n\"\n\"Lease\" : 0\n\
                \"More\" : true\n\"Count\" : 3\n"
     );
     let hex = Style { format: Simple, hex: true, value_only: false };
-    assert_eq!(print_styled(hex, &answer), "\\x6b\\x22\\x32\n\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
+    assert_eq!(print_styled(hex, &output), "\\x6b\\x22\\x32\n\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
     let values = Style { format: Simple, hex: true, value_only: true };
-    assert_eq!(print_styled(values, &answer), "\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
+    assert_eq!(print_styled(values, &output), "\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
     // Raw bytes reach the output as they are.
     let raw = Style { format: Simple, hex: false, value_only: true };
-    assert_eq!(raw.print(&answer).unwrap(), b"bin\x01\xff\n\n");
+    assert_eq!(raw.print(&output).unwrap(), b"bin\x01\xff\n\n");
 }
 
 #[test]
-fn txn_with_nested_answers() {
+fn txn_with_nested_responses() {
     use pb::response_op::Response;
     let inner = Some(pb::ResponseHeader { revision: 23, ..pb::ResponseHeader::default() });
-    let answer = pb::TxnResponse {
+    let response = pb::TxnResponse {
         header: header(23),
         succeeded: false,
         responses: vec![pb::ResponseOp {
             response: Some(Response::ResponsePut(pb::PutResponse { header: inner, prev_kv: None })),
         }],
     };
-    let answer = Answer::Txn(&answer);
-    assert_eq!(print(Simple, &answer), "FAILURE\n\nOK\n");
+    let output = Output::Txn(&response);
+    assert_eq!(print(Simple, &output), "FAILURE\n\nOK\n");
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         format!(
             "{{\"header\":{{{}}},\"responses\":[{{\"Response\":{{\"response_put\":\
              {{\"header\":{{\"revision\":23}}}}}}}}]}}\n",
@@ -136,7 +136,7 @@ fn txn_with_nested_answers() {
         )
     );
     assert_eq!(
-        print(Fields, &answer),
+        print(Fields, &output),
         header_fields(23)
             + "\"Succeeded\" : false\n\"ClusterID\" : 0\n\"MemberID\" : 0\n\"Revision\" : 23\n\
                \"RaftTerm\" : 0\n"
@@ -147,7 +147,7 @@ fn txn_with_nested_answers() {
 fn watch_events_and_cancellations() {
     let put = pair("w", b"1", 30, 30, 1);
     let deleted = mvccpb::KeyValue { key: "w".into(), mod_revision: 32, ..Default::default() };
-    let answer = pb::WatchResponse {
+    let response = pb::WatchResponse {
         header: header(33),
         events: vec![
             mvccpb::Event { r#type: 0, kv: Some(put.clone()), prev_kv: None },
@@ -155,10 +155,10 @@ fn watch_events_and_cancellations() {
         ],
         ..Default::default()
     };
-    let answer = Answer::Watch(&answer);
-    assert_eq!(print(Simple, &answer), "PUT\nw\n1\nDELETE\nw\n1\nw\n\n");
+    let output = Output::Watch(&response);
+    assert_eq!(print(Simple, &output), "PUT\nw\n1\nDELETE\nw\n1\nw\n\n");
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         format!(
             "{{\"Header\":{{{}}},\"Events\":[{{\"kv\":{{\"key\":\"dw==\",\"create_revision\":30,\
              \"mod_revision\":30,\"version\":1,\"value\":\"MQ==\"}}}},{{\"type\":1,\"kv\":\
@@ -175,7 +175,7 @@ fn watch_events_and_cancellations() {
         ..Default::default()
     };
     assert_eq!(
-        print(Json, &Answer::Watch(&compacted)),
+        print(Json, &Output::Watch(&compacted)),
         format!(
             "{{\"Header\":{{{}}},\"Events\":[],\"CompactRevision\":2,\"Canceled\":true,\
              \"Created\":false}}\n",
@@ -189,11 +189,11 @@ fn leases() {
     let id = 1_353_509_861_906_086_834;
     let grant = pb::LeaseGrantResponse { header: header(7), id, ttl: 100, error: String::new() };
     assert_eq!(
-        print(Simple, &Answer::Grant(&grant)),
+        print(Simple, &Output::Grant(&grant)),
         "lease 12c8a20c56e67bb2 granted with TTL(100s)\n"
     );
     assert_eq!(
-        print(Json, &Answer::Grant(&grant)),
+        print(Json, &Output::Grant(&grant)),
         format!("{{{},\"ID\":{id},\"TTL\":100,\"Error\":\"\"}}\n", header_json(7))
     );
     let ttl = pb::LeaseTimeToLiveResponse {
@@ -204,30 +204,30 @@ fn leases() {
         keys: vec!["l1".into(), "l2".into()],
     };
     assert_eq!(
-        print(Simple, &Answer::TimeToLive { answer: &ttl, keys: true }),
+        print(Simple, &Output::TimeToLive { response: &ttl, keys: true }),
         "lease 12c8a20c56e67bb2 granted with TTL(300s), remaining(297s), attached keys([l1 l2])\n"
     );
     assert_eq!(
-        print(Json, &Answer::TimeToLive { answer: &ttl, keys: true }),
+        print(Json, &Output::TimeToLive { response: &ttl, keys: true }),
         format!(
             "{{{},\"id\":{id},\"ttl\":297,\"granted-ttl\":300,\"keys\":[\"bDE=\",\"bDI=\"]}}\n",
             header_json(35)
         )
     );
-    let gone =
+    let expired =
         pb::LeaseTimeToLiveResponse { header: header(7), id: 291, ttl: -1, ..Default::default() };
     assert_eq!(
-        print(Simple, &Answer::TimeToLive { answer: &gone, keys: false }),
+        print(Simple, &Output::TimeToLive { response: &expired, keys: false }),
         "lease 0000000000000123 already expired\n"
     );
     assert_eq!(
-        print(Json, &Answer::TimeToLive { answer: &gone, keys: false }),
+        print(Json, &Output::TimeToLive { response: &expired, keys: false }),
         format!("{{{},\"id\":291,\"ttl\":-1,\"granted-ttl\":0,\"keys\":null}}\n", header_json(7))
     );
-    let none = pb::LeaseLeasesResponse { header: header(36), leases: vec![] };
-    assert_eq!(print(Simple, &Answer::Leases(&none)), "found 0 leases\n");
+    let empty = pb::LeaseLeasesResponse { header: header(36), leases: vec![] };
+    assert_eq!(print(Simple, &Output::Leases(&empty)), "found 0 leases\n");
     assert_eq!(
-        print(Json, &Answer::Leases(&none)),
+        print(Json, &Output::Leases(&empty)),
         format!("{{{},\"leases\":[]}}\n", header_json(36))
     );
 }
@@ -247,29 +247,29 @@ fn members() -> pb::MemberListResponse {
 
 /// Only Tripod's members say so; etcd's answers keep etcdctl's form.
 #[test]
-fn members_with_a_place_show_it() {
+fn member_list_shows_center_and_site() {
     let mut members = members();
     (members.members[0].center, members.members[0].site) = ("west".into(), "oslo".into());
-    let answer = Answer::MemberList(&members);
-    assert!(print(Simple, &answer).ends_with(", false, west, oslo\n"));
-    assert!(print(Table, &answer).contains("| IS LEARNER | CENTER | SITE |"));
-    assert!(print(Json, &answer).contains("\"center\":\"west\",\"site\":\"oslo\""));
-    assert!(print(Fields, &answer).contains("\"Center\" : \"west\"\n\"Site\" : \"oslo\"\n"));
+    let output = Output::MemberList(&members);
+    assert!(print(Simple, &output).ends_with(", false, west, oslo\n"));
+    assert!(print(Table, &output).contains("| IS LEARNER | CENTER | SITE |"));
+    assert!(print(Json, &output).contains("\"center\":\"west\",\"site\":\"oslo\""));
+    assert!(print(Fields, &output).contains("\"Center\" : \"west\"\n\"Site\" : \"oslo\"\n"));
 }
 
 #[test]
-fn an_added_learner_is_called_one() {
+fn member_add_reports_learner() {
     let member = pb::Member { id: 1, is_learner: true, ..pb::Member::default() };
-    let answer = pb::MemberAddResponse { member: Some(member), ..Default::default() };
-    assert!(print(Simple, &Answer::MemberAdd(&answer)).contains(" added as learner to cluster "));
+    let response = pb::MemberAddResponse { member: Some(member), ..Default::default() };
+    assert!(print(Simple, &Output::MemberAdd(&response)).contains(" added as learner to cluster "));
 }
 
 #[test]
-fn member_list_in_all_forms() {
+fn member_list_in_all_formats() {
     let members = members();
-    let answer = Answer::MemberList(&members);
+    let output = Output::MemberList(&members);
     assert_eq!(
-        print(Simple, &answer),
+        print(Simple, &output),
         "667880157b8812c8, started, default, http://127.0.0.1:42380, http://127.0.0.1:42379, \
          false\n"
     );
@@ -280,9 +280,9 @@ fn member_list_in_all_forms() {
 | 667880157b8812c8 | started | default | http://127.0.0.1:42380 | http://127.0.0.1:42379 |      false |
 +------------------+---------+---------+------------------------+------------------------+------------+
 ";
-    assert_eq!(print(Table, &answer), table);
+    assert_eq!(print(Table, &output), table);
     assert_eq!(
-        print(Fields, &answer),
+        print(Fields, &output),
         header_fields(0)
             + "\"ID\" : 7383792418829112008\n\"Name\" : \"default\"\n\
                \"PeerURL\" : \"http://127.0.0.1:42380\"\n\
@@ -290,7 +290,7 @@ fn member_list_in_all_forms() {
     );
     let hex = Style { format: Json, hex: true, value_only: false };
     assert_eq!(
-        print_styled(hex, &answer),
+        print_styled(hex, &output),
         "{\"header\":{\"cluster_id\":\"dc50b8daae93b3e0\",\"member_id\":\"667880157b8812c8\",\
          \"raft_term\":2},\"members\":[{\"ID\":\"667880157b8812c8\",\"name\":\"default\",\
          \"peerURLs\":[\"http://127.0.0.1:42380\"],\"clientURLS\":[\"http://127.0.0.1:42379\"]}]}\n"
@@ -314,14 +314,14 @@ fn endpoint_status_and_health() {
             ..Default::default()
         },
     }];
-    let answer = Answer::Status(&status);
+    let output = Output::Status(&status);
     assert_eq!(
-        print(Simple, &answer),
+        print(Simple, &output),
         "127.0.0.1:42379, 667880157b8812c8, 3.5.1, 25 kB, true, false, 2, 130, 130, \
          memberID:5 alarm:NOSPACE \n"
     );
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         format!(
             "[{{\"Endpoint\":\"127.0.0.1:42379\",\"Status\":{{\"header\":{{{}}},\
              \"version\":\"3.5.1\",\"dbSize\":24576,\"leader\":7383792418829112008,\
@@ -333,18 +333,18 @@ fn endpoint_status_and_health() {
     let health = [
         EndpointHealth {
             endpoint: "127.0.0.1:42379".to_owned(),
-            took: Duration::from_nanos(1_777_934),
+            latency: Duration::from_nanos(1_777_934),
             error: String::new(),
         },
         EndpointHealth {
             endpoint: "127.0.0.1:1".to_owned(),
-            took: Duration::from_nanos(1_000_320_452),
+            latency: Duration::from_nanos(1_000_320_452),
             error: "context deadline exceeded".to_owned(),
         },
     ];
-    let answer = Answer::Health(&health);
+    let output = Output::Health(&health);
     assert_eq!(
-        print(Simple, &answer),
+        print(Simple, &output),
         "127.0.0.1:42379 is healthy: successfully committed proposal: took = 1.777934ms\n"
     );
     let table = "\
@@ -355,9 +355,9 @@ fn endpoint_status_and_health() {
 |     127.0.0.1:1 |  false | 1.000320452s | context deadline exceeded |
 +-----------------+--------+--------------+---------------------------+
 ";
-    assert_eq!(print(Table, &answer), table);
+    assert_eq!(print(Table, &output), table);
     assert_eq!(
-        print(Json, &answer),
+        print(Json, &output),
         "[{\"endpoint\":\"127.0.0.1:42379\",\"health\":true,\"took\":\"1.777934ms\"},\
          {\"endpoint\":\"127.0.0.1:1\",\"health\":false,\"took\":\"1.000320452s\",\
          \"error\":\"context deadline exceeded\"}]\n"
@@ -370,12 +370,12 @@ fn alarms_and_leadership() {
         header: None,
         alarms: vec![pb::AlarmMember { member_id: 5, alarm: 1 }],
     };
-    let answer = Answer::Alarms(&alarms);
-    assert_eq!(print(Simple, &answer), "memberID:5 alarm:NOSPACE \n");
-    assert_eq!(print(Json, &answer), "{\"alarms\":[{\"memberID\":5,\"alarm\":1}]}\n");
-    assert_eq!(print(Fields, &answer), "\"MemberID\" : 5\n\"AlarmType\" : NOSPACE\n\n");
+    let output = Output::Alarms(&alarms);
+    assert_eq!(print(Simple, &output), "memberID:5 alarm:NOSPACE \n");
+    assert_eq!(print(Json, &output), "{\"alarms\":[{\"memberID\":5,\"alarm\":1}]}\n");
+    assert_eq!(print(Fields, &output), "\"MemberID\" : 5\n\"AlarmType\" : NOSPACE\n\n");
     let moved = pb::MoveLeaderResponse::default();
-    let answer = Answer::MoveLeader { from: 0x6678, to: 0x8e, answer: &moved };
-    assert_eq!(print(Simple, &answer), "Leadership transferred from 6678 to 8e\n");
-    assert_eq!(print(Json, &answer), "{}\n");
+    let output = Output::MoveLeader { from: 0x6678, to: 0x8e, response: &moved };
+    assert_eq!(print(Simple, &output), "Leadership transferred from 6678 to 8e\n");
+    assert_eq!(print(Json, &output), "{}\n");
 }

@@ -7,19 +7,19 @@ use bytes::Bytes;
 use super::{
     super::{
         super::service::Status,
-        frame::{self, ErrorCode, FrameHead, close_frame, flag, kind, open_frame},
+        frame::{self, ErrorCode, FrameHeader, close_frame, flag, kind, open_frame},
         grpc::{self, PREFIX_BYTES},
         hpack::Encoder,
     },
     Core, End, NO_TAG, OUTPUT_BYTES_SOFT,
-    stream::{Chunk, Stream, Waiting, Weight},
+    stream::{Backlog, Chunk, ResponseClass, Stream},
 };
 
 /// Largest DATA frame we send even when the client allows more: other streams wait for it.
 const DATA_FRAME_BYTES_MAX: usize = 32 << 10;
 /// A DATA frame at `start..end` of the output that messages of its stream may join.
 #[derive(Debug)]
-pub(super) struct Growing {
+pub(super) struct OpenDataFrame {
     stream: u32,
     start: usize,
     end: usize,
@@ -31,53 +31,54 @@ const STALE_QUEUE_ENTRIES: usize = 64;
 impl Core {
     /// Names the owner's number of a stream that was just requested.
     pub(in super::super) fn attach(&mut self, stream: u32, tag: u32, unary: bool) {
-        if let Some(open) = self.streams.get_mut(&stream) {
-            (open.tag, open.whole) = (tag, unary);
-            open.weight = if unary { Weight::Short } else { Weight::Stream };
+        if let Some(state) = self.streams.get_mut(&stream) {
+            (state.tag, state.fully_buffered) = (tag, unary);
+            state.class = if unary { ResponseClass::Small } else { ResponseClass::Stream };
         }
     }
 
     /// The answer of a stream that is not unary is there as a whole too.
-    pub(in super::super) fn set_whole(&mut self, stream: u32) {
-        if let Some(open) = self.streams.get_mut(&stream) {
-            (open.whole, open.weight) = (true, Weight::Short);
+    pub(in super::super) fn set_fully_buffered(&mut self, stream: u32) {
+        if let Some(state) = self.streams.get_mut(&stream) {
+            (state.fully_buffered, state.class) = (true, ResponseClass::Small);
         }
     }
 
     /// The owner took `bytes` of a stream's data: the client may send as many again.
     pub(in super::super) fn release(&mut self, stream: u32, bytes: usize) {
-        let Some(open) = self.streams.get_mut(&stream).filter(|open| open.remote_open) else {
+        let Some(state) = self.streams.get_mut(&stream).filter(|state| state.remote_open) else {
             return;
         };
-        open.owed = open.owed.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
-        if open.owed >= self.limits.stream_window_bytes / 2 {
-            frame::put_window_update(&mut self.out, stream, open.owed);
-            open.receive_window += i64::from(open.owed);
-            open.owed = 0;
+        state.pending_credit =
+            state.pending_credit.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+        if state.pending_credit >= self.limits.stream_window_bytes / 2 {
+            frame::put_window_update(&mut self.out, stream, state.pending_credit);
+            state.receive_window += i64::from(state.pending_credit);
+            state.pending_credit = 0;
         }
     }
 
     /// Answers a unary call. The common case is three frames written at once.
     pub(in super::super) fn send_unary(&mut self, stream: u32, message: Bytes) {
         let length = PREFIX_BYTES + message.len();
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        let window = self.send_window.min(open.send_window);
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        let window = self.send_window.min(state.send_window);
         let fits = i64::try_from(length).is_ok_and(|length| length <= window)
             && length <= self.frame_bytes_max.min(DATA_FRAME_BYTES_MAX)
             && self.out.len() < OUTPUT_BYTES_SOFT
-            && open.pending.is_empty();
+            && state.pending.is_empty();
         if !fits {
             self.send_message(stream, message);
             self.finish(stream, End::Trailers(Ok(())));
             return;
         }
         self.send_window -= i64::try_from(length).unwrap_or_default();
-        let head_sent = open.head_sent;
+        let head_sent = state.head_sent;
         self.out.reserve(length + 128);
         if !head_sent {
             self.grpc_head(stream);
         }
-        FrameHead { length, kind: kind::DATA, flags: 0, stream }.put(&mut self.out);
+        FrameHeader { length, kind: kind::DATA, flags: 0, stream }.put(&mut self.out);
         self.out.extend_from_slice(&grpc::prefix(&message));
         self.out.extend_from_slice(&message);
         self.close_stream(stream, &End::Trailers(Ok(())));
@@ -85,69 +86,70 @@ impl Core {
 
     /// Sends or queues one message of a streaming answer, after its head if that is due.
     pub(in super::super) fn send_message(&mut self, stream: u32, message: Bytes) {
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        if !open.head_sent {
-            open.head_sent = true;
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        if !state.head_sent {
+            state.head_sent = true;
             self.grpc_head(stream);
         }
         let prefix = grpc::prefix(&message);
-        if !self.send_at_once(stream, prefix, &message) {
+        if !self.try_send_direct(stream, prefix, &message) {
             self.queue(stream, Chunk::message(prefix, message));
         }
     }
 
     /// Sends or queues one message of a streaming answer that has begun; the stream's tag, and
     /// whether it has room for another. `None`: its answer is over, and the message is not sent.
-    pub(in super::super) fn send_left(
+    pub(in super::super) fn try_send_message(
         &mut self,
         stream: u32,
         message: &[u8],
     ) -> Option<(u32, bool)> {
-        let open = self.streams.get(&stream).filter(|open| open.tag != NO_TAG && open.head_sent)?;
-        let (tag, prefix) = (open.tag, grpc::prefix(message));
-        if !self.send_at_once(stream, prefix, message) {
+        let state =
+            self.streams.get(&stream).filter(|state| state.tag != NO_TAG && state.head_sent)?;
+        let (tag, prefix) = (state.tag, grpc::prefix(message));
+        if !self.try_send_direct(stream, prefix, message) {
             self.queue(stream, Chunk::message(prefix, Bytes::copy_from_slice(message)));
         }
-        Some((tag, self.has_room(stream)))
+        Some((tag, self.has_capacity(stream)))
     }
 
     /// Writes a message that need not wait for anything, as one frame; `false` if it must queue.
-    fn send_at_once(&mut self, stream: u32, prefix: [u8; PREFIX_BYTES], message: &[u8]) -> bool {
+    fn try_send_direct(&mut self, stream: u32, prefix: [u8; PREFIX_BYTES], message: &[u8]) -> bool {
         let length = PREFIX_BYTES + message.len();
-        let Some(open) = self.streams.get_mut(&stream) else { return false };
-        let window = self.send_window.min(open.send_window);
+        let Some(state) = self.streams.get_mut(&stream) else { return false };
+        let window = self.send_window.min(state.send_window);
         let fits = i64::try_from(length).is_ok_and(|length| length <= window)
             && length <= self.frame_bytes_max.min(DATA_FRAME_BYTES_MAX)
             && self.out.len() < OUTPUT_BYTES_SOFT
             && self.send_queue.is_empty()
-            && open.pending.is_empty()
-            && open.weight == Weight::Stream
-            && !self.pressed;
+            && state.pending.is_empty()
+            && state.class == ResponseClass::Stream
+            && !self.under_pressure;
         if !fits {
             return false;
         }
-        let moved = i64::try_from(length).unwrap_or_default();
-        (open.send_window, self.send_window) = (open.send_window - moved, self.send_window - moved);
-        self.out.reserve(frame::HEAD_BYTES + length);
-        let start = self.growing_frame(stream, length);
+        let sent = i64::try_from(length).unwrap_or_default();
+        (state.send_window, self.send_window) = (state.send_window - sent, self.send_window - sent);
+        self.out.reserve(frame::FRAME_HEADER_BYTES + length);
+        let start = self.extendable_frame(stream, length);
         let start = start.unwrap_or_else(|| open_frame(&mut self.out, kind::DATA, 0, stream));
         self.out.extend_from_slice(&prefix);
         self.out.extend_from_slice(message);
         close_frame(&mut self.out, start);
-        self.growing = Some(Growing { stream, start, end: self.out.len() });
-        self.guard.sent(length);
+        self.open_data_frame = Some(OpenDataFrame { stream, start, end: self.out.len() });
+        self.guard.on_sent(length);
         true
     }
 
     /// Where the frame begins that a further message of this stream may join: the last of the
     /// output, of which nothing is written. Clients count small frames and end a connection that
     /// brings many of them.
-    fn growing_frame(&self, stream: u32, length: usize) -> Option<usize> {
-        let growing = self.growing.as_ref().filter(|growing| growing.stream == stream)?;
-        let payload = self.out.len() - growing.start - frame::HEAD_BYTES + length;
+    fn extendable_frame(&self, stream: u32, length: usize) -> Option<usize> {
+        let last = self.open_data_frame.as_ref().filter(|last| last.stream == stream)?;
+        let payload = self.out.len() - last.start - frame::FRAME_HEADER_BYTES + length;
         let fits = payload <= self.frame_bytes_max.min(DATA_FRAME_BYTES_MAX);
-        let is_last = growing.end == self.out.len() && growing.start >= self.out_sent;
-        (fits && is_last).then_some(growing.start)
+        let is_last = last.end == self.out.len() && last.start >= self.out_sent;
+        (fits && is_last).then_some(last.start)
     }
 
     /// Sends or queues a piece of a plain body.
@@ -164,8 +166,8 @@ impl Core {
         status: u16,
         fields: impl Iterator<Item = (&'h [u8], &'h [u8])>,
     ) {
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        (open.head_sent, open.plain) = (true, true);
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        (state.head_sent, state.plain) = (true, true);
         self.put_headers(stream, false, |encoder, out| {
             encoder.plain_head(out, status);
             for (name, value) in fields {
@@ -176,12 +178,12 @@ impl Core {
 
     /// Ends a stream's answer once everything queued is sent. The owner is done with it.
     pub(in super::super) fn finish(&mut self, stream: u32, end: End) {
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        open.tag = NO_TAG;
-        if open.pending_bytes == 0 {
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        state.tag = NO_TAG;
+        if state.pending_bytes == 0 {
             self.close_stream(stream, &end);
         } else {
-            open.end = Some(end);
+            state.end = Some(end);
         }
     }
 
@@ -194,42 +196,43 @@ impl Core {
 
     /// Whether a streaming answer may be queued: the stream has little waiting, and nothing at
     /// all while the connection, or its thread, has too much.
-    pub(in super::super) fn has_room(&self, stream: u32) -> bool {
-        let pressed = self.pressed || self.queued_bytes >= self.limits.answer_bytes_max;
-        let limit = if pressed { 1 } else { self.limits.stream_answer_bytes_max };
-        self.streams.get(&stream).is_none_or(|open| open.pending_bytes < limit)
+    pub(in super::super) fn has_capacity(&self, stream: u32) -> bool {
+        let under_pressure =
+            self.under_pressure || self.queued_bytes >= self.limits.small_response_bytes_max;
+        let limit = if under_pressure { 1 } else { self.limits.stream_response_bytes_max };
+        self.streams.get(&stream).is_none_or(|state| state.pending_bytes < limit)
     }
 
     /// Whether the connections of the thread together hold too many answers.
-    pub(in super::super) fn set_pressed(&mut self, pressed: bool) {
-        self.pressed = pressed;
+    pub(in super::super) fn set_memory_pressure(&mut self, under_pressure: bool) {
+        self.under_pressure = under_pressure;
     }
 
-    /// Asks for the stream's tag in [`Core::take_roomy`] once half of its answers are sent.
-    pub(in super::super) fn want_room(&mut self, stream: u32) {
-        if let Some(open) = self.streams.get_mut(&stream) {
-            open.wants_room = true;
+    /// Asks for the stream's tag in [`Core::take_writable`] once half of its answers are sent.
+    pub(in super::super) fn request_capacity(&mut self, stream: u32) {
+        if let Some(state) = self.streams.get_mut(&stream) {
+            state.wants_capacity = true;
         }
     }
 
     /// Whether a stream that waits for room has some.
-    pub(in super::super) fn has_roomy(&self) -> bool {
-        !self.roomy.is_empty()
+    pub(in super::super) fn has_writable(&self) -> bool {
+        !self.writable.is_empty()
     }
 
     /// Tags of streams that have room again.
-    pub(in super::super) fn take_roomy(&mut self, tags: &mut Vec<u32>) {
-        tags.append(&mut self.roomy);
+    pub(in super::super) fn take_writable(&mut self, tags: &mut Vec<u32>) {
+        tags.append(&mut self.writable);
     }
 
     /// Memory of answers the client has not taken.
-    pub(in super::super) fn held_bytes(&self) -> usize {
+    pub(in super::super) fn buffered_bytes(&self) -> usize {
         self.queued_bytes + self.output().len()
     }
 
     /// Bytes of whole answers not yet moved to the output.
-    pub(in super::super) fn waiting(&self) -> Waiting {
-        self.waiting
+    pub(in super::super) fn backlog(&self) -> Backlog {
+        self.backlog
     }
 
     /// What must be written.
@@ -238,16 +241,16 @@ impl Core {
     }
 
     /// The first `bytes` of the output were written.
-    pub(in super::super) fn written(&mut self, bytes: usize) {
+    pub(in super::super) fn consume_output(&mut self, bytes: usize) {
         self.out_sent += bytes;
         if self.out_sent >= self.out.len() {
             self.out.clear();
             self.out_sent = 0;
-            self.growing = None;
+            self.open_data_frame = None;
         } else if self.out_sent >= OUTPUT_BYTES_SOFT {
             self.out.drain(..self.out_sent);
             self.out_sent = 0;
-            self.growing = None;
+            self.open_data_frame = None;
         }
     }
 
@@ -264,18 +267,18 @@ impl Core {
         let before = self.queued_bytes;
         self.move_queued(now);
         // Below it only falls, by what is sent.
-        self.held.moved(before - self.queued_bytes, !self.send_queue.is_empty(), now);
+        self.slow_reader.on_pump(before - self.queued_bytes, !self.send_queue.is_empty(), now);
     }
 
     fn move_queued(&mut self, now: Instant) {
         while self.output().len() < OUTPUT_BYTES_SOFT
             && let Some(stream) = self.send_queue.pop_front()
         {
-            let Some(open) = self.streams.get_mut(&stream) else { continue };
-            if open.send_window <= 0 {
-                open.queued = false; // a window update queues it again
-                if open.whole {
-                    self.held.closed(stream, now, self.limits.pace());
+            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            if state.send_window <= 0 {
+                state.queued = false; // a window update queues it again
+                if state.fully_buffered {
+                    self.slow_reader.on_stream_blocked(stream, now, self.limits.min_read_rate());
                 }
                 continue;
             }
@@ -283,10 +286,10 @@ impl Core {
                 self.send_queue.push_front(stream);
                 break;
             }
-            let length = self.send_data(stream);
-            self.held.took(stream, length.moved, now);
-            match length.left {
-                0 => self.sent_all(stream),
+            let progress = self.send_data(stream);
+            self.slow_reader.on_stream_data(stream, progress.sent, now);
+            match progress.remaining {
+                0 => self.on_stream_flushed(stream),
                 _ => self.send_queue.push_back(stream),
             }
         }
@@ -299,77 +302,78 @@ impl Core {
             && self.output().len() < OUTPUT_BYTES_SOFT
     }
 
-    fn send_data(&mut self, stream: u32) -> Sent {
-        let Some(open) = self.streams.get_mut(&stream) else { return Sent::default() };
-        let window = usize::try_from(self.send_window.min(open.send_window)).unwrap_or_default();
+    fn send_data(&mut self, stream: u32) -> SendProgress {
+        let Some(state) = self.streams.get_mut(&stream) else { return SendProgress::default() };
+        let window = usize::try_from(self.send_window.min(state.send_window)).unwrap_or_default();
         let frame_max = self.frame_bytes_max.min(DATA_FRAME_BYTES_MAX);
-        let ready = match open.pending.front() {
-            Some(piece) if open.plain => piece.len(),
-            _ => open.pending_bytes,
+        let ready = match state.pending.front() {
+            Some(chunk) if state.plain => chunk.len(),
+            _ => state.pending_bytes,
         };
         let length = ready.min(window).min(frame_max);
-        let last = length == open.pending_bytes && matches!(open.end, Some(End::Body));
+        let last = length == state.pending_bytes && matches!(state.end, Some(End::Body));
         let flags = if last { flag::END_STREAM } else { 0 };
-        FrameHead { length, kind: kind::DATA, flags, stream }.put(&mut self.out);
-        let mut left = length;
-        while left > 0
-            && let Some(chunk) = open.pending.front_mut()
+        FrameHeader { length, kind: kind::DATA, flags, stream }.put(&mut self.out);
+        let mut remaining = length;
+        while remaining > 0
+            && let Some(chunk) = state.pending.front_mut()
         {
-            left -= chunk.move_to(&mut self.out, left);
+            remaining -= chunk.move_to(&mut self.out, remaining);
             if chunk.len() == 0 {
-                open.pending.pop_front();
+                state.pending.pop_front();
             }
         }
-        let moved = i64::try_from(length).unwrap_or_default();
-        (open.send_window, self.send_window) = (open.send_window - moved, self.send_window - moved);
-        open.pending_bytes -= length;
+        let sent = i64::try_from(length).unwrap_or_default();
+        (state.send_window, self.send_window) = (state.send_window - sent, self.send_window - sent);
+        state.pending_bytes -= length;
         self.queued_bytes -= length;
-        if open.wants_room && open.pending_bytes <= self.limits.stream_answer_bytes_max / 2 {
-            open.wants_room = false;
-            if open.tag != NO_TAG {
-                self.roomy.push(open.tag);
+        if state.wants_capacity && state.pending_bytes <= self.limits.stream_response_bytes_max / 2
+        {
+            state.wants_capacity = false;
+            if state.tag != NO_TAG {
+                self.writable.push(state.tag);
             }
         }
-        self.guard.sent(length);
-        if let Some(waiting) = self.waiting.of(open.weight) {
-            *waiting -= length;
+        self.guard.on_sent(length);
+        if let Some(backlog) = self.backlog.counter_mut(state.class) {
+            *backlog -= length;
         }
-        Sent { left: open.pending_bytes, moved: length }
+        SendProgress { remaining: state.pending_bytes, sent: length }
     }
 
-    fn sent_all(&mut self, stream: u32) {
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        open.queued = false;
-        match open.end.take() {
-            Some(End::Body) => self.forget(stream),
+    fn on_stream_flushed(&mut self, stream: u32) {
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        state.queued = false;
+        match state.end.take() {
+            Some(End::Body) => self.complete_stream(stream),
             Some(end) => self.close_stream(stream, &end),
             None => {}
         }
     }
 
     fn queue(&mut self, stream: u32, chunk: Chunk) {
-        let Some(open) = self.streams.get_mut(&stream) else { return };
-        let is_long = chunk.len() >= self.limits.long_answer_bytes;
-        if is_long && open.weight == Weight::Short && open.pending_bytes == 0 {
-            open.weight = Weight::Long;
+        let Some(state) = self.streams.get_mut(&stream) else { return };
+        let is_large = chunk.len() >= self.limits.large_response_bytes;
+        if is_large && state.class == ResponseClass::Small && state.pending_bytes == 0 {
+            state.class = ResponseClass::Large;
         }
-        open.pending_bytes += chunk.len();
+        state.pending_bytes += chunk.len();
         self.queued_bytes += chunk.len();
-        if let Some(waiting) = self.waiting.of(open.weight) {
-            *waiting += chunk.len();
+        if let Some(backlog) = self.backlog.counter_mut(state.class) {
+            *backlog += chunk.len();
         }
-        open.pending.push_back(chunk);
+        state.pending.push_back(chunk);
         // With a closed window too: the pump notes what waits for the client then.
-        if !open.queued {
-            open.queued = true;
+        if !state.queued {
+            state.queued = true;
             self.send_queue.push_back(stream);
         }
     }
 
     /// Writes the end of a stream whose bodies are all sent, and forgets it.
     fn close_stream(&mut self, stream: u32, end: &End) {
-        let Some(open) = self.streams.get(&stream) else { return };
-        let head_sent = open.head_sent;
+        let Some(state) = self.streams.get(&stream) else { return };
+        let head_sent = state.head_sent;
         match end {
             End::Trailers(Ok(())) if head_sent => {
                 self.put_headers(stream, true, |encoder, out| encoder.trailers_ok(out));
@@ -378,18 +382,18 @@ impl Core {
                 encoder.grpc_head(out);
                 Encoder::field(out, b"grpc-status", b"0");
             }),
-            End::Trailers(Err(status)) => self.failure(stream, head_sent, status),
+            End::Trailers(Err(status)) => self.put_error_trailers(stream, head_sent, status),
             End::Body => {
                 let flags = flag::END_STREAM;
-                FrameHead { length: 0, kind: kind::DATA, flags, stream }.put(&mut self.out);
+                FrameHeader { length: 0, kind: kind::DATA, flags, stream }.put(&mut self.out);
             }
         }
-        self.forget(stream);
+        self.complete_stream(stream);
     }
 
-    fn failure(&mut self, stream: u32, head_sent: bool, status: &Status) {
+    fn put_error_trailers(&mut self, stream: u32, head_sent: bool, status: &Status) {
         let code = (status.code as u8).to_string();
-        let message = grpc::percent_encoded(&status.message);
+        let message = grpc::percent_encode(&status.message);
         self.put_headers(stream, true, |encoder, out| {
             if head_sent {
                 encoder.trailers(out, &code, &message);
@@ -407,42 +411,42 @@ impl Core {
     /// The answer is complete. A client that still sends is told to stop, unless the rest is known
     /// to be so short that it needs no more window: clients (curl 7.88) take a reset in the middle
     /// of a short upload for a failure, and what is on its way is ignored anyhow.
-    fn forget(&mut self, stream: u32) {
-        if let Some(open) = self.drop_stream(stream).filter(|open| open.remote_open) {
-            let window = u64::try_from(open.receive_window).unwrap_or_default();
-            if open.content_left.is_some_and(|left| left <= window) {
+    fn complete_stream(&mut self, stream: u32) {
+        if let Some(state) = self.drop_stream(stream).filter(|state| state.remote_open) {
+            let window = u64::try_from(state.receive_window).unwrap_or_default();
+            if state.content_remaining.is_some_and(|remaining| remaining <= window) {
                 self.ignore_stream(stream);
             } else {
                 self.reset_stream(stream, ErrorCode::NoError);
             }
         }
-        self.guard.answered();
+        self.guard.on_response();
     }
 
     /// Removes a stream from the table and its bytes from the counts.
     pub(super) fn drop_stream(&mut self, stream: u32) -> Option<Stream> {
-        let open = self.streams.remove(&stream)?;
-        self.held.dropped(stream);
-        self.queued_bytes -= open.pending_bytes;
-        if let Some(waiting) = self.waiting.of(open.weight) {
-            *waiting -= open.pending_bytes;
+        let state = self.streams.remove(&stream)?;
+        self.slow_reader.remove_stream(stream);
+        self.queued_bytes -= state.pending_bytes;
+        if let Some(backlog) = self.backlog.counter_mut(state.class) {
+            *backlog -= state.pending_bytes;
         }
-        if open.queued && self.send_queue.len() > 2 * self.streams.len() + STALE_QUEUE_ENTRIES {
+        if state.queued && self.send_queue.len() > 2 * self.streams.len() + STALE_QUEUE_ENTRIES {
             let streams = &self.streams;
             self.send_queue.retain(|stream| streams.contains_key(stream));
         }
-        Some(open)
+        Some(state)
     }
 
     fn grpc_head(&mut self, stream: u32) {
-        if let Some(open) = self.streams.get_mut(&stream) {
-            open.head_sent = true;
+        if let Some(state) = self.streams.get_mut(&stream) {
+            state.head_sent = true;
         }
         self.put_headers(stream, false, |encoder, out| encoder.grpc_head(out));
     }
 
     /// Answers a header list above the limit.
-    pub(super) fn refuse_long_list(&mut self, stream: u32, client_ended: bool) {
+    pub(super) fn reject_oversized_headers(&mut self, stream: u32, client_ended: bool) {
         self.put_headers(stream, true, |encoder, out| encoder.plain_head(out, 431));
         if !client_ended {
             self.reset_stream(stream, ErrorCode::NoError);
@@ -459,8 +463,8 @@ impl Core {
         let flags = flag::END_HEADERS | if end { flag::END_STREAM } else { 0 };
         let start = open_frame(&mut self.out, kind::HEADERS, flags, stream);
         block(&mut self.encoder, &mut self.out);
-        self.guard.sent(0);
-        let body = start + frame::HEAD_BYTES;
+        self.guard.on_sent(0);
+        let body = start + frame::FRAME_HEADER_BYTES;
         if self.out.len() - body <= self.frame_bytes_max {
             close_frame(&mut self.out, start);
         } else {
@@ -478,7 +482,7 @@ impl Core {
             if index == last {
                 flags |= flag::END_HEADERS;
             }
-            FrameHead { length: part.len(), kind, flags, stream }.put(&mut self.out);
+            FrameHeader { length: part.len(), kind, flags, stream }.put(&mut self.out);
             self.out.extend_from_slice(part);
         }
     }
@@ -486,9 +490,9 @@ impl Core {
 
 /// What sending one frame left behind.
 #[derive(Default)]
-struct Sent {
+struct SendProgress {
     /// Bytes still queued on the stream.
-    left: usize,
+    remaining: usize,
     /// Bytes moved to the output.
-    moved: usize,
+    sent: usize,
 }

@@ -57,29 +57,29 @@ pub(in super::super) enum End {
 
 /// What a stream's waiting bytes count as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Weight {
+pub(super) enum ResponseClass {
     /// Messages of a call that goes on: bounded for each stream.
     Stream,
     /// A whole answer like most.
-    Short,
-    /// A whole answer of `Limits::long_answer_bytes` or more.
-    Long,
+    Small,
+    /// A whole answer of `Limits::large_response_bytes` or more.
+    Large,
 }
 
 /// Bytes of whole answers that wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in super::super) struct Waiting {
-    pub(in super::super) short: usize,
-    pub(in super::super) long: usize,
+pub(in super::super) struct Backlog {
+    pub(in super::super) small: usize,
+    pub(in super::super) large: usize,
 }
 
-impl Waiting {
+impl Backlog {
     /// Where bytes of this weight are counted.
-    pub(super) fn of(&mut self, weight: Weight) -> Option<&mut usize> {
-        match weight {
-            Weight::Stream => None,
-            Weight::Short => Some(&mut self.short),
-            Weight::Long => Some(&mut self.long),
+    pub(super) fn counter_mut(&mut self, class: ResponseClass) -> Option<&mut usize> {
+        match class {
+            ResponseClass::Stream => None,
+            ResponseClass::Small => Some(&mut self.small),
+            ResponseClass::Large => Some(&mut self.large),
         }
     }
 }
@@ -92,22 +92,22 @@ pub(super) struct Stream {
     /// The client may still send.
     pub remote_open: bool,
     pub head_sent: bool,
-    pub weight: Weight,
+    pub class: ResponseClass,
     /// Its answer is there as a whole, so the client alone decides how long it is held.
-    pub whole: bool,
+    pub fully_buffered: bool,
     /// Its answer is no gRPC: each piece of the body has a frame of its own, as clients that read frame
     /// by frame take it for a message.
     pub plain: bool,
     /// In the send queue.
     pub queued: bool,
     /// The owner waits for `pending_bytes` to fall.
-    pub wants_room: bool,
+    pub wants_capacity: bool,
     pub send_window: i64,
     pub receive_window: i64,
     /// Bytes the owner took and the client has not been credited for.
-    pub owed: u32,
+    pub pending_credit: u32,
     /// Bytes left of the announced `content-length`.
-    pub content_left: Option<u64>,
+    pub content_remaining: Option<u64>,
     pub pending: VecDeque<Chunk>,
     pub pending_bytes: usize,
     pub end: Option<End>,

@@ -79,10 +79,10 @@ impl Decoder {
         let mut may_resize = true;
         while let Some(&first) = rest.first() {
             let field = if first & 0x80 != 0 {
-                let index = integer(&mut rest, 7)?;
+                let index = read_integer(&mut rest, 7)?;
                 Rc::clone(self.lookup(index)?)
             } else if first & 0xe0 == 0x20 {
-                let size = integer(&mut rest, 5)?;
+                let size = read_integer(&mut rest, 5)?;
                 if !may_resize || size > TABLE_BYTES_MAX {
                     return Err(HpackError);
                 }
@@ -92,7 +92,7 @@ impl Decoder {
                 continue;
             } else {
                 let indexing = first & 0x40 != 0;
-                let field = Rc::new(self.literal(&mut rest, if indexing { 6 } else { 4 })?);
+                let field = Rc::new(self.read_literal(&mut rest, if indexing { 6 } else { 4 })?);
                 if indexing {
                     self.insert(Rc::clone(&field));
                 }
@@ -108,28 +108,28 @@ impl Decoder {
     }
 
     fn lookup(&self, index: usize) -> Result<&Rc<Field>, HpackError> {
-        let at = index.checked_sub(1).ok_or(HpackError)?;
-        match at.checked_sub(self.statics.len()) {
-            None => self.statics.get(at),
-            Some(at) => self.table.get(at),
+        let offset = index.checked_sub(1).ok_or(HpackError)?;
+        match offset.checked_sub(self.statics.len()) {
+            None => self.statics.get(offset),
+            Some(offset) => self.table.get(offset),
         }
         .ok_or(HpackError)
     }
 
-    fn literal(&mut self, rest: &mut &[u8], prefix: u32) -> Result<Field, HpackError> {
-        let index = integer(rest, prefix)?;
+    fn read_literal(&mut self, rest: &mut &[u8], prefix: u32) -> Result<Field, HpackError> {
+        let index = read_integer(rest, prefix)?;
         // Taken out of self so that `lookup` can borrow it.
         let mut value = std::mem::take(&mut self.value);
         let field = if index == 0 {
             let mut name = std::mem::take(&mut self.name);
-            let read = string(rest, &mut name).and_then(|()| string(rest, &mut value));
+            let read = read_string(rest, &mut name).and_then(|()| read_string(rest, &mut value));
             let field = read.map(|()| Field::new(&name, &value));
             self.name = name;
             field
         } else {
-            string(rest, &mut value)
+            read_string(rest, &mut value)
                 .and_then(|()| self.lookup(index))
-                .map(|named| Field::new(named.name(), &value))
+                .map(|indexed| Field::new(indexed.name(), &value))
         };
         self.value = value;
         field
@@ -153,7 +153,7 @@ impl Decoder {
 
 /// Reads an integer whose first byte has `prefix` value bits. RFC 7541 section 5.1; anything
 /// above 2^28 is an error, since no block is that long.
-fn integer(rest: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
+fn read_integer(rest: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
     let (&first, mut tail) = rest.split_first().ok_or(HpackError)?;
     let mask = (1_usize << prefix) - 1;
     let mut value = usize::from(first) & mask;
@@ -177,13 +177,13 @@ fn integer(rest: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
 }
 
 /// Reads a string into `text`, replacing what it held.
-fn string(rest: &mut &[u8], text: &mut Vec<u8>) -> Result<(), HpackError> {
-    let coded = rest.first().ok_or(HpackError)? & 0x80 != 0;
-    let length = integer(rest, 7)?;
+fn read_string(rest: &mut &[u8], text: &mut Vec<u8>) -> Result<(), HpackError> {
+    let is_huffman = rest.first().ok_or(HpackError)? & 0x80 != 0;
+    let length = read_integer(rest, 7)?;
     let (bytes, tail) = rest.split_at_checked(length).ok_or(HpackError)?;
     *rest = tail;
     text.clear();
-    if coded {
+    if is_huffman {
         huffman::decode(bytes, text).map_err(|huffman::Invalid| HpackError)
     } else {
         text.extend_from_slice(bytes);

@@ -54,7 +54,7 @@ impl Encoder {
     }
 
     /// Begins a block; every block starts here.
-    fn begin(&mut self, out: &mut Vec<u8>) {
+    fn start_block(&mut self, out: &mut Vec<u8>) {
         if let Some(bytes) = self.resize.take() {
             put_integer(out, 0x20, 5, bytes as usize);
         }
@@ -62,10 +62,10 @@ impl Encoder {
 
     /// `:status 200` and the content type of gRPC.
     pub(crate) fn grpc_head(&mut self, out: &mut Vec<u8>) {
-        self.begin(out);
+        self.start_block(out);
         out.push(STATUS_200);
-        if let Some(at) = self.content_type {
-            out.push(0x80 | (DYNAMIC_FIRST + self.inserted - at));
+        if let Some(position) = self.content_type {
+            out.push(0x80 | (DYNAMIC_FIRST + self.inserted - position));
         } else if self.table_bytes > 0 {
             out.push(0x40 | STATIC_CONTENT_TYPE);
             put_string(out, b"application/grpc");
@@ -79,9 +79,9 @@ impl Encoder {
 
     /// `grpc-status: 0` as trailers.
     pub(crate) fn trailers_ok(&mut self, out: &mut Vec<u8>) {
-        self.begin(out);
-        if let Some(at) = self.status_ok {
-            out.push(0x80 | (DYNAMIC_FIRST + self.inserted - at));
+        self.start_block(out);
+        if let Some(position) = self.status_ok {
+            out.push(0x80 | (DYNAMIC_FIRST + self.inserted - position));
         } else if self.table_bytes > 0 {
             out.push(0x40);
             put_string(out, b"grpc-status");
@@ -95,7 +95,7 @@ impl Encoder {
 
     /// Trailers of an answer that is not OK. `message` is percent-encoded already.
     pub(crate) fn trailers(&mut self, out: &mut Vec<u8>, code: &str, message: &[u8]) {
-        self.begin(out);
+        self.start_block(out);
         put_literal(out, b"grpc-status", code.as_bytes());
         put_literal(out, b"grpc-message", message);
     }
@@ -107,7 +107,7 @@ impl Encoder {
 
     /// Begins the head of a plain HTTP answer.
     pub(crate) fn plain_head(&mut self, out: &mut Vec<u8>, status: u16) {
-        self.begin(out);
+        self.start_block(out);
         if status == 200 {
             out.push(STATUS_200);
         } else {
@@ -152,7 +152,7 @@ mod tests {
 
     use super::{super::decoder::Decoder, *};
 
-    fn decoded(decoder: &mut Decoder, block: &[u8]) -> Vec<(String, String)> {
+    fn decode(decoder: &mut Decoder, block: &[u8]) -> Vec<(String, String)> {
         let mut fields = Vec::new();
         assert_eq!(decoder.decode(block, usize::MAX, &mut fields), Ok(true));
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -163,44 +163,44 @@ mod tests {
         fields.iter().map(pair).collect()
     }
 
-    fn blocks(encoder: &mut Encoder, decoder: &mut Decoder) -> [usize; 2] {
+    fn round_trip(encoder: &mut Encoder, decoder: &mut Decoder) -> [usize; 2] {
         let (mut head, mut trailers) = (Vec::new(), Vec::new());
         encoder.grpc_head(&mut head);
         encoder.trailers_ok(&mut trailers);
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let want = [pair(":status", "200"), pair("content-type", "application/grpc")];
-        assert_eq!(decoded(decoder, &head), want);
-        assert_eq!(decoded(decoder, &trailers), [pair("grpc-status", "0")]);
+        assert_eq!(decode(decoder, &head), want);
+        assert_eq!(decode(decoder, &trailers), [pair("grpc-status", "0")]);
         [head.len(), trailers.len()]
     }
 
     #[test]
-    fn repeated_answers_cost_three_bytes() {
+    fn repeated_response_headers_take_three_bytes() {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
-        blocks(&mut encoder, &mut decoder);
-        assert_eq!(blocks(&mut encoder, &mut decoder), [2, 1]);
+        round_trip(&mut encoder, &mut decoder);
+        assert_eq!(round_trip(&mut encoder, &mut decoder), [2, 1]);
     }
 
     #[test]
     fn smaller_tables_are_announced_before_use() {
         for bytes in [4096, 1000, TABLE_BYTES_NEEDED, TABLE_BYTES_NEEDED - 1, 0] {
             let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
-            blocks(&mut encoder, &mut decoder);
+            round_trip(&mut encoder, &mut decoder);
             encoder.set_table_bytes(bytes);
-            blocks(&mut encoder, &mut decoder);
-            blocks(&mut encoder, &mut decoder);
+            round_trip(&mut encoder, &mut decoder);
+            round_trip(&mut encoder, &mut decoder);
             encoder.set_table_bytes(4096);
-            blocks(&mut encoder, &mut decoder);
+            round_trip(&mut encoder, &mut decoder);
         }
     }
 
     #[test]
-    fn error_trailers_leave_the_table_alone() {
+    fn error_trailers_do_not_modify_table() {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
         let mut out = Vec::new();
         encoder.trailers(&mut out, "14", b"etcdserver: no leader");
-        assert_eq!(decoded(&mut decoder, &out).len(), 2);
+        assert_eq!(decode(&mut decoder, &out).len(), 2);
         assert_eq!(decoder.generation(), 0);
-        blocks(&mut encoder, &mut decoder);
+        round_trip(&mut encoder, &mut decoder);
     }
 }

@@ -5,7 +5,7 @@
 
 /// What a request field means to this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Known {
+pub(crate) enum FieldKind {
     Method,
     Scheme,
     Authority,
@@ -30,7 +30,7 @@ pub(crate) enum Known {
 pub struct Field {
     text: Box<[u8]>,
     name_length: usize,
-    pub(crate) known: Known,
+    pub(crate) kind: FieldKind,
 }
 
 impl Field {
@@ -38,11 +38,7 @@ impl Field {
         let mut text = Vec::with_capacity(name.len() + value.len());
         text.extend_from_slice(name);
         text.extend_from_slice(value);
-        Self {
-            text: text.into_boxed_slice(),
-            name_length: name.len(),
-            known: classify(name, value),
-        }
+        Self { text: text.into_boxed_slice(), name_length: name.len(), kind: classify(name, value) }
     }
 
     /// The name, as it was sent.
@@ -66,37 +62,37 @@ impl Field {
     }
 }
 
-fn classify(name: &[u8], value: &[u8]) -> Known {
+fn classify(name: &[u8], value: &[u8]) -> FieldKind {
     if let Some(pseudo) = name.strip_prefix(b":") {
         return match pseudo {
             b"method" if value.iter().all(|&byte| is_token(byte)) && !value.is_empty() => {
-                Known::Method
+                FieldKind::Method
             }
-            b"scheme" => Known::Scheme,
-            b"authority" if is_visible(value) => Known::Authority,
-            b"path" if is_target(value) && !value.is_empty() => Known::Path,
-            _ => Known::Malformed,
+            b"scheme" => FieldKind::Scheme,
+            b"authority" if is_visible(value) => FieldKind::Authority,
+            b"path" if is_target(value) && !value.is_empty() => FieldKind::Path,
+            _ => FieldKind::Malformed,
         };
     }
     let lower_token = |&byte: &u8| is_token(byte) && !byte.is_ascii_uppercase();
     if name.is_empty() || !name.iter().all(lower_token) || !is_field_value(value) {
-        return Known::Malformed;
+        return FieldKind::Malformed;
     }
     match name {
-        b"content-type" => Known::ContentType,
-        b"content-length" => Known::ContentLength,
-        b"grpc-timeout" => Known::GrpcTimeout,
-        b"grpc-encoding" => Known::GrpcEncoding,
-        b"token" => Known::Token,
-        b"authorization" => Known::Authorization,
-        b"hasleader" => Known::HasLeader,
-        b"tripod-durability" => Known::Durability,
-        b"client-api-version" => Known::ClientVersion,
-        b"te" if value != b"trailers" => Known::Malformed,
+        b"content-type" => FieldKind::ContentType,
+        b"content-length" => FieldKind::ContentLength,
+        b"grpc-timeout" => FieldKind::GrpcTimeout,
+        b"grpc-encoding" => FieldKind::GrpcEncoding,
+        b"token" => FieldKind::Token,
+        b"authorization" => FieldKind::Authorization,
+        b"hasleader" => FieldKind::HasLeader,
+        b"tripod-durability" => FieldKind::Durability,
+        b"client-api-version" => FieldKind::ClientVersion,
+        b"te" if value != b"trailers" => FieldKind::Malformed,
         b"connection" | b"proxy-connection" | b"keep-alive" | b"transfer-encoding" | b"upgrade" => {
-            Known::Malformed
+            FieldKind::Malformed
         }
-        _ => Known::Other,
+        _ => FieldKind::Other,
     }
 }
 
@@ -125,24 +121,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_that_break_the_rules_are_malformed() {
-        let cases: [(&str, &str, Known); 12] = [
-            (":path", "/etcdserverpb.KV/Put", Known::Path),
-            (":path", "", Known::Malformed),
-            (":path", "/a b", Known::Malformed),
-            (":status", "200", Known::Malformed),
-            ("te", "trailers", Known::Other),
-            ("te", "gzip", Known::Malformed),
-            ("Content-Type", "text/plain", Known::Malformed),
-            ("connection", "close", Known::Malformed),
-            ("a", "b\nc", Known::Malformed),
-            ("a", " b ", Known::Other),
-            ("", "b", Known::Malformed),
-            ("hasleader", "true", Known::HasLeader),
+    fn classifies_malformed_fields() {
+        let cases: [(&str, &str, FieldKind); 12] = [
+            (":path", "/etcdserverpb.KV/Put", FieldKind::Path),
+            (":path", "", FieldKind::Malformed),
+            (":path", "/a b", FieldKind::Malformed),
+            (":status", "200", FieldKind::Malformed),
+            ("te", "trailers", FieldKind::Other),
+            ("te", "gzip", FieldKind::Malformed),
+            ("Content-Type", "text/plain", FieldKind::Malformed),
+            ("connection", "close", FieldKind::Malformed),
+            ("a", "b\nc", FieldKind::Malformed),
+            ("a", " b ", FieldKind::Other),
+            ("", "b", FieldKind::Malformed),
+            ("hasleader", "true", FieldKind::HasLeader),
         ];
         for (name, value, want) in cases {
-            let known = Field::new(name.as_bytes(), value.as_bytes()).known;
-            assert_eq!(known, want, "{name}: {value}");
+            let kind = Field::new(name.as_bytes(), value.as_bytes()).kind;
+            assert_eq!(kind, want, "{name}: {value}");
         }
     }
 }

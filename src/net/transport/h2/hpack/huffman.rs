@@ -30,14 +30,14 @@ const SHORT_BITS: u32 = 9;
 
 /// What the short table says about the next [`SHORT_BITS`] bits.
 #[derive(Clone, Copy)]
-struct Short {
+struct ShortCode {
     symbol: u8,
     /// Bits to take; 0 says that the code is longer.
     length: u8,
 }
 
 struct Tables {
-    short: [Short; 1 << SHORT_BITS],
+    short: [ShortCode; 1 << SHORT_BITS],
     /// Symbols ordered by code.
     ordered: [u16; SYMBOLS],
     /// First code of each length.
@@ -53,7 +53,7 @@ static TABLES: Tables = build();
 #[expect(clippy::cast_possible_truncation, reason = "symbols are below 257, lengths below 31")]
 const fn build() -> Tables {
     let mut tables = Tables {
-        short: [Short { symbol: 0, length: 0 }; 1 << SHORT_BITS],
+        short: [ShortCode { symbol: 0, length: 0 }; 1 << SHORT_BITS],
         ordered: [0; SYMBOLS],
         first_code: [0; LENGTH_MAX + 1],
         count: [0; LENGTH_MAX + 1],
@@ -73,8 +73,9 @@ const fn build() -> Tables {
                     let spare = SHORT_BITS - length as u32;
                     let mut tail = 0;
                     while tail < 1 << spare {
-                        let at = ((code << spare) + tail) as usize;
-                        tables.short[at] = Short { symbol: symbol as u8, length: length as u8 };
+                        let index = ((code << spare) + tail) as usize;
+                        tables.short[index] =
+                            ShortCode { symbol: symbol as u8, length: length as u8 };
                         tail += 1;
                     }
                 }
@@ -93,65 +94,65 @@ const fn build() -> Tables {
 pub(super) struct Invalid;
 
 /// Appends the decoded form of `coded` to `text`. At most 8/5 of the coded length is appended.
-pub(super) fn decode(coded: &[u8], text: &mut Vec<u8>) -> Result<(), Invalid> {
+pub(super) fn decode(encoded: &[u8], text: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut bits: u64 = 0; // the unread bits, right-aligned
-    let mut held: u32 = 0;
-    let mut rest = coded;
+    let mut bit_count: u32 = 0;
+    let mut rest = encoded;
     loop {
-        while held <= 56 {
+        while bit_count <= 56 {
             let Some((&byte, tail)) = rest.split_first() else { break };
             bits = (bits << 8) | u64::from(byte);
-            held += 8;
+            bit_count += 8;
             rest = tail;
         }
-        if held < SHORT_BITS {
-            return decode_tail(bits, held, text);
+        if bit_count < SHORT_BITS {
+            return decode_tail(bits, bit_count, text);
         }
-        let short = TABLES.short[window(bits, held, SHORT_BITS)];
+        let short = TABLES.short[peek(bits, bit_count, SHORT_BITS)];
         if short.length > 0 {
             text.push(short.symbol);
-            held -= u32::from(short.length);
+            bit_count -= u32::from(short.length);
         } else {
-            let Some((symbol, length)) = decode_long(bits, held) else {
-                return padding(bits, held);
+            let Some((symbol, length)) = decode_long(bits, bit_count) else {
+                return check_padding(bits, bit_count);
             };
             text.push(symbol);
-            held -= length;
+            bit_count -= length;
         }
     }
 }
 
 /// The `want` bits after the first unread one, as an index.
 #[expect(clippy::cast_possible_truncation, reason = "masked to at most 30 bits")]
-fn window(bits: u64, held: u32, want: u32) -> usize {
-    ((bits >> (held - want)) & ((1 << want) - 1)) as usize
+fn peek(bits: u64, bit_count: u32, count: u32) -> usize {
+    ((bits >> (bit_count - count)) & ((1 << count) - 1)) as usize
 }
 
 /// Decodes what is left when fewer bits remain than the short table needs.
-fn decode_tail(bits: u64, mut held: u32, text: &mut Vec<u8>) -> Result<(), Invalid> {
-    while held >= 5 {
+fn decode_tail(bits: u64, mut bit_count: u32, text: &mut Vec<u8>) -> Result<(), Invalid> {
+    while bit_count >= 5 {
         // Missing bits read as ones, as padding would be.
-        let spare = SHORT_BITS.saturating_sub(held);
+        let spare = SHORT_BITS.saturating_sub(bit_count);
         let padded = (bits << spare) | ((1 << spare) - 1);
-        let short = TABLES.short[window(padded, held + spare, SHORT_BITS)];
-        if short.length == 0 || u32::from(short.length) > held {
+        let short = TABLES.short[peek(padded, bit_count + spare, SHORT_BITS)];
+        if short.length == 0 || u32::from(short.length) > bit_count {
             break;
         }
         text.push(short.symbol);
-        held -= u32::from(short.length);
+        bit_count -= u32::from(short.length);
     }
-    padding(bits, held)
+    check_padding(bits, bit_count)
 }
 
 /// Finds a code longer than the short table's, or nothing when the bits end before it does.
-fn decode_long(bits: u64, held: u32) -> Option<(u8, u32)> {
-    for length in SHORT_BITS + 1..=held.min(30) {
-        let at = length as usize;
-        let code = u32::try_from(window(bits, held, length)).ok()?;
-        if let Some(rank) = code.checked_sub(TABLES.first_code[at])
-            && rank < TABLES.count[at]
+fn decode_long(bits: u64, bit_count: u32) -> Option<(u8, u32)> {
+    for length in SHORT_BITS + 1..=bit_count.min(30) {
+        let index = length as usize;
+        let code = u32::try_from(peek(bits, bit_count, length)).ok()?;
+        if let Some(rank) = code.checked_sub(TABLES.first_code[index])
+            && rank < TABLES.count[index]
         {
-            let symbol = TABLES.ordered[TABLES.offset[at] + rank as usize];
+            let symbol = TABLES.ordered[TABLES.offset[index] + rank as usize];
             return if symbol == END_OF_STRING {
                 None
             } else {
@@ -163,31 +164,33 @@ fn decode_long(bits: u64, held: u32) -> Option<(u8, u32)> {
 }
 
 /// Padding is fewer than eight bits, all ones.
-fn padding(bits: u64, held: u32) -> Result<(), Invalid> {
-    let ones = (1_u64 << held.min(63)) - 1;
-    if held < 8 && bits & ones == ones { Ok(()) } else { Err(Invalid) }
+fn check_padding(bits: u64, bit_count: u32) -> Result<(), Invalid> {
+    let ones = (1_u64 << bit_count.min(63)) - 1;
+    if bit_count < 8 && bits & ones == ones { Ok(()) } else { Err(Invalid) }
 }
 
 #[cfg(test)]
 pub(super) fn encode(text: &[u8]) -> Vec<u8> {
-    let mut coded = Vec::new();
-    let (mut bits, mut held) = (0_u64, 0);
+    let mut encoded = Vec::new();
+    let (mut bits, mut bit_count) = (0_u64, 0);
     for &byte in text {
         let length = LENGTHS[usize::from(byte)];
-        let at = usize::from(length);
-        let start = TABLES.offset[at];
+        let index = usize::from(length);
+        let start = TABLES.offset[index];
         let rank = (0..).find(|rank| TABLES.ordered[start + rank] == u16::from(byte)).unwrap();
-        bits = (bits << length) | u64::from(TABLES.first_code[at] + u32::try_from(rank).unwrap());
-        held += u32::from(length);
-        while held >= 8 {
-            held -= 8;
-            coded.push(u8::try_from((bits >> held) & 0xff).unwrap());
+        bits =
+            (bits << length) | u64::from(TABLES.first_code[index] + u32::try_from(rank).unwrap());
+        bit_count += u32::from(length);
+        while bit_count >= 8 {
+            bit_count -= 8;
+            encoded.push(u8::try_from((bits >> bit_count) & 0xff).unwrap());
         }
     }
-    if held > 0 {
-        coded.push(u8::try_from(((bits << (8 - held)) | (0xff >> held)) & 0xff).unwrap());
+    if bit_count > 0 {
+        encoded
+            .push(u8::try_from(((bits << (8 - bit_count)) | (0xff >> bit_count)) & 0xff).unwrap());
     }
-    coded
+    encoded
 }
 
 #[cfg(test)]
@@ -196,13 +199,13 @@ mod tests {
 
     use super::*;
 
-    fn decoded(coded: &[u8]) -> Result<Vec<u8>, Invalid> {
+    fn decode_to_vec(encoded: &[u8]) -> Result<Vec<u8>, Invalid> {
         let mut text = Vec::new();
-        decode(coded, &mut text).map(|()| text)
+        decode(encoded, &mut text).map(|()| text)
     }
 
     #[test]
-    fn strings_of_appendix_c_decode() {
+    fn decodes_appendix_c_strings() {
         let cases: [(&[u8], &str); 4] = [
             (
                 &[0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff],
@@ -212,33 +215,33 @@ mod tests {
             (&[0x25, 0xa8, 0x49, 0xe9, 0x5b, 0xa9, 0x7d, 0x7f], "custom-key"),
             (&[0x64, 0x02], "302"),
         ];
-        for (coded, text) in cases {
-            assert_eq!(decoded(coded).as_deref(), Ok(text.as_bytes()), "{text}");
+        for (encoded, text) in cases {
+            assert_eq!(decode_to_vec(encoded).as_deref(), Ok(text.as_bytes()), "{text}");
         }
     }
 
     #[test]
-    fn bad_padding_and_end_of_string_are_refused() {
+    fn rejects_bad_padding_and_eos() {
         let cases: [(&str, &[u8]); 4] = [
             ("eight bits of padding", &[0x64, 0x02, 0xff]),
             ("padding with a zero", &[0x64, 0x00, 0x00]),
             ("end of string", &[0xff, 0xff, 0xff, 0xff]),
             ("half of a long code", &[0xff, 0xff, 0xfe]),
         ];
-        for (name, coded) in cases {
-            assert_eq!(decoded(coded), Err(Invalid), "{name}");
+        for (name, encoded) in cases {
+            assert_eq!(decode_to_vec(encoded), Err(Invalid), "{name}");
         }
     }
 
     proptest! {
         #[test]
-        fn every_byte_string_survives(text: Vec<u8>) {
-            prop_assert_eq!(decoded(&encode(&text)), Ok(text));
+        fn any_bytes_round_trip(text: Vec<u8>) {
+            prop_assert_eq!(decode_to_vec(&encode(&text)), Ok(text));
         }
 
         #[test]
-        fn garbage_never_panics(coded: Vec<u8>) {
-            let _ = decoded(&coded);
+        fn garbage_never_panics(encoded: Vec<u8>) {
+            let _ = decode_to_vec(&encoded);
         }
     }
 }

@@ -60,21 +60,23 @@ impl RequestEncoder {
         (block, self.inserted.len() != before)
     }
 
-    fn field(&mut self, block: &mut Vec<u8>, name: &'static [u8], name_at: usize, value: &[u8]) {
-        let is_same = |(known, held): &(&[u8], Vec<u8>)| *known == name && held == value;
+    fn field(&mut self, block: &mut Vec<u8>, name: &'static [u8], name_index: usize, value: &[u8]) {
+        let is_same = |(entry_name, entry_value): &(&[u8], Vec<u8>)| {
+            *entry_name == name && entry_value == value
+        };
         if let Some(position) = self.inserted.iter().position(is_same) {
             put_integer(block, 0x80, 7, STATIC_FIELDS.len() + self.inserted.len() - position);
             return;
         }
         let bytes = name.len() + value.len() + ENTRY_OVERHEAD_BYTES;
-        let keep = self.inserted_bytes + bytes <= self.limit_bytes;
-        let (pattern, bits) = if keep { (0x40, 6) } else { (0x00, 4) };
-        put_integer(block, pattern, bits, name_at);
-        if name_at == 0 {
+        let should_index = self.inserted_bytes + bytes <= self.limit_bytes;
+        let (pattern, bits) = if should_index { (0x40, 6) } else { (0x00, 4) };
+        put_integer(block, pattern, bits, name_index);
+        if name_index == 0 {
             put_string(block, name);
         }
         put_string(block, value);
-        if keep {
+        if should_index {
             self.inserted_bytes += bytes;
             self.inserted.push((name, value.to_vec()));
         }
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_mean_the_same_with_and_without_a_table() {
+    fn blocks_decode_identically_for_any_table_size() {
         for table_bytes in [TABLE_BYTES, 100, 0] {
             let mut encoder = RequestEncoder::new("a:1", table_bytes);
             let mut decoder = Decoder::new();

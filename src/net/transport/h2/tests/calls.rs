@@ -20,21 +20,21 @@ fn put(key: &'static str, value: impl Into<Bytes>) -> pb::PutRequest {
 }
 
 #[test]
-fn unary_calls_answer_in_any_number_and_size() {
+fn serves_concurrent_unary_calls_of_any_size() {
     with_server(Limits::default(), async |server| {
         let client = KvClient::new(server.channel().await);
         for size in [0, 1, 20_000, 300_000, 1_500_000] {
             let value = Bytes::from(vec![b'x'; size]);
-            let answer = client.clone().put(put("echo", value.clone())).await.unwrap();
-            assert_eq!(answer.into_inner().prev_kv.unwrap().value, value, "{size} bytes");
+            let response = client.clone().put(put("echo", value.clone())).await.unwrap();
+            assert_eq!(response.into_inner().prev_kv.unwrap().value, value, "{size} bytes");
         }
         let calls = (0..300_u32).map(|n| {
             let mut client = client.clone();
             async move {
                 let key = if n % 2 == 0 { "nap" } else { "echo" };
                 let value = Bytes::copy_from_slice(&n.to_be_bytes());
-                let answer = client.put(put(key, value.clone())).await.unwrap().into_inner();
-                assert_eq!(answer.prev_kv.unwrap().value, value);
+                let response = client.put(put(key, value.clone())).await.unwrap().into_inner();
+                assert_eq!(response.prev_kv.unwrap().value, value);
             }
         });
         futures::future::join_all(calls).await;
@@ -42,15 +42,15 @@ fn unary_calls_answer_in_any_number_and_size() {
 }
 
 #[test]
-fn large_answers_go_out_under_flow_control() {
+fn large_responses_respect_flow_control() {
     with_server(Limits::default(), async |server| {
         let client = KvClient::new(server.channel().await).max_decoding_message_size(64 << 20);
         let calls = [10 << 20, 1, 3 << 20].map(|limit| {
             let mut client = client.clone();
             async move {
                 let range = pb::RangeRequest { limit, ..Default::default() };
-                let answer = client.range(range).await.unwrap().into_inner();
-                assert_eq!(answer.kvs[0].value.len(), usize::try_from(limit).unwrap());
+                let response = client.range(range).await.unwrap().into_inner();
+                assert_eq!(response.kvs[0].value.len(), usize::try_from(limit).unwrap());
             }
         });
         futures::future::join_all(calls).await;
@@ -58,7 +58,7 @@ fn large_answers_go_out_under_flow_control() {
 }
 
 #[test]
-fn failures_carry_code_and_text() {
+fn errors_carry_code_and_message() {
     with_server(Limits::default(), async |server| {
         let mut client = KvClient::new(server.channel().await);
         let status = client.put(put("fail", "")).await.unwrap_err();
@@ -80,7 +80,7 @@ fn failures_carry_code_and_text() {
 }
 
 #[test]
-fn a_cancelled_call_is_dropped() {
+fn canceled_call_is_dropped() {
     with_server(Limits::default(), async |server| {
         let mut client = KvClient::new(server.channel().await);
         let services = &server.services;
@@ -92,36 +92,36 @@ fn a_cancelled_call_is_dropped() {
 }
 
 #[test]
-fn streams_flow_both_ways_until_the_client_is_done() {
+fn bidirectional_stream_runs_until_client_closes() {
     with_server(Limits::default(), async |server| {
         let mut client = LeaseClient::new(server.channel().await);
         let (sender, requests) = tokio::sync::mpsc::channel(1);
         sender.send(pb::LeaseKeepAliveRequest { id: 1000 }).await.unwrap();
-        let answers = client.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap();
-        let mut answers = answers.into_inner();
+        let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap();
+        let mut responses = responses.into_inner();
         for id in 1001..1050 {
-            assert_eq!(answers.next().await.unwrap().unwrap().id, id - 1);
+            assert_eq!(responses.next().await.unwrap().unwrap().id, id - 1);
             sender.send(pb::LeaseKeepAliveRequest { id }).await.unwrap();
         }
         drop(sender);
-        assert_eq!(answers.next().await.unwrap().unwrap().id, 1049);
-        assert!(answers.next().await.is_none());
+        assert_eq!(responses.next().await.unwrap().unwrap().id, 1049);
+        assert!(responses.next().await.is_none());
         eventually("service ends", || server.services.running.get() == 0).await;
     });
 }
 
 #[test]
-fn a_stream_fails_with_or_without_answers_before() {
+fn stream_error_is_delivered_with_or_without_prior_messages() {
     with_server(Limits::default(), async |server| {
         for ids in [vec![13], vec![1, 2, 13]] {
             let mut client = LeaseClient::new(server.channel().await);
             let requests: Vec<_> = ids.iter().map(|&id| pb::LeaseKeepAliveRequest { id }).collect();
             let status = match client.lease_keep_alive(tokio_stream::iter(requests)).await {
                 Err(status) => status,
-                Ok(answers) => {
-                    let mut answers = answers.into_inner();
+                Ok(responses) => {
+                    let mut responses = responses.into_inner();
                     loop {
-                        match answers.next().await.unwrap() {
+                        match responses.next().await.unwrap() {
                             Ok(_) => {}
                             Err(status) => break status,
                         }
@@ -135,7 +135,7 @@ fn a_stream_fails_with_or_without_answers_before() {
 }
 
 #[test]
-fn an_unknown_stream_is_unimplemented() {
+fn unknown_streaming_method_is_unimplemented() {
     with_server(Limits::default(), async |server| {
         let mut client = WatchClient::new(server.channel().await);
         let status = client.watch(tokio_stream::pending()).await.unwrap_err();
@@ -144,11 +144,11 @@ fn an_unknown_stream_is_unimplemented() {
 }
 
 #[test]
-fn a_slow_reader_of_a_large_stream_stays_bounded() {
+fn slow_stream_reader_uses_bounded_memory() {
     with_server(Limits::default(), async |server| {
         let mut client = MaintenanceClient::new(server.channel().await);
-        let answers = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
-        let mut answers = answers.into_inner();
+        let responses = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
+        let mut responses = responses.into_inner();
         let sent = &server.services.sent;
         // The client grants its window and no more; the service must come to a stop.
         let mut before = usize::MAX;
@@ -158,8 +158,8 @@ fn a_slow_reader_of_a_large_stream_stays_bounded() {
         }
         assert!(before < 100, "{before} chunks of {} are held", services::CHUNK_BYTES);
         let mut bytes = 0;
-        while let Some(answer) = answers.next().await {
-            bytes += answer.unwrap().blob.len();
+        while let Some(response) = responses.next().await {
+            bytes += response.unwrap().blob.len();
         }
         assert_eq!(bytes, 160 * services::CHUNK_BYTES);
         assert_eq!(sent.get(), 160);
@@ -167,7 +167,7 @@ fn a_slow_reader_of_a_large_stream_stays_bounded() {
 }
 
 #[test]
-fn a_stream_whose_service_does_not_read_stops_the_client() {
+fn unread_request_stream_blocks_client() {
     with_server(Limits::default(), async |server| {
         let mut client = LeaseClient::new(server.channel().await);
         let (sender, requests) = tokio::sync::mpsc::channel(1);
@@ -194,14 +194,14 @@ fn a_stream_whose_service_does_not_read_stops_the_client() {
 }
 
 #[test]
-fn a_drain_finishes_running_calls_and_refuses_new_ones() {
+fn drain_finishes_running_calls() {
     with_server(Limits::default(), async |server| {
         let mut client = KvClient::new(server.channel().await);
         client.put(put("echo", "")).await.unwrap();
         let mut running = client.clone();
         let nap = tokio::task::spawn_local(async move { running.put(put("nap", "")).await });
         eventually("call starts", || server.services.running.get() == 1).await;
-        server.drain.begin();
+        server.drain.start();
         nap.await.unwrap().unwrap();
     });
 }

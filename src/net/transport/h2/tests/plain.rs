@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    super::frame::{self, FrameHead, flag, kind},
+    super::frame::{self, FrameHeader, flag, kind},
     raw::RawClient,
     *,
 };
@@ -34,12 +34,12 @@ pub(super) fn head(stream: u32, method: &str, path: &str, end: bool) -> Vec<u8> 
     }
     let flags = flag::END_HEADERS | if end { flag::END_STREAM } else { 0 };
     let mut out = Vec::new();
-    FrameHead { length: block.len(), kind: kind::HEADERS, flags, stream }.put(&mut out);
+    FrameHeader { length: block.len(), kind: kind::HEADERS, flags, stream }.put(&mut out);
     out.extend_from_slice(&block);
     out
 }
 
-async fn answer(client: &mut RawClient) -> (Vec<(String, String)>, Vec<u8>) {
+async fn read_response(client: &mut RawClient) -> (Vec<(String, String)>, Vec<u8>) {
     let frame = client.frame_of(kind::HEADERS).await.unwrap();
     let fields = client.fields(&frame);
     let mut body = Vec::new();
@@ -65,7 +65,7 @@ fn plain_requests_over_http2_reach_the_handler() {
     with_server(Limits::default(), async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
         client.send(&head(1, "GET", "/health", true)).await;
-        let (fields, body) = answer(&mut client).await;
+        let (fields, body) = read_response(&mut client).await;
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let want = [
             pair(":status", "201"),
@@ -77,27 +77,27 @@ fn plain_requests_over_http2_reach_the_handler() {
 
         let mut out = head(3, "POST", "/v3/kv/put", false);
         for (flags, text) in [(0, "one,"), (flag::END_STREAM, "two")] {
-            FrameHead { length: text.len(), kind: kind::DATA, flags, stream: 3 }.put(&mut out);
+            FrameHeader { length: text.len(), kind: kind::DATA, flags, stream: 3 }.put(&mut out);
             out.extend_from_slice(text.as_bytes());
         }
         client.send(&out).await;
-        assert_eq!(answer(&mut client).await.1, b"POST /v3/kv/put one,two");
+        assert_eq!(read_response(&mut client).await.1, b"POST /v3/kv/put one,two");
 
         // As over HTTP/1.1: nothing is cut off, and none of it makes another path.
         for (stream, path, want) in
             [(5, "/a\"<#b?c=\"", "/a%22%3C%23b"), (11, "/\u{e4}`", "/%C3%A4%60")]
         {
             client.send(&head(stream, "GET", path, true)).await;
-            let (_, body) = answer(&mut client).await;
+            let (_, body) = read_response(&mut client).await;
             assert_eq!(String::from_utf8_lossy(&body), format!("GET {want} "));
         }
 
         client.send(&head(13, "HEAD", "/health", true)).await;
-        let (fields, body) = answer(&mut client).await;
+        let (fields, body) = read_response(&mut client).await;
         assert!(fields.contains(&pair("content-length", "13")) && body.is_empty());
 
         client.send(&head(15, "GET", "/big?1000000", true)).await;
-        assert_eq!(answer(&mut client).await.1.len(), 1_000_000);
+        assert_eq!(read_response(&mut client).await.1.len(), 1_000_000);
     });
 }
 
@@ -110,40 +110,40 @@ fn http1_requests_reach_the_handler_and_keep_the_connection() {
         for n in 0..3 {
             let body = Full::new(bytes::Bytes::from(n.to_string()));
             let request = Request::post("/v3/kv/put").body(body).unwrap();
-            let answer = client.send_request(request).await.unwrap();
-            assert_eq!((answer.status().as_u16(), answer.version()), (201, Version::HTTP_11));
-            let body = answer.into_body().collect().await.unwrap().to_bytes();
+            let response = client.send_request(request).await.unwrap();
+            assert_eq!((response.status().as_u16(), response.version()), (201, Version::HTTP_11));
+            let body = response.into_body().collect().await.unwrap().to_bytes();
             assert_eq!(body, format!("POST /v3/kv/put {n}"));
         }
-        server.drain.begin();
+        server.drain.start();
         eventually("connection ends", || client.is_closed()).await;
     });
 }
 
 /// `curl -T -`.
 #[test]
-fn a_body_in_chunks_that_had_to_be_asked_for_keeps_the_connection() {
+fn chunked_body_with_expect_continue_keeps_connection() {
     with_server(Limits::default(), async |server| {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         let head = "PUT /a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n";
         for _ in 0..2 {
             socket.write_all(head.as_bytes()).await.unwrap();
-            let mut said = vec![0; 1024];
-            let length = socket.read(&mut said).await.unwrap();
-            assert!(said[..length].starts_with(b"HTTP/1.1 100"), "{said:?}");
+            let mut interim = vec![0; 1024];
+            let length = socket.read(&mut interim).await.unwrap();
+            assert!(interim[..length].starts_with(b"HTTP/1.1 100"), "{interim:?}");
             socket.write_all(b"3\r\none\r\n0\r\n\r\n").await.unwrap();
-            let mut answer = Vec::new();
-            while !answer.ends_with(b"PUT /a one") {
-                assert!(socket.read_buf(&mut answer).await.unwrap() > 0, "it has ended");
+            let mut response = Vec::new();
+            while !response.ends_with(b"PUT /a one") {
+                assert!(socket.read_buf(&mut response).await.unwrap() > 0, "it has ended");
             }
-            let answer = String::from_utf8_lossy(&answer).to_lowercase();
-            assert!(!answer.contains("connection: close"), "{answer}");
+            let response = String::from_utf8_lossy(&response).to_lowercase();
+            assert!(!response.contains("connection: close"), "{response}");
         }
     });
 }
 
 #[test]
-fn a_preface_in_pieces_is_recognised() {
+fn accepts_fragmented_preface() {
     with_server(Limits::default(), async |server| {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         socket.set_nodelay(true).unwrap();
@@ -153,14 +153,14 @@ fn a_preface_in_pieces_is_recognised() {
             socket.write_all(&[byte]).await.unwrap();
             tokio::task::yield_now().await;
         }
-        let mut answer = [0; 9];
-        socket.read_exact(&mut answer).await.unwrap();
-        assert_eq!(FrameHead::parse(&answer).unwrap().kind, kind::SETTINGS);
+        let mut response = [0; 9];
+        socket.read_exact(&mut response).await.unwrap();
+        assert_eq!(FrameHeader::parse(&response).unwrap().kind, kind::SETTINGS);
     });
 }
 
 #[test]
-fn a_silent_connection_is_closed() {
+fn closes_silent_connection() {
     let limits = Limits { preface_timeout: Duration::from_millis(50), ..Limits::default() };
     with_server(limits, async |server| {
         // The preface without settings.
@@ -174,17 +174,17 @@ fn a_silent_connection_is_closed() {
 /// Bytes between the two ends of a connection that hold no more.
 const PIPE_BYTES: usize = 1_024;
 /// Time without a byte taken, in these tests.
-const STALL: Duration = Duration::from_millis(300);
+const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 
-fn stalling() -> (Rc<TestServices>, Rc<Environment>) {
+fn stall_environment() -> (Rc<TestServices>, Rc<Environment>) {
     let services = Rc::new(TestServices::default());
     let environment = Environment {
         services: Rc::new(Rc::clone(&services)),
         http: Rc::new(Rc::clone(&services)),
-        limits: Rc::new(Limits { write_stall_timeout: STALL, ..Limits::default() }),
+        limits: Rc::new(Limits { write_stall_timeout: STALL_TIMEOUT, ..Limits::default() }),
         http1: Http1Limits::default(),
         drain: Rc::default(),
-        held: Rc::default(),
+        buffered: Rc::default(),
     };
     (services, Rc::new(environment))
 }
@@ -192,7 +192,7 @@ fn stalling() -> (Rc<TestServices>, Rc<Environment>) {
 /// Takes everything at once and passes it on when flushed, as TLS does with its last record.
 pub(super) struct Buffered {
     pub io: DuplexStream,
-    pub waiting: Vec<u8>,
+    pub pending: Vec<u8>,
 }
 
 impl AsyncRead for Buffered {
@@ -211,16 +211,16 @@ impl AsyncWrite for Buffered {
         _context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.waiting.extend_from_slice(bytes);
+        self.pending.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        while !this.waiting.is_empty() {
-            let taken =
-                std::task::ready!(Pin::new(&mut this.io).poll_write(context, &this.waiting))?;
-            this.waiting.drain(..taken);
+        while !this.pending.is_empty() {
+            let count =
+                std::task::ready!(Pin::new(&mut this.io).poll_write(context, &this.pending))?;
+            this.pending.drain(..count);
         }
         Pin::new(&mut this.io).poll_flush(context)
     }
@@ -239,27 +239,28 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 
 /// Etcd 3.6.14 bounds the time of heads; the time of answers needs a bound as well.
 #[test]
-fn a_client_that_takes_nothing_of_its_http1_answer_is_ended_with_what_it_holds() {
+fn stalled_http1_reader_is_disconnected_and_freed() {
     run(async {
         // In the middle of an answer, and at its end where the rest waits below us, as in TLS.
-        for (answer_bytes, is_buffered) in [(1_000_000, false), (1_000_000, true), (2_000, true)] {
-            let (_services, environment) = stalling();
+        for (response_bytes, is_buffered) in [(1_000_000, false), (1_000_000, true), (2_000, true)]
+        {
+            let (_services, environment) = stall_environment();
             let (mut client, server) = tokio::io::duplex(PIPE_BYTES);
-            let request = format!("GET /big?{answer_bytes} HTTP/1.1\r\nhost: a\r\n\r\n");
+            let request = format!("GET /big?{response_bytes} HTTP/1.1\r\nhost: a\r\n\r\n");
             client.write_all(request.as_bytes()).await.unwrap();
-            let held = Rc::downgrade(&environment);
-            let began = Instant::now();
+            let weak = Rc::downgrade(&environment);
+            let started = Instant::now();
             let info = ConnectionInfo::default();
             let served: Pin<Box<dyn Future<Output = ()>>> = if is_buffered {
-                let io = Buffered { io: server, waiting: Vec::new() };
+                let io = Buffered { io: server, pending: Vec::new() };
                 Box::pin(connection::serve(Box::new(io), info, environment))
             } else {
                 Box::pin(connection::serve(Box::new(server), info, environment))
             };
-            let context = format!("{answer_bytes} bytes, buffered: {is_buffered}");
+            let context = format!("{response_bytes} bytes, buffered: {is_buffered}");
             tokio::time::timeout(TEST_TIMEOUT / 4, served).await.expect(&context);
-            assert!(began.elapsed() >= STALL, "{context}: ended too early");
-            assert_eq!(held.strong_count(), 0, "{context}: something of it is still there");
+            assert!(started.elapsed() >= STALL_TIMEOUT, "{context}: ended too early");
+            assert_eq!(weak.strong_count(), 0, "{context}: something of it is still there");
             // The client is still there; it gets what was under way, and the end.
             let mut rest = Vec::new();
             client.read_to_end(&mut rest).await.unwrap();
@@ -270,22 +271,22 @@ fn a_client_that_takes_nothing_of_its_http1_answer_is_ended_with_what_it_holds()
 }
 
 #[test]
-fn a_client_that_reads_slowly_gets_its_whole_http1_answer() {
+fn slow_http1_reader_gets_full_response() {
     run(async {
-        let (_services, environment) = stalling();
+        let (_services, environment) = stall_environment();
         let (mut client, server) = tokio::io::duplex(PIPE_BYTES);
         let served = connection::serve(Box::new(server), ConnectionInfo::default(), environment);
         tokio::task::spawn_local(served);
         client.write_all(b"GET /big?12000 HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
-        let began = Instant::now();
-        let (mut read, mut part) = (Vec::new(), [0; 512]);
+        let started = Instant::now();
+        let (mut read, mut buffer) = (Vec::new(), [0; 512]);
         while read.len() < 12_000 {
             // Each pause is shorter than the limit, all together are longer.
-            tokio::time::sleep(STALL / 10).await;
-            let taken = client.read(&mut part).await.unwrap();
-            assert!(taken > 0, "cut after {} bytes", read.len());
-            read.extend_from_slice(&part[..taken]);
+            tokio::time::sleep(STALL_TIMEOUT / 10).await;
+            let count = client.read(&mut buffer).await.unwrap();
+            assert!(count > 0, "cut after {} bytes", read.len());
+            read.extend_from_slice(&buffer[..count]);
         }
-        assert!(began.elapsed() > STALL, "too quick to tell");
+        assert!(started.elapsed() > STALL_TIMEOUT, "too quick to tell");
     });
 }

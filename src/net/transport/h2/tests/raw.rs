@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{
     super::{
-        frame::{self, FrameHead, flag, kind},
+        frame::{self, FrameHeader, flag, kind},
         grpc,
         hpack::Decoder,
     },
@@ -22,7 +22,7 @@ use crate::etcd::proto::etcdserverpb as pb;
 /// A frame as received.
 #[derive(Debug)]
 pub(super) struct Frame {
-    pub head: FrameHead,
+    pub head: FrameHeader,
     pub payload: Vec<u8>,
 }
 
@@ -56,11 +56,11 @@ impl RawClient {
     /// The next frame; `None` at the connection's end.
     pub(super) async fn frame(&mut self) -> Option<Frame> {
         loop {
-            if let Some(head) = FrameHead::parse(&self.received)
-                && self.received.len() >= frame::HEAD_BYTES + head.length
+            if let Some(head) = FrameHeader::parse(&self.received)
+                && self.received.len() >= frame::FRAME_HEADER_BYTES + head.length
             {
-                let bytes = self.received.split_to(frame::HEAD_BYTES + head.length);
-                return Some(Frame { head, payload: bytes[frame::HEAD_BYTES..].to_vec() });
+                let bytes = self.received.split_to(frame::FRAME_HEADER_BYTES + head.length);
+                return Some(Frame { head, payload: bytes[frame::FRAME_HEADER_BYTES..].to_vec() });
             }
             match self.socket.read_buf(&mut self.received).await {
                 Ok(0) | Err(_) => return None,
@@ -82,7 +82,7 @@ impl RawClient {
     /// Code and text of the GOAWAY that ends the connection.
     pub(super) async fn goaway(&mut self) -> Option<(u32, String)> {
         let frame = self.frame_of(kind::GOAWAY).await?;
-        let code = frame::word(&frame.payload[4..]).unwrap();
+        let code = frame::read_u32(&frame.payload[4..]).unwrap();
         Some((code, String::from_utf8_lossy(&frame.payload[8..]).into_owned()))
     }
 
@@ -100,7 +100,7 @@ impl RawClient {
             let frame = self.frame_of(kind::HEADERS).await?;
             let fields = self.fields(&frame);
             let value = |name: &str| {
-                let found = fields.iter().find(|(known, _)| known == name);
+                let found = fields.iter().find(|(key, _)| key == name);
                 found.map(|(_, value)| value.clone()).unwrap_or_default()
             };
             if frame.head.has(flag::END_STREAM) {
@@ -111,7 +111,7 @@ impl RawClient {
 }
 
 /// HEADERS of a call, without the table.
-pub(super) fn call_head(stream: u32, path: &str, more: &[(&str, &str)], end: bool) -> Vec<u8> {
+pub(super) fn call_head(stream: u32, path: &str, extra: &[(&str, &str)], end: bool) -> Vec<u8> {
     let mut block = Vec::new();
     let fixed = [
         (":method", "POST"),
@@ -120,7 +120,7 @@ pub(super) fn call_head(stream: u32, path: &str, more: &[(&str, &str)], end: boo
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    for (name, value) in fixed.iter().chain(more) {
+    for (name, value) in fixed.iter().chain(extra) {
         block.push(0);
         for text in [name, value] {
             block.push(u8::try_from(text.len()).unwrap());
@@ -129,7 +129,7 @@ pub(super) fn call_head(stream: u32, path: &str, more: &[(&str, &str)], end: boo
     }
     let flags = flag::END_HEADERS | if end { flag::END_STREAM } else { 0 };
     let mut out = Vec::new();
-    FrameHead { length: block.len(), kind: kind::HEADERS, flags, stream }.put(&mut out);
+    FrameHeader { length: block.len(), kind: kind::HEADERS, flags, stream }.put(&mut out);
     out.extend_from_slice(&block);
     out
 }
@@ -139,7 +139,7 @@ pub(super) fn message(stream: u32, message: &impl Message, end: bool) -> Vec<u8>
     let message = message.encode_to_vec();
     let flags = if end { flag::END_STREAM } else { 0 };
     let mut out = Vec::new();
-    FrameHead { length: message.len() + 5, kind: kind::DATA, flags, stream }.put(&mut out);
+    FrameHeader { length: message.len() + 5, kind: kind::DATA, flags, stream }.put(&mut out);
     out.extend_from_slice(&grpc::prefix(&message));
     out.extend_from_slice(&message);
     out
@@ -155,7 +155,7 @@ pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 #[test]
-fn a_deadline_ends_the_call_and_drops_it() {
+fn deadline_cancels_call() {
     with_server(Limits::default(), async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
         let metadata = [("grpc-timeout", "50m"), ("token", "secret"), ("hasleader", "true")];
@@ -173,7 +173,7 @@ fn a_deadline_ends_the_call_and_drops_it() {
 }
 
 #[test]
-fn a_reset_or_a_lost_connection_drops_the_call() {
+fn reset_or_disconnect_cancels_call() {
     with_server(Limits::default(), async |server| {
         let running = &server.services.running;
         let mut client = RawClient::connect(server.address, &[]).await;
@@ -193,34 +193,35 @@ fn a_reset_or_a_lost_connection_drops_the_call() {
 type RuleCase<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a [u8], &'a str, &'a str);
 
 #[test]
-fn calls_that_break_a_rule_of_grpc_get_a_status() {
+fn grpc_protocol_violations_return_status() {
     with_server(Limits::default(), async |server| {
         let ok = pb::PutRequest::default();
-        let whole = message(1, &ok, true);
+        let complete = message(1, &ok, true);
         let twice = [message(1, &ok, false), message(1, &ok, true)].concat();
-        let mut cut = Vec::new();
-        FrameHead { length: 3, kind: kind::DATA, flags: flag::END_STREAM, stream: 1 }.put(&mut cut);
-        cut.extend_from_slice(&[0; 3]);
-        let mut none = Vec::new();
-        FrameHead { length: 0, kind: kind::DATA, flags: flag::END_STREAM, stream: 1 }
-            .put(&mut none);
+        let mut truncated = Vec::new();
+        FrameHeader { length: 3, kind: kind::DATA, flags: flag::END_STREAM, stream: 1 }
+            .put(&mut truncated);
+        truncated.extend_from_slice(&[0; 3]);
+        let mut empty = Vec::new();
+        FrameHeader { length: 0, kind: kind::DATA, flags: flag::END_STREAM, stream: 1 }
+            .put(&mut empty);
         let snappy = ("grpc-encoding", "snappy");
         let cases: [RuleCase<'_>; 8] = [
-            ("fine", PUT, &[], &whole, "0", ""),
-            ("identity", PUT, &[("grpc-encoding", "identity")], &whole, "0", ""),
+            ("fine", PUT, &[], &complete, "0", ""),
+            ("identity", PUT, &[("grpc-encoding", "identity")], &complete, "0", ""),
             (
                 "encoding",
                 PUT,
                 &[snappy],
-                &whole,
+                &complete,
                 "12",
                 "is not installed for grpc-encoding \"snappy\"",
             ),
-            ("timeout", PUT, &[("grpc-timeout", "x")], &whole, "13", "malformed grpc-timeout"),
+            ("timeout", PUT, &[("grpc-timeout", "x")], &complete, "13", "malformed grpc-timeout"),
             ("two messages", PUT, &[], &twice, "13", "multiple request messages"),
-            ("no message", PUT, &[], &none, "13", "no request message"),
-            ("half a message", PUT, &[], &cut, "13", "unexpected EOF"),
-            ("unknown service", "/a.B/C", &[], &whole, "12", "unknown service a.B"),
+            ("no message", PUT, &[], &empty, "13", "no request message"),
+            ("half a message", PUT, &[], &truncated, "13", "unexpected EOF"),
+            ("unknown service", "/a.B/C", &[], &complete, "12", "unknown service a.B"),
         ];
         for (name, path, metadata, body, code, text) in cases {
             let mut client = RawClient::connect(server.address, &[]).await;
@@ -234,7 +235,7 @@ fn calls_that_break_a_rule_of_grpc_get_a_status() {
 }
 
 #[test]
-fn tiny_windows_are_honoured() {
+fn honors_tiny_windows() {
     with_server(Limits::default(), async |server| {
         let settings = [(frame::setting::INITIAL_WINDOW_SIZE, 3)];
         let mut client = RawClient::connect(server.address, &settings).await;
@@ -248,10 +249,10 @@ fn tiny_windows_are_honoured() {
                 kind::DATA => {
                     got += frame.head.length;
                     assert!(got <= granted, "{got} bytes with a window of {granted}");
-                    let more = if granted < 20 { 1 } else { 300 };
+                    let increment = if granted < 20 { 1 } else { 300 };
                     let mut update = Vec::new();
-                    frame::put_window_update(&mut update, 1, more);
-                    granted += more as usize;
+                    frame::put_window_update(&mut update, 1, increment);
+                    granted += increment as usize;
                     client.send(&update).await;
                 }
                 kind::HEADERS if frame.head.has(flag::END_STREAM) => break,
@@ -263,7 +264,7 @@ fn tiny_windows_are_honoured() {
 }
 
 #[test]
-fn a_window_taken_back_by_settings_is_honoured() {
+fn honors_window_reduced_by_settings() {
     with_server(Limits::default(), async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
         client.send(&call_head(1, RANGE, &[], false)).await;
@@ -289,14 +290,14 @@ fn a_window_taken_back_by_settings_is_honoured() {
 }
 
 #[test]
-fn a_drain_says_goaway_twice_and_lets_calls_finish() {
+fn drain_sends_two_goaways_and_finishes_calls() {
     with_server(Limits::default(), async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
         client.send(&put(1, "nap")).await;
         eventually("call starts", || server.services.running.get() == 1).await;
-        server.drain.begin();
+        server.drain.start();
         let first = client.frame_of(kind::GOAWAY).await.unwrap();
-        assert_eq!(frame::word(&first.payload), Some((1 << 31) - 1));
+        assert_eq!(frame::read_u32(&first.payload), Some((1 << 31) - 1));
         let ping = client.frame_of(kind::PING).await.unwrap();
         // A call that crossed the announcement still counts.
         let mut out = put(3, "echo");
@@ -308,30 +309,30 @@ fn a_drain_says_goaway_twice_and_lets_calls_finish() {
         while let Some(frame) = client.frame().await {
             match frame.head.kind {
                 kind::HEADERS if frame.head.has(flag::END_STREAM) => statuses += 1,
-                kind::GOAWAY => last = frame::word(&frame.payload),
+                kind::GOAWAY => last = frame::read_u32(&frame.payload),
                 _ => {}
             }
         }
         assert_eq!((statuses, last), (2, Some(3)));
-        assert_eq!(server.services.asked.get(), 2);
+        assert_eq!(server.services.started.get(), 2);
     });
 }
 
 #[test]
-fn a_drain_ends_calls_that_do_not_finish() {
+fn drain_timeout_cancels_unfinished_calls() {
     let limits = Limits { drain_timeout: Duration::from_millis(50), ..Limits::default() };
     with_server(limits, async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
         client.send(&put(1, "sleep")).await;
         eventually("call starts", || server.services.running.get() == 1).await;
-        server.drain.begin();
+        server.drain.start();
         while client.frame().await.is_some() {}
         assert_eq!(server.services.running.get(), 0);
     });
 }
 
 #[test]
-fn a_silent_client_is_pinged_and_then_dropped() {
+fn silent_client_is_pinged_then_disconnected() {
     let limits = Limits {
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(100),

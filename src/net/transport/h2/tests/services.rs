@@ -25,7 +25,7 @@ pub(in super::super) struct TestServices {
     /// Calls whose future exists.
     pub running: Cell<usize>,
     /// Calls that were asked for.
-    pub asked: Cell<usize>,
+    pub started: Cell<usize>,
     /// Messages handed over by streaming calls.
     pub sent: Cell<usize>,
     /// Messages read by streaming calls.
@@ -40,7 +40,7 @@ struct Running(Rc<TestServices>);
 impl Running {
     fn new(services: &Rc<TestServices>) -> Self {
         services.running.set(services.running.get() + 1);
-        services.asked.set(services.asked.get() + 1);
+        services.started.set(services.started.get() + 1);
         Self(Rc::clone(services))
     }
 }
@@ -122,9 +122,10 @@ async fn snapshot(
     responses: mpsc::Sender<Bytes>,
 ) -> Result<(), Status> {
     requests.recv().await.unwrap();
-    for left in (0..160_u64).rev() {
+    for remaining in (0..160_u64).rev() {
         let blob = vec![b's'; CHUNK_BYTES].into();
-        let message = pb::SnapshotResponse { remaining_bytes: left, blob, ..Default::default() };
+        let message =
+            pb::SnapshotResponse { remaining_bytes: remaining, blob, ..Default::default() };
         responses.send(message.encode_to_vec().into()).await.unwrap();
         running.0.sent.set(running.0.sent.get() + 1);
     }
@@ -162,7 +163,7 @@ impl HttpHandler for Rc<TestServices> {
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
-            let answer = if parts.uri.path() == "/big" {
+            let response = if parts.uri.path() == "/big" {
                 let bytes = parts.uri.query().unwrap().parse().unwrap();
                 Bytes::from(vec![b'b'; bytes])
             } else {
@@ -173,7 +174,7 @@ impl HttpHandler for Rc<TestServices> {
                 .status(201)
                 .header("content-type", "text/plain")
                 .header("connection", "keep-alive")
-                .body(Full::new(answer).map_err(|never| match never {}).boxed_unsync())
+                .body(Full::new(response).map_err(|never| match never {}).boxed_unsync())
                 .unwrap()
         })
     }

@@ -16,30 +16,30 @@ use crate::etcd::proto::etcdserverpb as pb;
 /// Bytes between the two ends of a connection in memory.
 const PIPE_BYTES: usize = 1_024;
 /// Pause between two crumbs.
-const CRUMB_PAUSE: Duration = Duration::from_millis(5);
+const TRICKLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes of a long answer.
-const LONG_BYTES: i64 = 1_000_000;
+const LARGE_BYTES: i64 = 1_000_000;
 /// The largest window of HTTP/2.
-const WIDE: u32 = (1 << 31) - 1;
+const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-const CALM: u32 = frame::ErrorCode::EnhanceYourCalm as u32;
+const ENHANCE_YOUR_CALM: u32 = frame::ErrorCode::EnhanceYourCalm as u32;
 
 fn limits() -> Limits {
     Limits {
         write_stall_timeout: TEST_TIMEOUT,
-        pace_window: Duration::from_millis(400),
-        pace_bytes_min: 16 << 10,
+        read_rate_window: Duration::from_millis(400),
+        read_rate_bytes_min: 16 << 10,
         ..Limits::default()
     }
 }
 
 fn call(stream: u32) -> Vec<u8> {
-    let request = pb::RangeRequest { limit: LONG_BYTES, ..Default::default() };
+    let request = pb::RangeRequest { limit: LARGE_BYTES, ..Default::default() };
     [call_head(stream, RANGE, &[], false), raw::message(stream, &request, true)].concat()
 }
 
 fn plain(stream: u32) -> Vec<u8> {
-    head(stream, "GET", &format!("/big?{LONG_BYTES}"), true)
+    head(stream, "GET", &format!("/big?{LARGE_BYTES}"), true)
 }
 
 fn window(stream: u32, bytes: u32) -> Vec<u8> {
@@ -49,15 +49,15 @@ fn window(stream: u32, bytes: u32) -> Vec<u8> {
 }
 
 /// Preface, settings and windows that are never in the way, then `request`.
-fn wide(request: &[u8]) -> Vec<u8> {
+fn with_max_windows(request: &[u8]) -> Vec<u8> {
     let mut out = frame::PREFACE.to_vec();
-    frame::put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, WIDE)]);
-    [out, window(0, WIDE - 65_535), request.to_vec()].concat()
+    frame::put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
+    [out, window(0, WINDOW_MAX - 65_535), request.to_vec()].concat()
 }
 
 /// Sends `request` over `client` and takes a byte of the answer now and then, until the server
 /// ends the connection at its other end, `io`.
-async fn ended_by_crumbs<IO>(
+async fn assert_trickler_disconnected<IO>(
     context: &str,
     request: &[u8],
     mut client: impl AsyncRead + AsyncWrite + Unpin + 'static,
@@ -66,7 +66,7 @@ async fn ended_by_crumbs<IO>(
 ) where
     IO: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let window = limits.pace_window.min(limits.write_stall_timeout);
+    let window = limits.read_rate_window.min(limits.write_stall_timeout);
     let services = Rc::new(TestServices::default());
     let environment = Rc::new(Environment {
         services: Rc::new(Rc::clone(&services)),
@@ -74,25 +74,25 @@ async fn ended_by_crumbs<IO>(
         limits: Rc::new(limits),
         http1: Http1Limits::default(),
         drain: Rc::default(),
-        held: Rc::default(),
+        buffered: Rc::default(),
     });
-    let held = Rc::downgrade(&environment);
+    let weak = Rc::downgrade(&environment);
     client.write_all(request).await.unwrap();
-    let crumbs = tokio::task::spawn_local(async move {
+    let reader = tokio::task::spawn_local(async move {
         while client.read_u8().await.is_ok() {
-            tokio::time::sleep(CRUMB_PAUSE).await;
+            tokio::time::sleep(TRICKLE_INTERVAL).await;
         }
     });
-    let began = Instant::now();
+    let started = Instant::now();
     let served = connection::serve(Box::new(io), ConnectionInfo::default(), environment);
     tokio::time::timeout(TEST_TIMEOUT / 4, served).await.expect(context);
-    assert!(began.elapsed() >= window, "{context}: ended too early");
-    assert_eq!(held.strong_count(), 0, "{context}: something of it is still there");
-    crumbs.abort();
+    assert!(started.elapsed() >= window, "{context}: ended too early");
+    assert_eq!(weak.strong_count(), 0, "{context}: something of it is still there");
+    reader.abort();
 }
 
 /// Bytes of a stream's answer up to its end.
-async fn answered(client: &mut RawClient, stream: u32) -> usize {
+async fn read_response(client: &mut RawClient, stream: u32) -> usize {
     let mut bytes = 0;
     loop {
         let frame = client.frame().await.unwrap();
@@ -108,27 +108,38 @@ async fn answered(client: &mut RawClient, stream: u32) -> usize {
 }
 
 #[test]
-fn a_client_that_reads_by_crumbs_is_ended_with_what_it_holds() {
+fn trickling_reader_is_disconnected_and_freed() {
     run(async {
-        let http1 = format!("GET /big?{LONG_BYTES} HTTP/1.1\r\nhost: a\r\n\r\n").into_bytes();
-        let requests = [("HTTP/1.1", http1), ("gRPC", wide(&call(1))), ("HTTP/2", wide(&plain(1)))];
+        let http1 = format!("GET /big?{LARGE_BYTES} HTTP/1.1\r\nhost: a\r\n\r\n").into_bytes();
+        let requests = [
+            ("HTTP/1.1", http1),
+            ("gRPC", with_max_windows(&call(1))),
+            ("HTTP/2", with_max_windows(&plain(1))),
+        ];
         for (name, request) in requests {
             let (client, io) = tokio::io::duplex(PIPE_BYTES);
-            ended_by_crumbs(name, &request, client, io, limits()).await;
+            assert_trickler_disconnected(name, &request, client, io, limits()).await;
             // As in TLS, where what the last flush passes on is not seen: it has the stall timeout.
             let (client, io) = tokio::io::duplex(PIPE_BYTES);
-            let io = Buffered { io, waiting: Vec::new() };
+            let io = Buffered { io, pending: Vec::new() };
             let limits = Limits { write_stall_timeout: Duration::from_millis(300), ..limits() };
-            ended_by_crumbs(&format!("{name}, buffered"), &request, client, io, limits).await;
+            assert_trickler_disconnected(
+                &format!("{name}, buffered"),
+                &request,
+                client,
+                io,
+                limits,
+            )
+            .await;
         }
     });
 }
 
 /// Asks and then opens the window of `crumbs` (a stream, or 0 for the connection) byte by byte
 /// until `end`, a kind of frame, comes.
-async fn open_by_crumbs(client: &mut RawClient, crumbs: u32, end: u8) -> raw::Frame {
-    let began = Instant::now();
-    let mut pause = tokio::time::interval(CRUMB_PAUSE);
+async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Frame {
+    let started = Instant::now();
+    let mut pause = tokio::time::interval(TRICKLE_INTERVAL);
     let wait = async {
         loop {
             tokio::select! {
@@ -138,50 +149,57 @@ async fn open_by_crumbs(client: &mut RawClient, crumbs: u32, end: u8) -> raw::Fr
                         return frame;
                     }
                 }
-                _ = pause.tick() => client.send(&window(crumbs, 1)).await,
+                _ = pause.tick() => client.send(&window(stream, 1)).await,
             }
         }
     };
     let frame = tokio::time::timeout(TEST_TIMEOUT / 4, wait).await.expect("it is ended");
-    assert!(began.elapsed() >= limits().pace_window, "ended too early");
+    assert!(started.elapsed() >= limits().read_rate_window, "ended too early");
     frame
 }
 
 #[test]
-fn an_answer_whose_window_is_opened_by_crumbs_is_ended_and_other_calls_go_on() {
+fn trickled_stream_window_resets_only_that_stream() {
     with_server(limits(), async |server| {
         for (name, request) in [("gRPC", call(1)), ("plain", plain(1))] {
             let settings = [(setting::INITIAL_WINDOW_SIZE, 100)];
             let mut client = RawClient::connect(server.address, &settings).await;
             client.send(&request).await;
-            let reset = open_by_crumbs(&mut client, 1, kind::RST_STREAM).await;
-            assert_eq!((reset.head.stream, frame::word(&reset.payload)), (1, Some(CALM)), "{name}");
+            let reset = trickle_window(&mut client, 1, kind::RST_STREAM).await;
+            assert_eq!(
+                (reset.head.stream, frame::read_u32(&reset.payload)),
+                (1, Some(ENHANCE_YOUR_CALM)),
+                "{name}"
+            );
             client.send(&put(3, "echo")).await;
-            assert!(answered(&mut client, 3).await > 0, "{name}");
+            assert!(read_response(&mut client, 3).await > 0, "{name}");
         }
     });
 }
 
 #[test]
-fn an_answer_whose_window_is_never_opened_is_ended() {
+fn closed_stream_window_resets_stream() {
     with_server(limits(), async |server| {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 0)];
         let mut client = RawClient::connect(server.address, &settings).await;
         client.send(&call(1)).await;
         let reset = client.frame_of(kind::RST_STREAM).await.unwrap();
-        assert_eq!((reset.head.stream, frame::word(&reset.payload)), (1, Some(CALM)));
+        assert_eq!(
+            (reset.head.stream, frame::read_u32(&reset.payload)),
+            (1, Some(ENHANCE_YOUR_CALM))
+        );
     });
 }
 
 #[test]
-fn a_connection_whose_window_is_opened_by_crumbs_is_ended() {
+fn trickled_connection_window_closes_connection() {
     with_server(limits(), async |server| {
         for request in [call(1), plain(1)] {
-            let settings = [(setting::INITIAL_WINDOW_SIZE, WIDE)];
+            let settings = [(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)];
             let mut client = RawClient::connect(server.address, &settings).await;
             client.send(&request).await;
-            let goaway = open_by_crumbs(&mut client, 0, kind::GOAWAY).await;
-            assert_eq!(frame::word(&goaway.payload[4..]), Some(CALM));
+            let goaway = trickle_window(&mut client, 0, kind::GOAWAY).await;
+            assert_eq!(frame::read_u32(&goaway.payload[4..]), Some(ENHANCE_YOUR_CALM));
             while client.frame().await.is_some() {}
         }
         assert_eq!(server.services.running.get(), 0);
@@ -189,13 +207,13 @@ fn a_connection_whose_window_is_opened_by_crumbs_is_ended() {
 }
 
 #[test]
-fn crumbs_for_one_stream_and_for_the_connection_in_turn_gain_no_time() {
+fn alternating_window_updates_do_not_extend_deadline() {
     with_server(limits(), async |server| {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 65_535)];
         let mut client = RawClient::connect(server.address, &settings).await;
         client.send(&call(1)).await;
         // Both windows are used up; neither stays closed for as long as the limit.
-        let pause = limits().pace_window / 2;
+        let pause = limits().read_rate_window / 2;
         let mut next = tokio::time::interval(pause);
         let mut turn = 0;
         let wait = async {
@@ -217,18 +235,18 @@ fn crumbs_for_one_stream_and_for_the_connection_in_turn_gain_no_time() {
 }
 
 #[test]
-fn a_slow_client_that_takes_enough_gets_its_whole_answer() {
+fn slow_reader_above_minimum_rate_gets_full_response() {
     with_server(limits(), async |server| {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 8_000)];
         let mut client = RawClient::connect(server.address, &settings).await;
-        client.send(&[window(0, WIDE - 65_535), call(1)].concat()).await;
-        let (began, mut got) = (Instant::now(), 0);
+        client.send(&[window(0, WINDOW_MAX - 65_535), call(1)].concat()).await;
+        let (started, mut got) = (Instant::now(), 0);
         loop {
             let frame = client.frame().await.unwrap();
             match frame.head.kind {
                 kind::DATA => {
                     got += frame.head.length;
-                    tokio::time::sleep(CRUMB_PAUSE).await;
+                    tokio::time::sleep(TRICKLE_INTERVAL).await;
                     let bytes = u32::try_from(frame.head.length).unwrap();
                     client.send(&window(1, bytes)).await;
                 }
@@ -237,31 +255,31 @@ fn a_slow_client_that_takes_enough_gets_its_whole_answer() {
                 _ => {}
             }
         }
-        assert!(got > usize::try_from(LONG_BYTES).unwrap());
-        assert!(began.elapsed() > limits().pace_window, "too quick to tell");
+        assert!(got > usize::try_from(LARGE_BYTES).unwrap());
+        assert!(started.elapsed() > limits().read_rate_window, "too quick to tell");
     });
 }
 
 /// A put beside ten readers of 5 MB once waited until most of them had theirs.
 #[test]
-fn small_calls_go_on_beside_long_answers_that_wait() {
+fn blocked_large_responses_do_not_delay_small_calls() {
     with_server(Limits::default(), async |server| {
         let mut client = RawClient::connect(server.address, &[]).await;
-        client.send(&window(0, WIDE - 65_535)).await;
+        client.send(&window(0, WINDOW_MAX - 65_535)).await;
         let request = pb::RangeRequest { limit: 5 << 20, ..Default::default() };
         for stream in (1..20).step_by(2) {
             let message = raw::message(stream, &request, true);
             client.send(&[call_head(stream, RANGE, &[], false), message].concat()).await;
         }
         client.send(&put(21, "echo")).await;
-        assert!(answered(&mut client, 21).await > 0);
-        assert_eq!(server.services.asked.get(), 11);
+        assert!(read_response(&mut client, 21).await > 0);
+        assert_eq!(server.services.started.get(), 11);
     });
 }
 
 /// Etcd keeps a watch whose application does not read for as long as it lasts.
 #[test]
-fn a_streaming_call_whose_client_pauses_is_never_ended() {
+fn paused_streaming_call_stays_open() {
     with_server(limits(), async |server| {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 1_000)];
         let mut client = RawClient::connect(server.address, &settings).await;
@@ -274,19 +292,21 @@ fn a_streaming_call_whose_client_pauses_is_never_ended() {
         while got < 1_000 {
             got += client.frame_of(kind::DATA).await.unwrap().head.length;
         }
-        tokio::time::sleep(3 * limits().pace_window).await;
+        tokio::time::sleep(3 * limits().read_rate_window).await;
         // Others of the connection are answered, and the call goes on where it was.
         client.send(&put(3, "echo")).await;
-        assert!(answered(&mut client, 3).await > 0);
-        client.send(&[window(0, WIDE - 65_535), window(1, WIDE - 1_000)].concat()).await;
-        assert!(got + answered(&mut client, 1).await > 160 * CHUNK_BYTES);
+        assert!(read_response(&mut client, 3).await > 0);
+        client
+            .send(&[window(0, WINDOW_MAX - 65_535), window(1, WINDOW_MAX - 1_000)].concat())
+            .await;
+        assert!(got + read_response(&mut client, 1).await > 160 * CHUNK_BYTES);
     });
 }
 
 /// A stream that waited for room goes on when there is some, though its client says nothing: with wide
 /// windows it need not.
 #[test]
-fn a_long_stream_goes_on_without_a_word_of_its_client() {
+fn stream_resumes_without_client_frames() {
     run(async {
         for pipe_bytes in [PIPE_BYTES, 100_000, 1 << 20] {
             let services = Rc::new(TestServices::default());
@@ -296,7 +316,7 @@ fn a_long_stream_goes_on_without_a_word_of_its_client() {
                 limits: Rc::default(),
                 http1: Http1Limits::default(),
                 drain: Rc::default(),
-                held: Rc::default(),
+                buffered: Rc::default(),
             };
             let (mut client, io) = tokio::io::duplex(pipe_bytes);
             let served =
@@ -305,11 +325,12 @@ fn a_long_stream_goes_on_without_a_word_of_its_client() {
             let path = "/etcdserverpb.Maintenance/Snapshot";
             let request = raw::message(1, &pb::SnapshotRequest {}, true);
             let request = [call_head(1, path, &[], false), request].concat();
-            client.write_all(&wide(&request)).await.unwrap();
-            let (mut read, mut part) = (0, vec![0; 300_000]);
+            client.write_all(&with_max_windows(&request)).await.unwrap();
+            let (mut read, mut buffer) = (0, vec![0; 300_000]);
             while read < 160 * CHUNK_BYTES {
-                let more = tokio::time::timeout(TEST_TIMEOUT / 6, client.read(&mut part)).await;
-                read += more.unwrap_or_else(|_| panic!("{pipe_bytes}: stalled at {read}")).unwrap();
+                let result = tokio::time::timeout(TEST_TIMEOUT / 6, client.read(&mut buffer)).await;
+                read +=
+                    result.unwrap_or_else(|_| panic!("{pipe_bytes}: stalled at {read}")).unwrap();
             }
         }
     });

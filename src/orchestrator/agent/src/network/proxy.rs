@@ -15,16 +15,16 @@ use super::Network;
 /// The port beside the DNS address.
 pub(super) const PORT: u16 = 6443;
 /// Time for a member to take a connection.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Never returns.
 pub(super) async fn serve(network: &Network) {
     let listener = loop {
-        match TcpListener::bind((network.plan.dns, PORT)).await {
+        match TcpListener::bind((network.config.dns, PORT)).await {
             Ok(listener) => break listener,
             Err(error) => {
                 tracing::warn!(%error, "pods cannot reach the API server yet");
-                sleep(PATIENCE).await;
+                sleep(CONNECT_TIMEOUT).await;
             }
         }
     };
@@ -33,10 +33,12 @@ pub(super) async fn serve(network: &Network) {
             sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let servers = network.parts.client.access().servers;
+        let servers = network.agent.client.config().servers;
         tokio::spawn(async move {
             for server in servers {
-                if let Ok(Ok(mut member)) = timeout(PATIENCE, TcpStream::connect(&server)).await {
+                if let Ok(Ok(mut member)) =
+                    timeout(CONNECT_TIMEOUT, TcpStream::connect(&server)).await
+                {
                     let _ = copy_bidirectional(&mut client, &mut member).await;
                     return;
                 }

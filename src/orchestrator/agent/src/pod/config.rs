@@ -8,15 +8,15 @@ use tripod_kube_api::{
     quantity::Quantity,
 };
 
-use super::{NAME, NAMESPACE, UID};
-use crate::{cri::proto, network::Names};
+use super::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL};
+use crate::{cri::proto, network::DnsSettings};
 
 /// Time slice of processor limits, in microseconds.
-const PERIOD_US: i64 = 100_000;
+const CPU_PERIOD_US: i64 = 100_000;
 /// Smallest share of processor time.
-const SHARES_MIN: i64 = 2;
+const CPU_SHARES_MIN: i64 = 2;
 /// What containers may not see or change of the kernel's files, unless they are privileged.
-const MASKED: [&str; 10] = [
+const MASKED_PROC_PATHS: [&str; 10] = [
     "/proc/asound",
     "/proc/acpi",
     "/proc/interrupts",
@@ -28,25 +28,27 @@ const MASKED: [&str; 10] = [
     "/proc/sched_debug",
     "/proc/scsi",
 ];
-const MASKED_MORE: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
-const READ_ONLY: [&str; 5] =
+const MASKED_SYS_PATHS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
+const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// The name that a pod has for itself.
 pub(crate) fn hostname(pod: &Value) -> &str {
-    let own = text(pod, "spec.hostname");
-    let name = if own.is_empty() { text(pod, "metadata.name") } else { own };
+    let explicit = text(pod, "spec.hostname");
+    let name = if explicit.is_empty() { text(pod, "metadata.name") } else { explicit };
     name.get(..63).unwrap_or(name).trim_end_matches(['-', '.'])
 }
 
 fn labels(pod: &Value) -> HashMap<String, String> {
-    let own = pod["metadata"]["labels"].as_object().into_iter().flatten();
-    let mut labels: HashMap<String, String> = own
+    let pod_labels = pod["metadata"]["labels"].as_object().into_iter().flatten();
+    let mut labels: HashMap<String, String> = pod_labels
         .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
         .collect();
-    for (key, path) in
-        [(UID, "metadata.uid"), (NAME, "metadata.name"), (NAMESPACE, "metadata.namespace")]
-    {
+    for (key, path) in [
+        (POD_UID_LABEL, "metadata.uid"),
+        (POD_NAME_LABEL, "metadata.name"),
+        (POD_NAMESPACE_LABEL, "metadata.namespace"),
+    ] {
         labels.insert(key.to_owned(), text(pod, path).to_owned());
     }
     labels
@@ -57,25 +59,26 @@ fn namespaces(pod: &Value) -> proto::NamespaceOption {
     let pick = |on_host: bool, otherwise: proto::NamespaceMode| {
         i32::from(if on_host { proto::NamespaceMode::Node } else { otherwise })
     };
-    let own = if spec["shareProcessNamespace"] == true {
+    let pid_mode = if spec["shareProcessNamespace"] == true {
         proto::NamespaceMode::Pod
     } else {
         proto::NamespaceMode::Container
     };
     proto::NamespaceOption {
         network: pick(spec["hostNetwork"] == true, proto::NamespaceMode::Pod),
-        pid: pick(spec["hostPID"] == true, own),
+        pid: pick(spec["hostPID"] == true, pid_mode),
         ipc: pick(spec["hostIPC"] == true, proto::NamespaceMode::Pod),
         target_id: String::new(),
     }
 }
 
-fn dns(pod: &Value, names: &Names) -> proto::DnsConfig {
+fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
     let lines = |key: &str| -> Vec<String> {
-        let lines = names.outer.lines().filter_map(|line| line.trim().strip_prefix(key));
+        let lines =
+            settings.host_resolv_conf.lines().filter_map(|line| line.trim().strip_prefix(key));
         lines.flat_map(str::split_whitespace).map(str::to_owned).collect()
     };
-    let outer = || proto::DnsConfig {
+    let host_config = || proto::DnsConfig {
         servers: lines("nameserver "),
         searches: lines("search "),
         options: lines("options "),
@@ -83,26 +86,26 @@ fn dns(pod: &Value, names: &Names) -> proto::DnsConfig {
     let on_host = pod["spec"]["hostNetwork"] == true;
     let mut config = match text(pod, "spec.dnsPolicy") {
         "None" => proto::DnsConfig::default(),
-        "Default" => outer(),
-        "ClusterFirst" if on_host => outer(),
+        "Default" => host_config(),
+        "ClusterFirst" if on_host => host_config(),
         _ => {
-            let (domain, namespace) = (&names.domain, text(pod, "metadata.namespace"));
-            let own =
+            let (domain, namespace) = (&settings.domain, text(pod, "metadata.namespace"));
+            let cluster_searches =
                 [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
             proto::DnsConfig {
-                servers: vec![names.server.clone()],
-                searches: own.into_iter().chain(lines("search ")).collect(),
+                servers: vec![settings.server.clone()],
+                searches: cluster_searches.into_iter().chain(lines("search ")).collect(),
                 options: vec!["ndots:5".to_owned()],
             }
         }
     };
-    let more = &pod["spec"]["dnsConfig"];
+    let extra = &pod["spec"]["dnsConfig"];
     let list = |field: &str| {
-        items(more, field).filter_map(|one| one.as_str().map(str::to_owned)).collect::<Vec<_>>()
+        items(extra, field).filter_map(|item| item.as_str().map(str::to_owned)).collect::<Vec<_>>()
     };
     config.servers.extend(list("nameservers"));
     config.searches.extend(list("searches"));
-    for option in items(more, "options") {
+    for option in items(extra, "options") {
         let value = text(option, "value");
         let name = text(option, "name");
         config.options.push(if value.is_empty() {
@@ -118,10 +121,10 @@ fn dns(pod: &Value, names: &Names) -> proto::DnsConfig {
 pub(crate) fn sandbox(
     pod: &Value,
     attempt: u32,
-    names: &Names,
+    settings: &DnsSettings,
     logs: &Path,
 ) -> proto::PodSandboxConfig {
-    let of_port = |port: &Value| {
+    let port_mapping = |port: &Value| {
         let number = |field: &str| port[field].as_i64().and_then(|port| i32::try_from(port).ok());
         let host_port = number("hostPort").filter(|port| *port > 0)?;
         let protocol = match text(port, "protocol") {
@@ -142,7 +145,7 @@ pub(crate) fn sandbox(
         .filter(|_| !on_host);
     let security = &pod["spec"]["securityContext"];
     let sysctls = items(security, "sysctls")
-        .map(|one| (text(one, "name").to_owned(), text(one, "value").to_owned()));
+        .map(|sysctl| (text(sysctl, "name").to_owned(), text(sysctl, "value").to_owned()));
     let is_privileged = items(pod, "spec.containers")
         .any(|container| container["securityContext"]["privileged"] == true);
     proto::PodSandboxConfig {
@@ -154,8 +157,8 @@ pub(crate) fn sandbox(
         }),
         hostname: if on_host { String::new() } else { hostname(pod).to_owned() },
         log_directory: logs.display().to_string(),
-        dns_config: Some(dns(pod, names)),
-        port_mappings: ports.filter_map(of_port).collect(),
+        dns_config: Some(dns(pod, settings)),
+        port_mappings: ports.filter_map(port_mapping).collect(),
         labels: labels(pod),
         annotations: HashMap::new(),
         linux: Some(proto::LinuxPodSandboxConfig {
@@ -172,58 +175,69 @@ pub(crate) fn sandbox(
 }
 
 fn groups(security: &Value) -> Vec<i64> {
-    let more = items(security, "supplementalGroups").filter_map(Value::as_i64);
-    more.chain(security["fsGroup"].as_i64()).collect()
+    let extra = items(security, "supplementalGroups").filter_map(Value::as_i64);
+    extra.chain(security["fsGroup"].as_i64()).collect()
 }
 
 /// Who ends first when the machine's memory does: from -1000, never, to 1000. As in Kubernetes.
 fn oom_score(pod: &Value, request: i64) -> i64 {
-    let all = i64::try_from(crate::node::memory()).unwrap_or(i64::MAX).max(1);
+    let total_memory = i64::try_from(crate::node::total_memory()).unwrap_or(i64::MAX).max(1);
     match text(pod, "status.qosClass") {
         "Guaranteed" => -997,
-        "Burstable" => (1000 - request.saturating_mul(1000) / all).clamp(3, 999),
+        "Burstable" => (1000 - request.saturating_mul(1000) / total_memory).clamp(3, 999),
         _ => 1000,
     }
 }
 
 /// What a container may use.
 fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
-    let amount = |kind: &str, name: &str| {
+    let quantity = |kind: &str, name: &str| {
         container["resources"][kind][name].as_str().and_then(Quantity::parse)
     };
-    let cpu = |kind| amount(kind, "cpu").map(Quantity::milli);
+    let cpu = |kind| quantity(kind, "cpu").map(Quantity::milli);
     let shares = cpu("requests").or(cpu("limits")).unwrap_or(0).saturating_mul(1024) / 1000;
     let quota = cpu("limits")
         .filter(|milli| *milli > 0)
-        .map(|milli| (milli.saturating_mul(PERIOD_US) / 1000).max(1000));
+        .map(|milli| (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(1000));
     proto::LinuxContainerResources {
-        cpu_period: if quota.is_some() { PERIOD_US } else { 0 },
+        cpu_period: if quota.is_some() { CPU_PERIOD_US } else { 0 },
         cpu_quota: quota.unwrap_or(0),
-        cpu_shares: shares.max(SHARES_MIN),
-        memory_limit_in_bytes: amount("limits", "memory").map_or(0, Quantity::value),
-        oom_score_adj: oom_score(pod, amount("requests", "memory").map_or(0, Quantity::value)),
+        cpu_shares: shares.max(CPU_SHARES_MIN),
+        memory_limit_in_bytes: quantity("limits", "memory").map_or(0, Quantity::value),
+        oom_score_adj: oom_score(pod, quantity("requests", "memory").map_or(0, Quantity::value)),
     }
 }
 
 /// What a container may do.
 fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityContext {
-    let (own, shared) = (&container["securityContext"], &pod["spec"]["securityContext"]);
-    let either = |field: &str| if own[field].is_null() { &shared[field] } else { &own[field] };
-    let number = |field: &str| either(field).as_i64().map(|value| proto::Int64Value { value });
-    let is_privileged = own["privileged"] == true;
-    let capabilities = |field: &str| {
-        let all = items(&own["capabilities"], field).filter_map(Value::as_str);
-        all.map(|one| one.trim_start_matches("CAP_").to_owned()).collect()
+    let (container_context, pod_context) =
+        (&container["securityContext"], &pod["spec"]["securityContext"]);
+    let effective = |field: &str| {
+        if container_context[field].is_null() {
+            &pod_context[field]
+        } else {
+            &container_context[field]
+        }
     };
-    let profile = match text(either("seccompProfile"), "type") {
+    let number = |field: &str| effective(field).as_i64().map(|value| proto::Int64Value { value });
+    let is_privileged = container_context["privileged"] == true;
+    let capabilities = |field: &str| {
+        let names = items(&container_context["capabilities"], field).filter_map(Value::as_str);
+        names.map(|name| name.trim_start_matches("CAP_").to_owned()).collect()
+    };
+    let profile = match text(effective("seccompProfile"), "type") {
         "Unconfined" => proto::security_profile::ProfileType::Unconfined,
         "Localhost" => proto::security_profile::ProfileType::Localhost,
         _ if is_privileged => proto::security_profile::ProfileType::Unconfined,
         _ => proto::security_profile::ProfileType::RuntimeDefault,
     };
-    let is_open = is_privileged || own["procMount"] == "Unmasked";
-    let paths = |all: &[&str]| {
-        if is_open { Vec::new() } else { all.iter().map(|one| (*one).to_owned()).collect() }
+    let is_unmasked = is_privileged || container_context["procMount"] == "Unmasked";
+    let paths = |defaults: &[&str]| {
+        if is_unmasked {
+            Vec::new()
+        } else {
+            defaults.iter().map(|path| (*path).to_owned()).collect()
+        }
     };
     proto::LinuxContainerSecurityContext {
         capabilities: Some(proto::Capability {
@@ -233,21 +247,21 @@ fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityCont
         privileged: is_privileged,
         namespace_options: Some(namespaces(pod)),
         run_as_user: number("runAsUser"),
-        run_as_group: number("runAsGroup").filter(|_| !either("runAsUser").is_null()),
-        readonly_rootfs: own["readOnlyRootFilesystem"] == true,
-        supplemental_groups: groups(shared),
-        no_new_privs: own["allowPrivilegeEscalation"] == false,
-        masked_paths: [paths(&MASKED), paths(&MASKED_MORE)].concat(),
-        readonly_paths: paths(&READ_ONLY),
+        run_as_group: number("runAsGroup").filter(|_| !effective("runAsUser").is_null()),
+        readonly_rootfs: container_context["readOnlyRootFilesystem"] == true,
+        supplemental_groups: groups(pod_context),
+        no_new_privs: container_context["allowPrivilegeEscalation"] == false,
+        masked_paths: [paths(&MASKED_PROC_PATHS), paths(&MASKED_SYS_PATHS)].concat(),
+        readonly_paths: paths(&READ_ONLY_PATHS),
         seccomp: Some(proto::SecurityProfile {
             profile_type: profile.into(),
-            localhost_ref: text(either("seccompProfile"), "localhostProfile").to_owned(),
+            localhost_ref: text(effective("seccompProfile"), "localhostProfile").to_owned(),
         }),
     }
 }
 
 /// Lets a container see the processes of another one, by its id.
-pub(crate) fn look_into(config: &mut proto::ContainerConfig, target: &str) {
+pub(crate) fn join_pid_namespace(config: &mut proto::ContainerConfig, target: &str) {
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     if let Some(options) = security.and_then(|security| security.namespace_options.as_mut()) {
         options.pid = proto::NamespaceMode::Target.into();
@@ -264,8 +278,8 @@ pub(crate) fn container(
     mounts: Vec<proto::Mount>,
 ) -> proto::ContainerConfig {
     let expand = |field: &str| {
-        let texts = items(container, field).filter_map(Value::as_str);
-        texts.map(|text| super::environment::expand(text, variables)).collect()
+        let args = items(container, field).filter_map(Value::as_str);
+        args.map(|text| super::environment::expand(text, variables)).collect()
     };
     let name = text(container, "name");
     proto::ContainerConfig {
@@ -302,14 +316,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_looked_up_in_the_pods_namespace_first() {
-        let names = Names {
+    fn dns_searches_pod_namespace_first() {
+        let settings = DnsSettings {
             server: "10.96.0.10".into(),
             domain: "cluster.local".into(),
-            outer: "nameserver 9.9.9.9\nsearch home\n".into(),
+            host_resolv_conf: "nameserver 9.9.9.9\nsearch home\n".into(),
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "shop"}, "spec": {"dnsPolicy": "ClusterFirst"}});
-        let config = sandbox(&pod, 0, &names, Path::new("/l")).dns_config.unwrap();
+        let config = sandbox(&pod, 0, &settings, Path::new("/l")).dns_config.unwrap();
         assert_eq!(config.servers, ["10.96.0.10"]);
         assert_eq!(
             config.searches,
@@ -317,18 +331,18 @@ mod tests {
         );
         let pod = json!({"metadata": {"name": "p"}, "spec": {"dnsPolicy": "Default"}});
         assert_eq!(
-            sandbox(&pod, 0, &names, Path::new("/l")).dns_config.unwrap().servers,
+            sandbox(&pod, 0, &settings, Path::new("/l")).dns_config.unwrap().servers,
             ["9.9.9.9"]
         );
     }
 
     #[test]
-    fn limits_and_rights_are_the_containers() {
-        let one = json!({"name": "a", "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}, "requests": {"cpu": "100m"}},
+    fn converts_resources_and_security_context() {
+        let spec = json!({"name": "a", "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}, "requests": {"cpu": "100m"}},
             "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}});
         let config = container(
             &json!({"spec": {"securityContext": {"runAsUser": 7}}}),
-            &one,
+            &spec,
             2,
             &[],
             vec![],

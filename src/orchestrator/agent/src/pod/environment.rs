@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 use tripod_kube_api::{
-    meta::{at, items, text},
+    meta::{items, text, value_at},
     quantity::Quantity,
 };
 
-use crate::Parts;
+use crate::AgentContext;
 
 /// Objects that variables come from: ConfigMaps and Secrets by kind and name.
 #[derive(Debug, Default)]
@@ -20,39 +20,40 @@ impl Sources {
     /// # Errors
     /// What is missing, as kubelets word it.
     pub(super) async fn read(
-        parts: &Parts,
+        agent: &AgentContext,
         pod: &Value,
         container: &Value,
     ) -> Result<Self, String> {
-        let mut wanted: BTreeMap<(bool, String), bool> = BTreeMap::new();
-        let mut want = |is_secret: bool, reference: &Value| {
+        let mut references: BTreeMap<(bool, String), bool> = BTreeMap::new();
+        let mut add_reference = |is_secret: bool, reference: &Value| {
             if let Some(name) = reference["name"].as_str() {
                 let is_optional = reference["optional"] == true;
-                let known = wanted.entry((is_secret, name.to_owned())).or_insert(is_optional);
-                *known = *known && is_optional;
+                let all_optional =
+                    references.entry((is_secret, name.to_owned())).or_insert(is_optional);
+                *all_optional = *all_optional && is_optional;
             }
         };
         for variable in items(container, "env") {
-            want(false, &variable["valueFrom"]["configMapKeyRef"]);
-            want(true, &variable["valueFrom"]["secretKeyRef"]);
+            add_reference(false, &variable["valueFrom"]["configMapKeyRef"]);
+            add_reference(true, &variable["valueFrom"]["secretKeyRef"]);
         }
         for source in items(container, "envFrom") {
-            want(false, &source["configMapRef"]);
-            want(true, &source["secretRef"]);
+            add_reference(false, &source["configMapRef"]);
+            add_reference(true, &source["secretRef"]);
         }
-        let mut found = BTreeMap::new();
+        let mut objects = BTreeMap::new();
         let namespace = text(pod, "metadata.namespace");
-        for ((is_secret, name), is_optional) in wanted {
+        for ((is_secret, name), is_optional) in references {
             let kind = if is_secret { "secrets" } else { "configmaps" };
-            match parts.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
+            match agent.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
                 Ok(object) => {
-                    found.insert((is_secret, name), object);
+                    objects.insert((is_secret, name), object);
                 }
                 Err(error) if is_optional && error.is_not_found() => {}
                 Err(error) => return Err(error.message),
             }
         }
-        Ok(Self(found))
+        Ok(Self(objects))
     }
 
     fn data(&self, is_secret: bool, name: &str) -> Option<BTreeMap<String, String>> {
@@ -62,7 +63,7 @@ impl Sources {
             let text = value.as_str().unwrap_or_default();
             if is_secret { decode(text) } else { text.to_owned() }
         };
-        Some(pairs.map(|(key, one)| (key.clone(), value(one))).collect())
+        Some(pairs.map(|(key, raw)| (key.clone(), value(raw))).collect())
     }
 }
 
@@ -78,16 +79,16 @@ fn decode(text: &str) -> String {
 pub(super) fn expand(template: &str, variables: &[(String, String)]) -> String {
     let mut text = String::with_capacity(template.len());
     let mut rest = template;
-    while let Some(at) = rest.find('$') {
-        text.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(index) = rest.find('$') {
+        text.push_str(&rest[..index]);
+        rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             text.push('$');
             rest = after;
         } else if let Some((name, after)) =
             rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
         {
-            match variables.iter().rev().find(|(known, _)| known == name) {
+            match variables.iter().rev().find(|(key, _)| key == name) {
                 Some((_, value)) => text.push_str(value),
                 None => text.push_str(&format!("$({name})")),
             }
@@ -102,18 +103,18 @@ pub(super) fn expand(template: &str, variables: &[(String, String)]) -> String {
 
 /// A field of the pod, as the downward API gives it.
 pub(super) fn field(pod: &Value, path: &str) -> String {
-    let all = |map: &Value| {
+    let format_map = |map: &Value| {
         let pairs = map.as_object().into_iter().flatten();
         pairs.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("\n")
     };
     if let Some((map, rest)) = path.split_once('[') {
         let key = rest.trim_end_matches(']').trim_matches(['\'', '"']);
-        return at(pod, map)[key].as_str().unwrap_or_default().to_owned();
+        return value_at(pod, map)[key].as_str().unwrap_or_default().to_owned();
     }
     match path {
-        "metadata.labels" | "metadata.annotations" => all(at(pod, path)),
+        "metadata.labels" | "metadata.annotations" => format_map(value_at(pod, path)),
         "status.podIPs" | "status.hostIPs" => {
-            items(pod, path).map(|one| text(one, "ip")).collect::<Vec<_>>().join(",")
+            items(pod, path).map(|entry| text(entry, "ip")).collect::<Vec<_>>().join(",")
         }
         _ => text(pod, path).to_owned(),
     }
@@ -121,13 +122,13 @@ pub(super) fn field(pod: &Value, path: &str) -> String {
 
 /// A pod whose containers have the machine's amounts where they have no limits: that is what they can take.
 pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
-    let (mut pod, [_, all]) = (pod.clone(), crate::node::amounts(options));
+    let (mut pod, [_, allocatable]) = (pod.clone(), crate::node::capacity_and_allocatable(options));
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
             for name in ["cpu", "memory", "ephemeral-storage"] {
                 let limit = &mut container["resources"]["limits"][name];
                 if limit.is_null() {
-                    *limit = all[name].clone();
+                    *limit = allocatable[name].clone();
                 }
             }
         }
@@ -136,21 +137,22 @@ pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
 }
 
 /// An amount of a container's resources, in units of the divisor.
-pub(super) fn resource(pod: &Value, own: &Value, reference: &Value) -> String {
-    let named = text(reference, "containerName");
-    let container =
-        items(pod, "spec.containers").find(|one| text(one, "name") == named).unwrap_or(own);
+pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> String {
+    let container_name = text(reference, "containerName");
+    let container = items(pod, "spec.containers")
+        .find(|container| text(container, "name") == container_name)
+        .unwrap_or(current);
     let name = text(reference, "resource");
     let (kind, name) = name.split_once('.').unwrap_or(("limits", name));
-    let amount =
+    let quantity =
         container["resources"][kind][name].as_str().and_then(Quantity::parse).unwrap_or_default();
     let divisor = reference["divisor"]
         .as_str()
         .and_then(Quantity::parse)
         .filter(|divisor| divisor.milli() > 0);
-    let divisor = divisor.unwrap_or(Quantity::of_milli(1000));
-    let (amount, divisor) = (i128::from(amount.milli()), i128::from(divisor.milli()));
-    ((amount + divisor - 1) / divisor).to_string()
+    let divisor = divisor.unwrap_or(Quantity::from_milli(1000));
+    let (quantity, divisor) = (i128::from(quantity.milli()), i128::from(divisor.milli()));
+    ((quantity + divisor - 1) / divisor).to_string()
 }
 
 /// All variables of a container: those of services first, so that its own win.
@@ -163,16 +165,16 @@ pub(super) fn variables(
     sources: &Sources,
     services: Vec<(String, String)>,
 ) -> Result<Vec<(String, String)>, String> {
-    let mut all = services;
+    let mut env = services;
     for source in items(container, "envFrom") {
         let prefix = text(source, "prefix");
         let is_secret = source["secretRef"].is_object();
         let reference = if is_secret { &source["secretRef"] } else { &source["configMapRef"] };
         let data = sources.data(is_secret, text(reference, "name")).unwrap_or_default();
-        all.extend(data.into_iter().map(|(key, value)| (format!("{prefix}{key}"), value)));
+        env.extend(data.into_iter().map(|(key, value)| (format!("{prefix}{key}"), value)));
     }
     for variable in items(container, "env") {
-        let (name, from) = (text(variable, "name").to_owned(), &variable["valueFrom"]);
+        let (name, value_from) = (text(variable, "name").to_owned(), &variable["valueFrom"]);
         let by_key = |is_secret: bool, reference: &Value| {
             let (object, key) = (text(reference, "name"), text(reference, "key"));
             match sources.data(is_secret, object).and_then(|mut data| data.remove(key)) {
@@ -184,23 +186,23 @@ pub(super) fn variables(
                         text(pod, "metadata.namespace")
                     ))
                 }
-                found => Ok(found),
+                value => Ok(value),
             }
         };
-        let value = if from["configMapKeyRef"].is_object() {
-            by_key(false, &from["configMapKeyRef"])?
-        } else if from["secretKeyRef"].is_object() {
-            by_key(true, &from["secretKeyRef"])?
-        } else if from["fieldRef"].is_object() {
-            Some(field(pod, text(from, "fieldRef.fieldPath")))
-        } else if from["resourceFieldRef"].is_object() {
-            Some(resource(pod, container, &from["resourceFieldRef"]))
+        let value = if value_from["configMapKeyRef"].is_object() {
+            by_key(false, &value_from["configMapKeyRef"])?
+        } else if value_from["secretKeyRef"].is_object() {
+            by_key(true, &value_from["secretKeyRef"])?
+        } else if value_from["fieldRef"].is_object() {
+            Some(field(pod, text(value_from, "fieldRef.fieldPath")))
+        } else if value_from["resourceFieldRef"].is_object() {
+            Some(resource(pod, container, &value_from["resourceFieldRef"]))
         } else {
-            Some(expand(text(variable, "value"), &all))
+            Some(expand(text(variable, "value"), &env))
         };
-        all.extend(value.map(|value| (name, value)));
+        env.extend(value.map(|value| (name, value)));
     }
-    Ok(all)
+    Ok(env)
 }
 
 #[cfg(test)]
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_come_from_everywhere_and_refer_to_earlier_ones() {
+    fn resolves_all_sources_and_references() {
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"app": "web"}}, "status": {"podIP": "10.0.0.1"}});
         let container = json!({"resources": {"limits": {"memory": "64Mi"}}, "envFrom": [{"prefix": "C_", "configMapRef": {"name": "m"}}], "env": [
             {"name": "A", "value": "1"}, {"name": "B", "value": "$(A)$(C_k) $$(A) $(X)"},
@@ -223,19 +225,19 @@ mod tests {
             ((false, "m".to_owned()), json!({"data": {"k": "v"}})),
             ((true, "s".to_owned()), json!({"data": {"k": "dg=="}})),
         ]));
-        let all = variables(
+        let env = variables(
             &pod,
             &container,
             &sources,
             vec![("WEB_SERVICE_HOST".into(), "10.96.0.7".into())],
         )
         .unwrap();
-        let value = |name: &str| all.iter().find(|(key, _)| key == name).unwrap().1.as_str();
+        let value = |name: &str| env.iter().find(|(key, _)| key == name).unwrap().1.as_str();
         assert_eq!((value("B"), value("IP"), value("APP")), ("1v $(A) $(X)", "10.0.0.1", "web"));
         assert_eq!((value("MB"), value("S"), value("C_k")), ("64", "v", "v"));
-        let wrong = json!({"env": [{"name": "S", "valueFrom": {"secretKeyRef": {"name": "s", "key": "gone"}}}]});
+        let invalid = json!({"env": [{"name": "S", "valueFrom": {"secretKeyRef": {"name": "s", "key": "gone"}}}]});
         assert_eq!(
-            variables(&pod, &wrong, &sources, vec![]),
+            variables(&pod, &invalid, &sources, vec![]),
             Err("couldn't find key gone in Secret n/s".into())
         );
     }

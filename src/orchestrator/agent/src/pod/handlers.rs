@@ -10,18 +10,18 @@ use tokio::{
 use tonic::transport::Endpoint;
 use tripod_kube_api::meta::{items, text};
 
-use crate::{Parts, Stream};
+use crate::{AgentContext, Stream};
 
 /// Bytes of an answer that are read: the status line is enough.
-const ANSWER_BYTES: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 /// Where gRPC servers say how they are.
-const HEALTH: &str = "/grpc.health.v1.Health/Check";
+const GRPC_HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
 /// The answer of one that is well.
 const SERVING: i32 = 1;
 
 /// A container that is asked.
-pub(super) struct Subject {
-    pub(super) parts: Parts,
+pub(super) struct HandlerTarget {
+    pub(super) agent: AgentContext,
     /// Its id in the engine.
     pub(super) id: String,
     /// As the pod describes it.
@@ -31,7 +31,7 @@ pub(super) struct Subject {
 }
 
 /// Where the containers of a pod answer, as this machine reaches them.
-pub(super) fn address_of(pod: &Value, ip: &str) -> String {
+pub(super) fn pod_address(pod: &Value, ip: &str) -> String {
     if pod["spec"]["hostNetwork"] == true { "127.0.0.1".to_owned() } else { ip.to_owned() }
 }
 
@@ -47,38 +47,38 @@ struct HealthResponse {
     status: i32,
 }
 
-impl Subject {
+impl HandlerTarget {
     /// Does what a probe or a hook says, for so long at most.
     ///
     /// # Errors
     /// What is wrong, for people.
-    pub(super) async fn ask(&self, handler: &Value, limit: Duration) -> Result<(), String> {
-        let asked = tokio::time::timeout(limit, self.ask_once(handler, limit)).await;
-        asked.unwrap_or_else(|_| Err(format!("no answer in {} s", limit.as_secs())))
+    pub(super) async fn run(&self, handler: &Value, limit: Duration) -> Result<(), String> {
+        let result = tokio::time::timeout(limit, self.dispatch(handler, limit)).await;
+        result.unwrap_or_else(|_| Err(format!("no answer in {} s", limit.as_secs())))
     }
 
-    async fn ask_once(&self, handler: &Value, limit: Duration) -> Result<(), String> {
+    async fn dispatch(&self, handler: &Value, limit: Duration) -> Result<(), String> {
         if let Some(exec) = handler.get("exec") {
             let command = items(exec, "command").filter_map(Value::as_str).map(str::to_owned);
-            let answer = self.parts.engine.run_in(&self.id, command.collect(), limit).await;
-            let answer = answer.map_err(|error| error.message)?;
-            let output = [answer.stdout, answer.stderr].concat();
+            let response = self.agent.runtime.exec_sync(&self.id, command.collect(), limit).await;
+            let response = response.map_err(|error| error.message)?;
+            let output = [response.stdout, response.stderr].concat();
             let output = String::from_utf8_lossy(&output).trim().to_owned();
-            return match (answer.exit_code, output.is_empty()) {
+            return match (response.exit_code, output.is_empty()) {
                 (0, _) => Ok(()),
                 (code, true) => Err(format!("exit code {code}")),
                 (_, false) => Err(output),
             };
         }
-        if let Some(pause) = handler.get("sleep") {
-            tokio::time::sleep(Duration::from_secs(pause["seconds"].as_u64().unwrap_or(0))).await;
+        if let Some(sleep) = handler.get("sleep") {
+            tokio::time::sleep(Duration::from_secs(sleep["seconds"].as_u64().unwrap_or(0))).await;
             return Ok(());
         }
         if let Some(get) = handler.get("httpGet") {
-            return self.get(get).await;
+            return self.http_get(get).await;
         }
         if let Some(grpc) = handler.get("grpc") {
-            return self.health(grpc).await;
+            return self.grpc_health(grpc).await;
         }
         let tcp = handler.get("tcpSocket").ok_or("there is nothing to ask")?;
         let server = self.server(tcp)?;
@@ -105,18 +105,18 @@ impl Subject {
     }
 
     /// One GET; anything from 200 to 399 is good.
-    async fn get(&self, get: &Value) -> Result<(), String> {
+    async fn http_get(&self, get: &Value) -> Result<(), String> {
         let server = self.server(get)?;
         let path = if text(get, "path").is_empty() { "/" } else { text(get, "path") };
         let is_secure = text(get, "scheme") == "HTTPS";
         let url = format!("{}://{server}{path}", if is_secure { "https" } else { "http" });
-        let failed = |error: io::Error| format!("Get \"{url}\": {error}");
+        let describe = |error: io::Error| format!("Get \"{url}\": {error}");
         let socket: Box<dyn Stream> = if is_secure {
-            self.parts.client.dial_anyone(&server).await.map_err(failed)?
+            self.agent.client.dial_insecure(&server).await.map_err(describe)?
         } else {
-            Box::new(TcpStream::connect(&server).await.map_err(failed)?)
+            Box::new(TcpStream::connect(&server).await.map_err(describe)?)
         };
-        let code = status_of(socket, &server, path, get).await.map_err(failed)?;
+        let code = http_status(socket, &server, path, get).await.map_err(describe)?;
         if (200..400).contains(&code) {
             Ok(())
         } else {
@@ -125,18 +125,18 @@ impl Subject {
     }
 
     /// Asks a gRPC server by the usual protocol for it.
-    async fn health(&self, grpc: &Value) -> Result<(), String> {
+    async fn grpc_health(&self, grpc: &Value) -> Result<(), String> {
         let server = self.server(grpc)?;
-        let failed = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
+        let describe = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
         let endpoint = Endpoint::from_shared(format!("http://{server}"));
-        let channel = endpoint.map_err(|error| failed(&error))?.connect().await;
-        let mut client = tonic::client::Grpc::new(channel.map_err(|error| failed(&error))?);
-        client.ready().await.map_err(|error| failed(&error))?;
+        let channel = endpoint.map_err(|error| describe(&error))?.connect().await;
+        let mut client = tonic::client::Grpc::new(channel.map_err(|error| describe(&error))?);
+        client.ready().await.map_err(|error| describe(&error))?;
         let request = HealthRequest { service: text(grpc, "service").to_owned() };
         let codec = tonic_prost::ProstCodec::<HealthRequest, HealthResponse>::default();
-        let path = hyper::http::uri::PathAndQuery::from_static(HEALTH);
-        let answer = client.unary(tonic::Request::new(request), path, codec).await;
-        match answer.map_err(|status| failed(&status.message()))?.get_ref().status {
+        let path = hyper::http::uri::PathAndQuery::from_static(GRPC_HEALTH_PATH);
+        let response = client.unary(tonic::Request::new(request), path, codec).await;
+        match response.map_err(|status| describe(&status.message()))?.get_ref().status {
             SERVING => Ok(()),
             other => Err(format!("service unhealthy (status {other})")),
         }
@@ -144,31 +144,31 @@ impl Subject {
 }
 
 /// Sends the request of a handler; the number in the answer's first line, 0 where there is none.
-async fn status_of(
+async fn http_status(
     mut socket: Box<dyn Stream>,
     server: &str,
     path: &str,
     get: &Value,
 ) -> io::Result<u16> {
     let headers = items(get, "httpHeaders")
-        .map(|one| format!("{}: {}\r\n", text(one, "name"), text(one, "value")));
+        .map(|header| format!("{}: {}\r\n", text(header, "name"), text(header, "value")));
     let headers: String = headers.collect();
-    let names_host = |one: &Value| text(one, "name").eq_ignore_ascii_case("host");
-    let own = if items(get, "httpHeaders").any(names_host) {
+    let is_host_header = |header: &Value| text(header, "name").eq_ignore_ascii_case("host");
+    let host_header = if items(get, "httpHeaders").any(is_host_header) {
         String::new()
     } else {
         format!("Host: {server}\r\n")
     };
     let request = format!(
-        "GET {path} HTTP/1.1\r\n{own}{headers}User-Agent: kube-probe/1.36\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+        "GET {path} HTTP/1.1\r\n{host_header}{headers}User-Agent: kube-probe/1.36\r\nAccept: */*\r\nConnection: close\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
-    let mut answer = Vec::new();
-    while answer.len() < ANSWER_BYTES
-        && !answer.contains(&b'\n')
-        && socket.read_buf(&mut answer).await? > 0
+    let mut response = Vec::new();
+    while response.len() < RESPONSE_BYTES_MAX
+        && !response.contains(&b'\n')
+        && socket.read_buf(&mut response).await? > 0
     {}
-    let line = String::from_utf8_lossy(&answer).lines().next().unwrap_or_default().to_owned();
+    let line = String::from_utf8_lossy(&response).lines().next().unwrap_or_default().to_owned();
     Ok(line.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0))
 }

@@ -8,20 +8,20 @@ use std::{
 use serde_json::Value;
 use tripod_kube_api::meta::{is_terminating, items, text};
 
-use super::latest;
+use super::latest_by_name;
 
 /// First pause before a container that ended too often runs again, and the longest one; as in Kubernetes.
-const PAUSE_MIN_S: i64 = 10;
-const PAUSE_MAX_S: i64 = 300;
+const BACKOFF_MIN_S: i64 = 10;
+const BACKOFF_MAX_S: i64 = 300;
 /// No room for its containers, or a Secret, ConfigMap or token that did not come.
-const PASSING: [&str; 2] = ["ContainerCreating", "CreateContainerConfigError"];
+const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfigError"];
 /// A container that ran so long, in seconds, begins with the shortest pause again.
-const CALM_S: i64 = 600;
+const BACKOFF_RESET_S: i64 = 600;
 
 /// Where a pod's containers stand.
 pub(crate) const INIT: &str = "spec.initContainers";
 pub(crate) const MAIN: &str = "spec.containers";
-pub(crate) const ADDED: &str = "spec.ephemeralContainers";
+pub(crate) const EPHEMERAL: &str = "spec.ephemeralContainers";
 
 /// A pod's sandbox: what its containers share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,51 +34,51 @@ pub(crate) struct Sandbox {
 
 /// How a container ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct ContainerExit {
     pub(crate) code: i32,
     pub(crate) reason: String,
     pub(crate) message: String,
     /// Seconds since 1970.
-    pub(crate) at: i64,
+    pub(crate) finished_at: i64,
 }
 
 /// A container that was made; times in seconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ran {
+pub(crate) struct ContainerInstance {
     pub(crate) id: String,
     pub(crate) sandbox: String,
     pub(crate) name: String,
     pub(crate) attempt: u32,
     pub(crate) is_running: bool,
-    pub(crate) started: i64,
+    pub(crate) started_at: i64,
     pub(crate) image: String,
     pub(crate) image_id: String,
-    pub(crate) ended: Option<Ended>,
+    pub(crate) exit: Option<ContainerExit>,
 }
 
 /// What there is of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedPod {
     /// The newest first.
     pub(crate) sandboxes: Vec<Sandbox>,
     /// By name, the newest of each first.
-    pub(crate) containers: Vec<Ran>,
+    pub(crate) containers: Vec<ContainerInstance>,
 }
 
-impl Seen {
+impl ObservedPod {
     /// The sandbox in which containers can run.
     pub(crate) fn sandbox(&self) -> Option<&Sandbox> {
         self.sandboxes.first().filter(|sandbox| sandbox.is_ready)
     }
 
-    pub(crate) fn runs(&self) -> bool {
-        self.containers.iter().any(|one| one.is_running)
+    pub(crate) fn has_running_containers(&self) -> bool {
+        self.containers.iter().any(|container| container.is_running)
     }
 }
 
 /// Something that did not work, and when it is tried again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct Backoff {
     pub(crate) reason: String,
     pub(crate) message: String,
     pub(crate) failures: u32,
@@ -86,39 +86,44 @@ pub(crate) struct Trouble {
     pub(crate) until: i64,
 }
 
-impl Trouble {
+impl Backoff {
     /// The same again, with a longer pause.
-    pub(crate) fn again(before: Option<&Self>, reason: &str, message: String, now: i64) -> Self {
-        let failures = before.map_or(0, |before| before.failures) + 1;
+    pub(crate) fn after_failure(
+        previous: Option<&Self>,
+        reason: &str,
+        message: String,
+        now: i64,
+    ) -> Self {
+        let failures = previous.map_or(0, |previous| previous.failures) + 1;
         // What may have been missing for a moment only is soon tried again.
-        let first = if PASSING.contains(&reason) { 1 } else { PAUSE_MIN_S };
-        let pause = (first << (failures - 1).min(8)).min(PAUSE_MAX_S);
-        Self { reason: reason.to_owned(), message, failures, until: now + pause }
+        let initial = if TRANSIENT_REASONS.contains(&reason) { 1 } else { BACKOFF_MIN_S };
+        let delay = (initial << (failures - 1).min(8)).min(BACKOFF_MAX_S);
+        Self { reason: reason.to_owned(), message, failures, until: now + delay }
     }
 }
 
 /// What probes say of a container, by its id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Probed {
+pub(crate) struct ProbeState {
     /// Its startup probe has succeeded, or it has none.
     pub(crate) is_started: bool,
     /// It can take requests.
     pub(crate) is_ready: bool,
     /// It must be started again.
-    pub(crate) is_sick: bool,
+    pub(crate) is_unhealthy: bool,
 }
 
 /// What a worker remembers between two looks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct WorkerState {
     /// Addresses by sandbox.
     pub(crate) addresses: BTreeMap<String, String>,
     /// Containers that have ended, by id: they do not change.
-    pub(crate) ended: BTreeMap<String, Ran>,
+    pub(crate) exited: BTreeMap<String, ContainerInstance>,
     /// What keeps containers from starting, by name; the pod itself has an empty one.
-    pub(crate) troubles: BTreeMap<String, Trouble>,
+    pub(crate) backoffs: BTreeMap<String, Backoff>,
     /// What probes say.
-    pub(crate) probed: BTreeMap<String, Probed>,
+    pub(crate) probes: BTreeMap<String, ProbeState>,
     /// Its images are here.
     pub(crate) pulled: BTreeSet<String>,
 }
@@ -127,214 +132,260 @@ pub(crate) struct Memory {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Make the sandbox.
-    Shelter { attempt: u32 },
+    CreateSandbox { attempt: u32 },
     /// End what is left of a sandbox, and remove it.
-    Clear { sandbox: String },
+    RemoveSandbox { sandbox: String },
     /// End a sandbox whose containers have ended; their logs stay.
-    Close { sandbox: String },
+    StopSandbox { sandbox: String },
     /// Start a container of one of the pod's lists.
     Start { name: String, attempt: u32, list: &'static str },
     /// End a container.
-    Stop { id: String, name: String, why: &'static str },
+    Stop { id: String, name: String, reason: &'static str },
     /// End everything that runs, with so many seconds for each.
     StopAll { grace_s: i64 },
     /// Nothing until something changes, or until this time has passed.
-    Rest(Option<Duration>),
+    Wait(Option<Duration>),
     /// Nothing is left of a pod that is to go.
     Done,
 }
 
 /// When a container that has ended may run again, in seconds since 1970; `None` if it may not.
-fn again(policy: &str, ran: &Ran, all: &[Ran]) -> Option<i64> {
-    let ended = ran.ended.as_ref()?;
-    let may = match policy {
+fn restart_time(
+    policy: &str,
+    instance: &ContainerInstance,
+    instances: &[ContainerInstance],
+) -> Option<i64> {
+    let exit = instance.exit.as_ref()?;
+    let may_restart = match policy {
         "Never" => false,
-        "OnFailure" => ended.code != 0,
+        "OnFailure" => exit.code != 0,
         _ => true,
     };
-    if !may {
+    if !may_restart {
         return None;
     }
     // Failures since it last ran for long.
     let mut failures = 0;
-    for one in all.iter().filter(|one| one.name == ran.name) {
-        let lived = one.ended.as_ref().map_or(0, |ended| ended.at - one.started);
-        if one.started > 0 && lived >= CALM_S {
+    for container in instances.iter().filter(|container| container.name == instance.name) {
+        let uptime_s =
+            container.exit.as_ref().map_or(0, |exit| exit.finished_at - container.started_at);
+        if container.started_at > 0 && uptime_s >= BACKOFF_RESET_S {
             break;
         }
         failures += 1;
     }
     // The first time at once.
-    let pause =
-        if failures <= 1 { 0 } else { (PAUSE_MIN_S << (failures - 2).min(5)).min(PAUSE_MAX_S) };
-    Some(ended.at + pause)
+    let delay =
+        if failures <= 1 { 0 } else { (BACKOFF_MIN_S << (failures - 2).min(5)).min(BACKOFF_MAX_S) };
+    Some(exit.finished_at + delay)
 }
 
 /// Seconds that its containers have to end.
-pub(super) fn grace_of(pod: &Value) -> i64 {
+pub(super) fn grace_period_s(pod: &Value) -> i64 {
     pod["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30)
 }
 
-fn until(at: i64, now: i64) -> Duration {
-    Duration::from_secs(u64::try_from(at - now).unwrap_or(0))
+fn until(timestamp: i64, now: i64) -> Duration {
+    Duration::from_secs(u64::try_from(timestamp - now).unwrap_or(0))
 }
 
 /// Decides; `now` in seconds since 1970. Without a pod, everything of it goes.
-pub(crate) fn next(pod: Option<&Value>, seen: &Seen, memory: &Memory, now: i64) -> Step {
+pub(crate) fn next(
+    pod: Option<&Value>,
+    observed: &ObservedPod,
+    worker_state: &WorkerState,
+    now: i64,
+) -> Step {
     let Some(pod) = pod.filter(|pod| !is_terminating(pod)) else {
         let grace_s =
             pod.and_then(|pod| pod["metadata"]["deletionGracePeriodSeconds"].as_i64()).unwrap_or(1);
-        return if seen.runs() {
+        return if observed.has_running_containers() {
             Step::StopAll { grace_s }
-        } else if let Some(sandbox) = seen.sandboxes.first() {
-            Step::Clear { sandbox: sandbox.id.clone() }
+        } else if let Some(sandbox) = observed.sandboxes.first() {
+            Step::RemoveSandbox { sandbox: sandbox.id.clone() }
         } else {
             Step::Done
         };
     };
     if ["Succeeded", "Failed"].contains(&text(pod, "status.phase")) {
-        let open = seen.sandboxes.iter().find(|sandbox| sandbox.is_ready);
-        return match open {
-            _ if seen.runs() => Step::StopAll { grace_s: grace_of(pod) },
-            Some(sandbox) => Step::Close { sandbox: sandbox.id.clone() },
-            None => Step::Rest(None),
+        let ready = observed.sandboxes.iter().find(|sandbox| sandbox.is_ready);
+        return match ready {
+            _ if observed.has_running_containers() => {
+                Step::StopAll { grace_s: grace_period_s(pod) }
+            }
+            Some(sandbox) => Step::StopSandbox { sandbox: sandbox.id.clone() },
+            None => Step::Wait(None),
         };
     }
     let policy = text(pod, "spec.restartPolicy");
-    let of_name = latest(&seen.containers);
-    if let Some(deadline) = deadline(pod, now) {
-        return if seen.runs() {
-            Step::StopAll { grace_s: grace_of(pod) }
+    let by_name = latest_by_name(&observed.containers);
+    if let Some(deadline) = deadline_exceeded(pod, now) {
+        return if observed.has_running_containers() {
+            Step::StopAll { grace_s: grace_period_s(pod) }
         } else {
-            Step::Rest(Some(deadline))
+            Step::Wait(Some(deadline))
         };
     }
-    let is_over = |one: &Value| {
-        let ran = of_name.get(text(one, "name"));
-        ran.is_some_and(|ran| ran.ended.is_some() && again(policy, ran, &seen.containers).is_none())
+    let is_finished = |container: &Value| {
+        let instance = by_name.get(text(container, "name"));
+        instance.is_some_and(|instance| {
+            instance.exit.is_some()
+                && restart_time(policy, instance, &observed.containers).is_none()
+        })
     };
-    let Some(sandbox) = seen.sandbox() else {
+    let Some(sandbox) = observed.sandbox() else {
         // Without a need for one, none is made: all has been done.
-        if items(pod, "spec.containers").all(is_over) && !of_name.is_empty() {
-            return Step::Rest(None);
+        if items(pod, "spec.containers").all(is_finished) && !by_name.is_empty() {
+            return Step::Wait(None);
         }
-        if let Some(old) = seen.sandboxes.first().filter(|_| seen.runs()) {
-            return Step::Clear { sandbox: old.id.clone() };
+        if let Some(old) = observed.sandboxes.first().filter(|_| observed.has_running_containers())
+        {
+            return Step::RemoveSandbox { sandbox: old.id.clone() };
         }
-        if let Some(trouble) = memory.troubles.get("").filter(|trouble| trouble.until > now) {
-            return Step::Rest(Some(until(trouble.until, now)));
+        if let Some(backoff) = worker_state.backoffs.get("").filter(|backoff| backoff.until > now) {
+            return Step::Wait(Some(until(backoff.until, now)));
         }
-        let attempt = seen.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
-        return Step::Shelter { attempt };
+        let attempt = observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
+        return Step::CreateSandbox { attempt };
     };
     // Old sandboxes go once there is a new one.
-    if let Some(old) = seen.sandboxes.iter().find(|one| one.id != sandbox.id) {
-        return Step::Clear { sandbox: old.id.clone() };
+    if let Some(old) = observed.sandboxes.iter().find(|other| other.id != sandbox.id) {
+        return Step::RemoveSandbox { sandbox: old.id.clone() };
     }
-    let sick = |one: &&Ran| {
-        one.is_running && memory.probed.get(&one.id).is_some_and(|probed| probed.is_sick)
+    let is_unhealthy = |container: &&ContainerInstance| {
+        container.is_running
+            && worker_state.probes.get(&container.id).is_some_and(|probe| probe.is_unhealthy)
     };
-    if let Some(sick) = seen.containers.iter().find(sick) {
-        return Step::Stop { id: sick.id.clone(), name: sick.name.clone(), why: "its probe fails" };
+    if let Some(unhealthy) = observed.containers.iter().find(is_unhealthy) {
+        return Step::Stop {
+            id: unhealthy.id.clone(),
+            name: unhealthy.name.clone(),
+            reason: "its probe fails",
+        };
     }
-    let mut rest: Option<Duration> = None;
+    let mut wait: Option<Duration> = None;
     for container in items(pod, "spec.initContainers") {
         let name = text(container, "name");
-        let stays = text(container, "restartPolicy") == "Always";
-        let own = if stays {
+        let is_sidecar = text(container, "restartPolicy") == "Always";
+        let init_policy = if is_sidecar {
             "Always"
         } else if policy == "Always" {
             "OnFailure"
         } else {
             policy
         };
-        match of_name.get(name) {
-            Some(ran) if ran.is_running => {
-                let is_started = memory.probed.get(&ran.id).is_some_and(|probed| probed.is_started);
-                if !stays || !is_started {
-                    return Step::Rest(rest);
+        match by_name.get(name) {
+            Some(instance) if instance.is_running => {
+                let is_started =
+                    worker_state.probes.get(&instance.id).is_some_and(|probe| probe.is_started);
+                if !is_sidecar || !is_started {
+                    return Step::Wait(wait);
                 }
             }
-            Some(ran) if ran.ended.as_ref().is_some_and(|ended| ended.code == 0) && !stays => {}
-            known => match begin(pod, name, own, known.copied(), seen, memory, now, INIT) {
+            Some(instance)
+                if instance.exit.as_ref().is_some_and(|exit| exit.code == 0) && !is_sidecar => {}
+            previous => match try_start(
+                pod,
+                name,
+                init_policy,
+                previous.copied(),
+                observed,
+                worker_state,
+                now,
+                INIT,
+            ) {
                 Ok(step) => return step,
                 // It has failed for good: so has the pod.
-                Err(None) => return Step::Rest(None),
-                Err(Some(pause)) if !stays => return Step::Rest(Some(pause)),
-                Err(Some(pause)) => rest = Some(rest.map_or(pause, |known| known.min(pause))),
+                Err(None) => return Step::Wait(None),
+                Err(Some(delay)) if !is_sidecar => return Step::Wait(Some(delay)),
+                Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
             },
         }
     }
     for container in items(pod, "spec.containers") {
         let name = text(container, "name");
-        let known = of_name.get(name).copied();
-        if known.is_some_and(|ran| ran.is_running) {
+        let previous = by_name.get(name).copied();
+        if previous.is_some_and(|instance| instance.is_running) {
             continue;
         }
-        match begin(pod, name, policy, known, seen, memory, now, MAIN) {
+        match try_start(pod, name, policy, previous, observed, worker_state, now, MAIN) {
             Ok(step) => return step,
-            Err(Some(pause)) => rest = Some(rest.map_or(pause, |known| known.min(pause))),
+            Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
             Err(None) => {}
         }
     }
     // What somebody adds to look into the pod runs once.
-    let is_new = |one: &&Value| !of_name.contains_key(text(one, "name"));
-    for container in items(pod, ADDED).filter(is_new) {
-        match begin(pod, text(container, "name"), "Never", None, seen, memory, now, ADDED) {
+    let is_new = |container: &&Value| !by_name.contains_key(text(container, "name"));
+    for container in items(pod, EPHEMERAL).filter(is_new) {
+        match try_start(
+            pod,
+            text(container, "name"),
+            "Never",
+            None,
+            observed,
+            worker_state,
+            now,
+            EPHEMERAL,
+        ) {
             Ok(step) => return step,
-            Err(pause) => rest = [rest, pause].into_iter().flatten().min(),
+            Err(delay) => wait = [wait, delay].into_iter().flatten().min(),
         }
     }
-    Step::Rest(rest)
+    Step::Wait(wait)
 }
 
 /// Starts a container that does not run, or says when it may; `None` if never.
 #[expect(clippy::too_many_arguments, reason = "all that decides about one container")]
-fn begin(
+fn try_start(
     pod: &Value,
     name: &str,
     policy: &str,
-    known: Option<&Ran>,
-    seen: &Seen,
-    memory: &Memory,
+    previous: Option<&ContainerInstance>,
+    observed: &ObservedPod,
+    worker_state: &WorkerState,
     now: i64,
     list: &'static str,
 ) -> Result<Step, Option<Duration>> {
-    if let Some(trouble) = memory.troubles.get(name).filter(|trouble| trouble.until > now) {
-        return Err(Some(until(trouble.until, now)));
+    if let Some(backoff) = worker_state.backoffs.get(name).filter(|backoff| backoff.until > now) {
+        return Err(Some(until(backoff.until, now)));
     }
-    let attempt = match known {
-        None => ran_before(pod, name),
-        Some(ran) if ran.ended.is_none() => ran.attempt + 1,
-        Some(ran) => match again(policy, ran, &seen.containers) {
+    let attempt = match previous {
+        None => attempt_from_status(pod, name),
+        Some(instance) if instance.exit.is_none() => instance.attempt + 1,
+        Some(instance) => match restart_time(policy, instance, &observed.containers) {
             None => return Err(None),
-            Some(at) if at > now => return Err(Some(until(at, now))),
-            Some(_) => ran.attempt + 1,
+            Some(timestamp) if timestamp > now => return Err(Some(until(timestamp, now))),
+            Some(_) => instance.attempt + 1,
         },
     };
     Ok(Step::Start { name: name.to_owned(), attempt, list })
 }
 
 /// The number of the next start of a container whose earlier ones are gone with their sandbox.
-fn ran_before(pod: &Value, name: &str) -> u32 {
-    let all =
+fn attempt_from_status(pod: &Value, name: &str) -> u32 {
+    let statuses =
         items(pod, "status.containerStatuses").chain(items(pod, "status.initContainerStatuses"));
-    let mut own =
-        all.filter(|status| text(status, "name") == name && status["containerID"].is_string());
-    let count = own.next().and_then(|status| status["restartCount"].as_u64());
+    let mut matching =
+        statuses.filter(|status| text(status, "name") == name && status["containerID"].is_string());
+    let count = matching.next().and_then(|status| status["restartCount"].as_u64());
     count.and_then(|count| u32::try_from(count + 1).ok()).unwrap_or(0)
 }
 
 /// The pod may not run any longer: look again in a while. `None` while it may.
-fn deadline(pod: &Value, now: i64) -> Option<Duration> {
+fn deadline_exceeded(pod: &Value, now: i64) -> Option<Duration> {
     let limit = pod["spec"]["activeDeadlineSeconds"].as_i64()?;
     let started = tripod_kube_api::time::parse(text(pod, "status.startTime"))?;
     (now - started >= limit).then_some(Duration::from_secs(30))
 }
 
 /// Why a container that does not run waits, for people; with when it ended last.
-pub(crate) fn waits_after_end(policy: &str, ran: &Ran, all: &[Ran], now: i64) -> Option<i64> {
-    again(policy, ran, all).filter(|at| *at > now)
+pub(crate) fn backoff_until(
+    policy: &str,
+    instance: &ContainerInstance,
+    instances: &[ContainerInstance],
+    now: i64,
+) -> Option<i64> {
+    restart_time(policy, instance, instances).filter(|timestamp| *timestamp > now)
 }
 
 #[cfg(test)]
@@ -348,21 +399,25 @@ mod tests {
             "initContainers": [{"name": "first"}], "containers": [{"name": "a"}, {"name": "b"}]}})
     }
 
-    fn ran(name: &str, attempt: u32, end: Option<(i32, i64)>) -> Ran {
-        Ran {
+    fn instance(name: &str, attempt: u32, exit: Option<(i32, i64)>) -> ContainerInstance {
+        ContainerInstance {
             id: format!("{name}{attempt}"),
             name: name.to_owned(),
             attempt,
-            is_running: end.is_none(),
-            started: 100,
-            ended: end.map(|(code, at)| Ended { code, at, ..Ended::default() }),
-            ..Ran::default()
+            is_running: exit.is_none(),
+            started_at: 100,
+            exit: exit.map(|(code, finished_at)| ContainerExit {
+                code,
+                finished_at,
+                ..ContainerExit::default()
+            }),
+            ..ContainerInstance::default()
         }
     }
 
-    fn seen(containers: Vec<Ran>) -> Seen {
+    fn observed(containers: Vec<ContainerInstance>) -> ObservedPod {
         let sandbox = Sandbox { id: "s".into(), is_ready: true, ..Sandbox::default() };
-        Seen { sandboxes: vec![sandbox], containers }
+        ObservedPod { sandboxes: vec![sandbox], containers }
     }
 
     fn start(name: &str, attempt: u32, is_init: bool) -> Step {
@@ -370,81 +425,104 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_begins_with_its_sandbox_then_one_init_container_after_the_other() {
-        let (pod, memory) = (pod("Always"), Memory::default());
-        let next = |seen: &Seen| next(Some(&pod), seen, &memory, 200);
-        assert_eq!(next(&Seen::default()), Step::Shelter { attempt: 0 });
-        assert_eq!(next(&seen(vec![])), start("first", 0, true));
-        assert_eq!(next(&seen(vec![ran("first", 0, None)])), Step::Rest(None));
-        let first = ran("first", 0, Some((0, 150)));
-        assert_eq!(next(&seen(vec![first.clone()])), start("a", 0, false));
-        assert_eq!(next(&seen(vec![first.clone(), ran("a", 0, None)])), start("b", 0, false));
+    fn starts_sandbox_then_init_then_main_containers() {
+        let (pod, worker_state) = (pod("Always"), WorkerState::default());
+        let next = |observed: &ObservedPod| next(Some(&pod), observed, &worker_state, 200);
+        assert_eq!(next(&ObservedPod::default()), Step::CreateSandbox { attempt: 0 });
+        assert_eq!(next(&observed(vec![])), start("first", 0, true));
+        assert_eq!(next(&observed(vec![instance("first", 0, None)])), Step::Wait(None));
+        let first = instance("first", 0, Some((0, 150)));
+        assert_eq!(next(&observed(vec![first.clone()])), start("a", 0, false));
         assert_eq!(
-            next(&seen(vec![first, ran("a", 0, None), ran("b", 0, None)])),
-            Step::Rest(None)
+            next(&observed(vec![first.clone(), instance("a", 0, None)])),
+            start("b", 0, false)
+        );
+        assert_eq!(
+            next(&observed(vec![first, instance("a", 0, None), instance("b", 0, None)])),
+            Step::Wait(None)
         );
     }
 
     #[test]
-    fn what_is_added_runs_once() {
+    fn ephemeral_container_runs_once() {
         let mut pod = pod("Always");
         pod["spec"]["ephemeralContainers"] = json!([{ "name": "look" }]);
-        let all = vec![ran("first", 0, Some((0, 150))), ran("a", 0, None), ran("b", 0, None)];
-        let next = |containers| next(Some(&pod), &seen(containers), &Memory::default(), 200);
-        let start = Step::Start { name: "look".into(), attempt: 0, list: ADDED };
-        assert_eq!(next(all.clone()), start);
-        assert_eq!(next([all, vec![ran("look", 0, Some((1, 190)))]].concat()), Step::Rest(None));
+        let instances = vec![
+            instance("first", 0, Some((0, 150))),
+            instance("a", 0, None),
+            instance("b", 0, None),
+        ];
+        let next =
+            |containers| next(Some(&pod), &observed(containers), &WorkerState::default(), 200);
+        let start = Step::Start { name: "look".into(), attempt: 0, list: EPHEMERAL };
+        assert_eq!(next(instances.clone()), start);
+        assert_eq!(
+            next([instances, vec![instance("look", 0, Some((1, 190)))]].concat()),
+            Step::Wait(None)
+        );
     }
 
     #[test]
-    fn what_ends_runs_again_as_its_policy_says_each_time_later() {
-        let memory = Memory::default();
-        let first = ran("first", 0, Some((0, 150)));
-        let with = |policy: &str, ends: Vec<Ran>, now| {
-            let all = [vec![first.clone(), ran("b", 0, None)], ends].concat();
-            next(Some(&pod(policy)), &seen(all), &memory, now)
+    fn restarts_by_policy_with_backoff() {
+        let worker_state = WorkerState::default();
+        let first = instance("first", 0, Some((0, 150)));
+        let plan_with = |policy: &str, exits: Vec<ContainerInstance>, now| {
+            let instances = [vec![first.clone(), instance("b", 0, None)], exits].concat();
+            next(Some(&pod(policy)), &observed(instances), &worker_state, now)
         };
-        let once = || vec![ran("a", 0, Some((1, 200)))];
-        assert_eq!(with("Always", once(), 200), start("a", 1, false), "the first time at once");
-        assert_eq!(with("Never", once(), 200), Step::Rest(None));
-        assert_eq!(with("OnFailure", vec![ran("a", 0, Some((0, 200)))], 200), Step::Rest(None));
-        let twice = || vec![ran("a", 1, Some((1, 210))), ran("a", 0, Some((1, 200)))];
-        assert_eq!(with("Always", twice(), 212), Step::Rest(Some(Duration::from_secs(8))));
-        assert_eq!(with("Always", twice(), 220), start("a", 2, false));
-        let long = || vec![ran("a", 5, Some((1, 5000)))];
-        assert_eq!(with("Always", long(), 5000), start("a", 6, false), "it ran for long");
+        let once = || vec![instance("a", 0, Some((1, 200)))];
+        assert_eq!(
+            plan_with("Always", once(), 200),
+            start("a", 1, false),
+            "the first time at once"
+        );
+        assert_eq!(plan_with("Never", once(), 200), Step::Wait(None));
+        assert_eq!(
+            plan_with("OnFailure", vec![instance("a", 0, Some((0, 200)))], 200),
+            Step::Wait(None)
+        );
+        let twice = || vec![instance("a", 1, Some((1, 210))), instance("a", 0, Some((1, 200)))];
+        assert_eq!(plan_with("Always", twice(), 212), Step::Wait(Some(Duration::from_secs(8))));
+        assert_eq!(plan_with("Always", twice(), 220), start("a", 2, false));
+        let long = || vec![instance("a", 5, Some((1, 5000)))];
+        assert_eq!(plan_with("Always", long(), 5000), start("a", 6, false), "it ran for long");
     }
 
     #[test]
-    fn a_pod_that_is_to_go_ends_and_leaves_nothing() {
+    fn tears_down_terminating_pod() {
         let mut pod = pod("Always");
         pod["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z".into();
         pod["metadata"]["deletionGracePeriodSeconds"] = 5.into();
-        let next = |seen: &Seen| next(Some(&pod), seen, &Memory::default(), 0);
-        assert_eq!(next(&seen(vec![ran("a", 0, None)])), Step::StopAll { grace_s: 5 });
+        let next = |observed: &ObservedPod| next(Some(&pod), observed, &WorkerState::default(), 0);
+        assert_eq!(next(&observed(vec![instance("a", 0, None)])), Step::StopAll { grace_s: 5 });
         assert_eq!(
-            next(&seen(vec![ran("a", 0, Some((0, 1)))])),
-            Step::Clear { sandbox: "s".into() }
+            next(&observed(vec![instance("a", 0, Some((0, 1)))])),
+            Step::RemoveSandbox { sandbox: "s".into() }
         );
-        assert_eq!(next(&Seen::default()), Step::Done);
+        assert_eq!(next(&ObservedPod::default()), Step::Done);
     }
 
     #[test]
-    fn a_sick_container_is_stopped_and_a_lost_sandbox_replaced() {
-        let first = ran("first", 0, Some((0, 150)));
-        let all = seen(vec![first, ran("a", 0, None), ran("b", 0, None)]);
-        let mut memory = Memory::default();
-        memory.probed.insert("a0".into(), Probed { is_sick: true, ..Probed::default() });
+    fn stops_unhealthy_container_and_replaces_lost_sandbox() {
+        let first = instance("first", 0, Some((0, 150)));
+        let running = observed(vec![first, instance("a", 0, None), instance("b", 0, None)]);
+        let mut worker_state = WorkerState::default();
+        worker_state
+            .probes
+            .insert("a0".into(), ProbeState { is_unhealthy: true, ..ProbeState::default() });
         assert!(
-            matches!(next(Some(&pod("Always")), &all, &memory, 200), Step::Stop { name, .. } if name == "a")
+            matches!(next(Some(&pod("Always")), &running, &worker_state, 200), Step::Stop { name, .. } if name == "a")
         );
-        let mut lost = all;
+        let mut lost = running;
         lost.sandboxes[0].is_ready = false;
         assert_eq!(
-            next(Some(&pod("Always")), &lost, &memory, 200),
-            Step::Clear { sandbox: "s".into() }
+            next(Some(&pod("Always")), &lost, &worker_state, 200),
+            Step::RemoveSandbox { sandbox: "s".into() }
         );
-        lost.containers = vec![ran("a", 0, Some((255, 190)))];
-        assert_eq!(next(Some(&pod("Always")), &lost, &memory, 200), Step::Shelter { attempt: 1 });
+        lost.containers = vec![instance("a", 0, Some((255, 190)))];
+        assert_eq!(
+            next(Some(&pod("Always")), &lost, &worker_state, 200),
+            Step::CreateSandbox { attempt: 1 }
+        );
     }
 }

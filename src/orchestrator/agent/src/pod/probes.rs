@@ -11,17 +11,17 @@ use tokio::{sync::Notify, task::JoinHandle, time::sleep};
 use tripod_kube_api::meta::{items, text};
 
 use super::{
-    handlers::{self, Subject},
-    plan::{Probed, Ran, Seen},
+    handlers::{self, HandlerTarget},
+    plan::{ContainerInstance, ObservedPod, ProbeState},
 };
-use crate::Parts;
+use crate::AgentContext;
 
-type Results = Arc<Mutex<BTreeMap<String, Probed>>>;
+type Results = Arc<Mutex<BTreeMap<String, ProbeState>>>;
 
 /// The probes of one pod.
 pub(super) struct Probes {
-    parts: Parts,
-    woken: Arc<Notify>,
+    agent: AgentContext,
+    changed: Arc<Notify>,
     results: Results,
     running: HashMap<String, JoinHandle<()>>,
 }
@@ -33,68 +33,70 @@ impl Drop for Probes {
 }
 
 impl Probes {
-    pub(super) fn new(parts: Parts, woken: Arc<Notify>) -> Self {
-        Self { parts, woken, results: Results::default(), running: HashMap::new() }
+    pub(super) fn new(agent: AgentContext, changed: Arc<Notify>) -> Self {
+        Self { agent, changed, results: Results::default(), running: HashMap::new() }
     }
 
-    pub(super) fn results(&self) -> BTreeMap<String, Probed> {
+    pub(super) fn results(&self) -> BTreeMap<String, ProbeState> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Begins with containers that run, and ends with those that do not.
-    pub(super) fn follow(&mut self, pod: &Arc<Value>, seen: &Seen) {
-        let live: Vec<&Ran> = seen.containers.iter().filter(|one| one.is_running).collect();
+    pub(super) fn sync(&mut self, pod: &Arc<Value>, observed: &ObservedPod) {
+        let live: Vec<&ContainerInstance> =
+            observed.containers.iter().filter(|instance| instance.is_running).collect();
         self.running.retain(|id, task| {
-            let stays = live.iter().any(|one| one.id == *id);
-            if !stays {
+            let is_live = live.iter().any(|instance| instance.id == *id);
+            if !is_live {
                 task.abort();
                 self.results.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
             }
-            stays
+            is_live
         });
-        let ip = seen.sandbox().map(|sandbox| sandbox.ip.as_str()).unwrap_or_default();
-        let address = handlers::address_of(pod, ip);
-        for one in live {
-            if self.running.contains_key(&one.id) {
+        let ip = observed.sandbox().map(|sandbox| sandbox.ip.as_str()).unwrap_or_default();
+        let address = handlers::pod_address(pod, ip);
+        for instance in live {
+            if self.running.contains_key(&instance.id) {
                 continue;
             }
-            let all = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
+            let specs = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
             let Some(container) =
-                all.into_iter().find(|container| text(container, "name") == one.name)
+                specs.into_iter().find(|container| text(container, "name") == instance.name)
             else {
                 continue;
             };
             let mut container = container.clone();
-            if let Some(known) = known_before(pod, &one.id) {
+            if let Some(state) = reported_state(pod, &instance.id) {
                 // An agent that was replaced goes on where it was.
                 let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-                results.insert(one.id.clone(), known);
-                go_on(&mut container, crate::client::now() - one.started);
+                results.insert(instance.id.clone(), state);
+                adjust_for_age(&mut container, crate::client::now() - instance.started_at);
             }
-            let subject = Subject {
-                parts: self.parts.clone(),
-                id: one.id.clone(),
+            let target = HandlerTarget {
+                agent: self.agent.clone(),
+                id: instance.id.clone(),
                 container,
                 address: address.clone(),
             };
-            let (results, woken) = (Arc::clone(&self.results), Arc::clone(&self.woken));
-            let task = watch(subject, Arc::clone(pod), results, woken);
-            self.running.insert(one.id.clone(), tokio::spawn(task));
+            let (results, changed) = (Arc::clone(&self.results), Arc::clone(&self.changed));
+            let task = run_probes(target, Arc::clone(pod), results, changed);
+            self.running.insert(instance.id.clone(), tokio::spawn(task));
         }
     }
 }
 
 /// What the cluster has been told of a container that had started.
-fn known_before(pod: &Value, id: &str) -> Option<Probed> {
-    let first = items(pod, "status.initContainerStatuses");
-    let mut all = first.chain(items(pod, "status.containerStatuses"));
-    let is_it = |one: &&Value| text(one, "containerID").ends_with(id) && one["started"] == true;
-    let is_ready = all.find(is_it)?["ready"] == true;
-    Some(Probed { is_started: true, is_ready, is_sick: false })
+fn reported_state(pod: &Value, id: &str) -> Option<ProbeState> {
+    let init_statuses = items(pod, "status.initContainerStatuses");
+    let mut statuses = init_statuses.chain(items(pod, "status.containerStatuses"));
+    let is_match =
+        |status: &&Value| text(status, "containerID").ends_with(id) && status["started"] == true;
+    let is_ready = statuses.find(is_match)?["ready"] == true;
+    Some(ProbeState { is_started: true, is_ready, is_unhealthy: false })
 }
 
 /// Leaves out what only a container that begins needs; this one has run for so many seconds.
-fn go_on(container: &mut Value, age_s: i64) {
+fn adjust_for_age(container: &mut Value, age_s: i64) {
     let Some(fields) = container.as_object_mut() else { return };
     fields.remove("startupProbe");
     for probe in ["livenessProbe", "readinessProbe"] {
@@ -106,38 +108,43 @@ fn go_on(container: &mut Value, age_s: i64) {
 }
 
 /// Runs all probes of a container for as long as it lives.
-async fn watch(subject: Subject, pod: Arc<Value>, results: Results, woken: Arc<Notify>) {
-    let change = |change: &dyn Fn(&mut Probed)| {
+async fn run_probes(
+    target: HandlerTarget,
+    pod: Arc<Value>,
+    results: Results,
+    changed: Arc<Notify>,
+) {
+    let update = |update: &dyn Fn(&mut ProbeState)| {
         let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = results.entry(subject.id.clone()).or_default();
-        let before = *known;
-        change(known);
-        if *known != before {
-            woken.notify_one();
+        let state = results.entry(target.id.clone()).or_default();
+        let before = *state;
+        update(state);
+        if *state != before {
+            changed.notify_one();
         }
     };
-    let probe = |name: &str| subject.container.get(name).cloned();
+    let probe = |name: &str| target.container.get(name).cloned();
     if let Some(startup) = probe("startupProbe")
-        && !repeat(&subject, &pod, &startup, "Startup", true, |_| {}).await
+        && !probe_loop(&target, &pod, &startup, "Startup", true, |_| {}).await
     {
-        change(&|known| known.is_sick = true);
+        update(&|state| state.is_unhealthy = true);
         return;
     }
     let ready = probe("readinessProbe");
-    change(&|known| {
-        (known.is_started, known.is_ready) = (true, known.is_ready || ready.is_none());
+    update(&|state| {
+        (state.is_started, state.is_ready) = (true, state.is_ready || ready.is_none());
     });
     let liveness = async {
         if let Some(liveness) = probe("livenessProbe") {
-            repeat(&subject, &pod, &liveness, "Liveness", false, |_| {}).await;
-            change(&|known| known.is_sick = true);
+            probe_loop(&target, &pod, &liveness, "Liveness", false, |_| {}).await;
+            update(&|state| state.is_unhealthy = true);
         }
         std::future::pending::<()>().await;
     };
     let readiness = async {
         if let Some(ready) = &ready {
-            repeat(&subject, &pod, ready, "Readiness", false, |is_good| {
-                change(&|known| known.is_ready = is_good)
+            probe_loop(&target, &pod, ready, "Readiness", false, |is_success| {
+                update(&|state| state.is_ready = is_success)
             })
             .await;
         }
@@ -148,38 +155,38 @@ async fn watch(subject: Subject, pod: Arc<Value>, results: Results, woken: Arc<N
 
 /// Asks again and again. Ends at the first success with `until_good`, else only when it fails for good; readiness
 /// never ends. Whether it ended well.
-async fn repeat(
-    subject: &Subject,
+async fn probe_loop(
+    target: &HandlerTarget,
     pod: &Value,
     probe: &Value,
-    what: &str,
-    until_good: bool,
-    mut tell: impl FnMut(bool),
+    probe_kind: &str,
+    until_success: bool,
+    mut on_result: impl FnMut(bool),
 ) -> bool {
     let number = |field: &str, default: u64| probe[field].as_u64().unwrap_or(default);
     sleep(Duration::from_secs(number("initialDelaySeconds", 0))).await;
     let period = Duration::from_secs(number("periodSeconds", 10).max(1));
     let limit = Duration::from_secs(number("timeoutSeconds", 1).max(1));
-    let (mut good, mut bad) = (0, 0);
+    let (mut successes, mut failures) = (0, 0);
     loop {
-        match subject.ask(probe, limit).await {
+        match target.run(probe, limit).await {
             Ok(()) => {
-                (good, bad) = (good + 1, 0);
-                if good >= number("successThreshold", 1) {
-                    tell(true);
-                    if until_good {
+                (successes, failures) = (successes + 1, 0);
+                if successes >= number("successThreshold", 1) {
+                    on_result(true);
+                    if until_success {
                         return true;
                     }
                 }
             }
-            Err(why) => {
-                (good, bad) = (0, bad + 1);
-                let node = &subject.parts.options.name;
-                let message = format!("{what} probe failed: {why}");
-                subject.parts.client.event(pod, true, "Unhealthy", &message, node);
-                if bad >= number("failureThreshold", 3) {
-                    tell(false);
-                    if what != "Readiness" {
+            Err(reason) => {
+                (successes, failures) = (0, failures + 1);
+                let node = &target.agent.options.name;
+                let message = format!("{probe_kind} probe failed: {reason}");
+                target.agent.client.record_event(pod, true, "Unhealthy", &message, node);
+                if failures >= number("failureThreshold", 3) {
+                    on_result(false);
+                    if probe_kind != "Readiness" {
                         return false;
                     }
                 }

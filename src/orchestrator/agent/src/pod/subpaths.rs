@@ -22,90 +22,100 @@ use rustix::{
 
 /// Puts what is at `below` in the volume at `root` to `place`, for as long as that is mounted. Folders that are missing on
 /// the way are made, as open as the volume.
-pub(super) fn show(root: &Path, below: &str, place: &Path) -> io::Result<()> {
-    let found = File::from(open(root, below)?);
+pub(super) fn bind_mount(root: &Path, subpath: &str, target: &Path) -> io::Result<()> {
+    let source = File::from(open(root, subpath)?);
     // What an earlier container had; it keeps its own.
-    let _ = leave(place);
+    let _ = detach(target);
     // Only what is empty goes, should something still be mounted there.
-    let _ = fs::remove_dir(place).or_else(|_| fs::remove_file(place));
-    place.parent().map_or(Ok(()), fs::create_dir_all)?;
-    if found.metadata()?.is_dir() {
-        fs::create_dir(place)?;
+    let _ = fs::remove_dir(target).or_else(|_| fs::remove_file(target));
+    target.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if source.metadata()?.is_dir() {
+        fs::create_dir(target)?;
     } else {
-        File::create_new(place)?;
+        File::create_new(target)?;
     }
-    Ok(mount_bind(format!("/proc/self/fd/{}", found.as_raw_fd()), place)?)
+    Ok(mount_bind(format!("/proc/self/fd/{}", source.as_raw_fd()), target)?)
 }
 
 /// Unmounts a place, and nothing of this machine: what was mounted in a shared folder since then is here as well, and would
 /// go there, too.
-fn leave(place: &Path) -> io::Result<()> {
-    mount_change(place, MountPropagationFlags::DOWNSTREAM)?;
-    Ok(unmount(place, UnmountFlags::DETACH)?)
+fn detach(target: &Path) -> io::Result<()> {
+    mount_change(target, MountPropagationFlags::DOWNSTREAM)?;
+    Ok(unmount(target, UnmountFlags::DETACH)?)
 }
 
-fn open(volume: &Path, below: &str) -> io::Result<OwnedFd> {
-    const WITHIN: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
+fn open(volume: &Path, subpath: &str) -> io::Result<OwnedFd> {
+    const RESOLVE_IN_VOLUME: ResolveFlags =
+        ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
     let root =
         openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let find =
-        |path: &str| openat2(&root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), WITHIN);
-    match find(below) {
+    let find = |path: &str| {
+        openat2(&root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), RESOLVE_IN_VOLUME)
+    };
+    match find(subpath) {
         Err(Errno::NOENT) => {}
-        found => return Ok(found?),
+        result => return Ok(result?),
     }
     // A whole path of this machine in a link, and it leads back into the volume.
-    if let Ok(place) = volume.join(below).canonicalize()
-        && let Ok(inside) = place.strip_prefix(volume.canonicalize()?)
+    if let Ok(target) = volume.join(subpath).canonicalize()
+        && let Ok(relative) = target.strip_prefix(volume.canonicalize()?)
     {
         // The volume itself has no name in itself.
-        let inside = Path::new(".").join(inside);
-        return Ok(openat2(&root, inside, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), WITHIN)?);
+        let relative = Path::new(".").join(relative);
+        return Ok(openat2(
+            &root,
+            relative,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+            RESOLVE_IN_VOLUME,
+        )?);
     }
     let mode = fstat(&root)?.st_mode & 0o7777;
-    let mut known = ".".to_owned();
-    for part in below.split('/').filter(|part| !part.is_empty()) {
-        let parent = find(&known)?;
-        match mkdirat(&parent, part, Mode::RWXU) {
+    let mut prefix = ".".to_owned();
+    for component in subpath.split('/').filter(|component| !component.is_empty()) {
+        let parent = find(&prefix)?;
+        match mkdirat(&parent, component, Mode::RWXU) {
             Ok(()) => {
                 let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made = openat(&parent, part, flags, Mode::empty())?;
-                File::from(made).set_permissions(Permissions::from_mode(mode))?;
+                let created = openat(&parent, component, flags, Mode::empty())?;
+                File::from(created).set_permissions(Permissions::from_mode(mode))?;
             }
             Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
-        known = format!("{known}/{part}");
+        prefix = format!("{prefix}/{component}");
     }
-    Ok(find(below)?)
+    Ok(find(subpath)?)
 }
 
 /// Unmounts everything below a folder.
 ///
 /// # Errors
 /// Something stays: the folder must not be removed, as what is mounted there would go with it.
-pub(super) fn clear(dir: &Path) -> io::Result<()> {
+pub(super) fn unmount_all(dir: &Path) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         dir => dir?,
     };
     // The last one first, as it may lie on another.
-    for place in mounted(&fs::read_to_string("/proc/self/mountinfo")?, &dir).iter().rev() {
-        leave(Path::new(place))?;
+    for target in mount_points(&fs::read_to_string("/proc/self/mountinfo")?, &dir).iter().rev() {
+        detach(Path::new(target))?;
     }
     Ok(())
 }
 
 /// The places below `dir` in the system's list.
-fn mounted(list: &str, dir: &Path) -> Vec<String> {
-    let places = list.lines().filter_map(|line| line.split(' ').nth(4));
+fn mount_points(mountinfo: &str, dir: &Path) -> Vec<String> {
+    let targets = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
     // Blanks and the like are written as numbers.
-    let plain = places.map(|place| {
+    let unescaped = targets.map(|target| {
         [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
             .iter()
-            .fold(place.to_owned(), |place, (number, character)| place.replace(number, character))
+            .fold(target.to_owned(), |target, (escape, character)| {
+                target.replace(escape, character)
+            })
     });
-    plain.filter(|place| Path::new(place).starts_with(dir)).collect()
+    unescaped.filter(|target| Path::new(target).starts_with(dir)).collect()
 }
 
 #[cfg(test)]
@@ -115,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_link_leads_out_of_a_volume() {
+    fn symlinks_cannot_escape_volume() {
         let dir = tempfile::tempdir().unwrap();
         let volume = dir.path().join("volume");
         fs::create_dir_all(volume.join("..data")).unwrap();
@@ -127,10 +137,10 @@ mod tests {
         symlink("/", volume.join("all")).unwrap();
         symlink(volume.join("..data/app.conf"), volume.join("whole")).unwrap();
         symlink(&volume, volume.join("self")).unwrap();
-        let read = |below: &str| {
-            let found = open(&volume, below).unwrap();
+        let read = |subpath: &str| {
+            let source = open(&volume, subpath).unwrap();
             let mut text = String::new();
-            let path = format!("/proc/self/fd/{}", found.as_raw_fd());
+            let path = format!("/proc/self/fd/{}", source.as_raw_fd());
             File::open(path).unwrap().read_to_string(&mut text).map(|_| text)
         };
         assert_eq!(read("app.conf").unwrap(), "inside", "as ConfigMaps have it");
@@ -146,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn mounts_are_found_by_their_place() {
-        let list = "36 35 98:0 / /data/pods/a\\040b/volumes/x rw,noatime shared:1 - tmpfs tmpfs rw\n\
+    fn parses_mount_points() {
+        let mountinfo = "36 35 98:0 / /data/pods/a\\040b/volumes/x rw,noatime shared:1 - tmpfs tmpfs rw\n\
                     37 35 98:0 / /data/podsother rw - ext4 /dev/sda rw\n";
-        assert_eq!(mounted(list, Path::new("/data/pods")), ["/data/pods/a b/volumes/x"]);
+        assert_eq!(mount_points(mountinfo, Path::new("/data/pods")), ["/data/pods/a b/volumes/x"]);
     }
 }

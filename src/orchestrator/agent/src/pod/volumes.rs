@@ -17,73 +17,76 @@ use tripod_kube_api::{
     quantity::Quantity,
 };
 
-use super::{dir_of, environment, subpaths};
-use crate::{Parts, cri::proto};
+use super::{environment, pod_dir, subpaths};
+use crate::{AgentContext, cri::proto};
 
 /// The link to the present files, and the start of the folders' names.
-const DATA: &str = "..data";
+const DATA_LINK: &str = "..data";
 /// Mode of files that say nothing else: 0644.
-const FILE_MODE: i64 = 0o644;
+const FILE_MODE_DEFAULT: i64 = 0o644;
 /// What the owner and the group of a volume may do with its files in any case.
-const GROUP_READS: u32 = 0o440;
+const GROUP_READ_MODE: u32 = 0o440;
 /// A token is asked for again when so much of its life is left, of 100.
-const TOKEN_LEFT: i64 = 50;
+const TOKEN_REFRESH_PERCENT: i64 = 50;
 
 /// Files by their path in the volume, with their modes.
 type Files = BTreeMap<String, (Vec<u8>, i64)>;
 
-fn volumes_of(parts: &Parts, uid: &str) -> PathBuf {
-    dir_of(parts, uid).join("volumes")
+fn volumes_dir(agent: &AgentContext, uid: &str) -> PathBuf {
+    pod_dir(agent, uid).join("volumes")
 }
 
 /// Makes all volumes of a pod, or brings them up to date.
 ///
 /// # Errors
 /// What is missing, as kubelets word it.
-pub(crate) async fn mount(parts: &Parts, pod: &Value) -> Result<(), String> {
+pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), String> {
     let uid = text(pod, "metadata.uid");
     for volume in items(pod, "spec.volumes") {
         let name = text(volume, "name");
-        let place = volumes_of(parts, uid).join(name);
-        let io =
+        let volume_dir = volumes_dir(agent, uid).join(name);
+        let io_error =
             |error: io::Error| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
-        let found =
+        let setup_error =
             |error: String| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
         let group = pod["spec"]["securityContext"]["fsGroup"].as_u64();
         let group = group.and_then(|group| u32::try_from(group).ok());
         // A program may have closed its folder to others since.
-        let is_new = volume.get("emptyDir").is_none_or(|source| !is_there(&place, source));
+        let is_new =
+            volume.get("emptyDir").is_none_or(|source| !is_empty_dir_ready(&volume_dir, source));
         if let Some(source) = volume.get("emptyDir") {
-            empty(&place, source).map_err(io)?;
+            set_up_empty_dir(&volume_dir, source).map_err(io_error)?;
         } else if let Some(source) = volume.get("hostPath") {
-            host(source).map_err(found)?;
+            check_host_path(source).map_err(setup_error)?;
         } else {
-            let files = files(parts, pod, volume, &place).await.map_err(found)?;
-            write(&place, &files, group).map_err(io)?;
+            let files =
+                collect_files(agent, pod, volume, &volume_dir).await.map_err(setup_error)?;
+            write_atomically(&volume_dir, &files, group).map_err(io_error)?;
         }
         if let Some(group) = group
             && volume.get("hostPath").is_none()
             && is_new
         {
-            let _ = std::os::unix::fs::chown(&place, None, Some(group));
-            let _ = fs::set_permissions(&place, fs::Permissions::from_mode(0o2775));
+            let _ = std::os::unix::fs::chown(&volume_dir, None, Some(group));
+            let _ = fs::set_permissions(&volume_dir, fs::Permissions::from_mode(0o2775));
         }
     }
     Ok(())
 }
 
 /// An empty folder has been made. One in memory is gone with the machine's last run, though its place is there.
-fn is_there(place: &Path, source: &Value) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let is_mounted = || place.parent().is_some_and(|above| device(above) != device(place));
-    place.exists() && (text(source, "medium") != "Memory" || is_mounted())
+fn is_empty_dir_ready(volume_dir: &Path, source: &Value) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let is_mounted =
+        || volume_dir.parent().is_some_and(|parent| device(parent) != device(volume_dir));
+    volume_dir.exists() && (text(source, "medium") != "Memory" || is_mounted())
 }
 
-fn empty(place: &Path, source: &Value) -> io::Result<()> {
-    if is_there(place, source) {
+fn set_up_empty_dir(volume_dir: &Path, source: &Value) -> io::Result<()> {
+    if is_empty_dir_ready(volume_dir, source) {
         return Ok(());
     }
-    fs::DirBuilder::new().recursive(true).create(place)?;
+    fs::DirBuilder::new().recursive(true).create(volume_dir)?;
     if text(source, "medium") == "Memory" {
         let size = source["sizeLimit"]
             .as_str()
@@ -92,63 +95,81 @@ fn empty(place: &Path, source: &Value) -> io::Result<()> {
         let options = std::ffi::CString::new(size.unwrap_or_default()).unwrap_or_default();
         rustix::mount::mount(
             "tmpfs",
-            place,
+            volume_dir,
             "tmpfs",
             rustix::mount::MountFlags::empty(),
             Some(&*options),
         )?;
     }
-    fs::set_permissions(place, fs::Permissions::from_mode(0o777))
+    fs::set_permissions(volume_dir, fs::Permissions::from_mode(0o777))
 }
 
 /// Checks a path of this machine, and makes it where that is asked for.
-fn host(source: &Value) -> Result<(), String> {
+fn check_host_path(source: &Value) -> Result<(), String> {
     let path = Path::new(text(source, "path"));
-    let shown = path.display();
-    let failed = |error: io::Error| format!("{shown}: {error}");
+    let display_path = path.display();
+    let describe = |error: io::Error| format!("{display_path}: {error}");
     match text(source, "type") {
         "DirectoryOrCreate" => {
-            fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(failed)
+            fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(describe)
         }
-        "FileOrCreate" if !path.exists() => fs::write(path, "").map_err(failed),
+        "FileOrCreate" if !path.exists() => fs::write(path, "").map_err(describe),
         "Directory" if !path.is_dir() => {
-            Err(format!("hostPath type check failed: {shown} is not a directory"))
+            Err(format!("hostPath type check failed: {display_path} is not a directory"))
         }
         "File" | "FileOrCreate" if !path.is_file() => {
-            Err(format!("hostPath type check failed: {shown} is not a file"))
+            Err(format!("hostPath type check failed: {display_path} is not a file"))
         }
         _ => Ok(()),
     }
 }
 
 /// The files of a volume that comes from the cluster.
-async fn files(parts: &Parts, pod: &Value, volume: &Value, place: &Path) -> Result<Files, String> {
+async fn collect_files(
+    agent: &AgentContext,
+    pod: &Value,
+    volume: &Value,
+    volume_dir: &Path,
+) -> Result<Files, String> {
     let mut files = Files::new();
     for (kind, is_secret) in [("configMap", false), ("secret", true)] {
         if let Some(source) = volume.get(kind) {
             let name = if is_secret { text(source, "secretName") } else { text(source, "name") };
-            let mode = source["defaultMode"].as_i64().unwrap_or(FILE_MODE);
-            object(parts, pod, is_secret, name, source, mode, &mut files).await?;
+            let mode = source["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT);
+            add_object_files(agent, pod, is_secret, name, source, mode, &mut files).await?;
         }
     }
     if let Some(source) = volume.get("downwardAPI") {
-        downward(pod, source, source["defaultMode"].as_i64().unwrap_or(FILE_MODE), &mut files);
+        add_downward_api_files(
+            pod,
+            source,
+            source["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT),
+            &mut files,
+        );
     }
     let projected = &volume["projected"];
-    let mode = projected["defaultMode"].as_i64().unwrap_or(FILE_MODE);
+    let mode = projected["defaultMode"].as_i64().unwrap_or(FILE_MODE_DEFAULT);
     for source in items(projected, "sources") {
         for (kind, is_secret) in [("configMap", false), ("secret", true)] {
             if let Some(source) = source.get(kind) {
-                object(parts, pod, is_secret, text(source, "name"), source, mode, &mut files)
-                    .await?;
+                add_object_files(
+                    agent,
+                    pod,
+                    is_secret,
+                    text(source, "name"),
+                    source,
+                    mode,
+                    &mut files,
+                )
+                .await?;
             }
         }
         if let Some(source) = source.get("downwardAPI") {
-            downward(pod, source, mode, &mut files);
+            add_downward_api_files(pod, source, mode, &mut files);
         }
         if let Some(source) = source.get("serviceAccountToken") {
             let path = text(source, "path");
-            let token = token(parts, pod, source, &place.join(path)).await?;
+            let token = token(agent, pod, source, &volume_dir.join(path)).await?;
             files.insert(path.to_owned(), (token.into_bytes(), mode));
         }
     }
@@ -163,8 +184,8 @@ async fn files(parts: &Parts, pod: &Value, volume: &Value, place: &Path) -> Resu
 }
 
 /// Takes the files of a ConfigMap or Secret: all, or those that are named.
-async fn object(
-    parts: &Parts,
+async fn add_object_files(
+    agent: &AgentContext,
     pod: &Value,
     is_secret: bool,
     name: &str,
@@ -176,7 +197,7 @@ async fn object(
     let kind = if is_secret { "secrets" } else { "configmaps" };
     let is_optional = source["optional"] == true;
     let object =
-        match parts.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
+        match agent.client.get(&format!("/api/v1/namespaces/{namespace}/{kind}/{name}")).await {
             Err(error) if is_optional && error.is_not_found() => return Ok(()),
             object => object.map_err(|error| error.message)?,
         };
@@ -212,7 +233,7 @@ async fn object(
     Ok(())
 }
 
-fn downward(pod: &Value, source: &Value, mode: i64, files: &mut Files) {
+fn add_downward_api_files(pod: &Value, source: &Value, mode: i64, files: &mut Files) {
     for item in items(source, "items") {
         let value = if item["fieldRef"].is_object() {
             environment::field(pod, text(item, "fieldRef.fieldPath"))
@@ -225,13 +246,18 @@ fn downward(pod: &Value, source: &Value, mode: i64, files: &mut Files) {
 }
 
 /// A token for the pod's service account; the one that is there, while it has time left.
-async fn token(parts: &Parts, pod: &Value, source: &Value, known: &Path) -> Result<String, String> {
-    if let Ok(token) = fs::read_to_string(known)
+async fn token(
+    agent: &AgentContext,
+    pod: &Value,
+    source: &Value,
+    token_path: &Path,
+) -> Result<String, String> {
+    if let Ok(token) = fs::read_to_string(token_path)
         && let Some(claims) = token.split('.').nth(1)
         && let Ok(claims) = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(claims)
         && let Ok(claims) = serde_json::from_slice::<Value>(&claims)
         && let (Some(issued), Some(expires)) = (claims["iat"].as_i64(), claims["exp"].as_i64())
-        && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_LEFT
+        && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_REFRESH_PERCENT
     {
         return Ok(token);
     }
@@ -247,49 +273,49 @@ async fn token(parts: &Parts, pod: &Value, source: &Value, known: &Path) -> Resu
         },
     });
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
-    let answer = parts.client.create(&path, &request).await.map_err(|error| error.message)?;
-    Ok(text(&answer, "status.token").to_owned())
+    let response = agent.client.create(&path, &request).await.map_err(|error| error.message)?;
+    Ok(text(&response, "status.token").to_owned())
 }
 
 /// How many files lie in a folder and those below it.
-fn count(dir: &Path) -> io::Result<usize> {
-    let mut found = 0;
+fn count_files(dir: &Path) -> io::Result<usize> {
+    let mut count = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        found += if entry.file_type()?.is_dir() { count(&entry.path())? } else { 1 };
+        count += if entry.file_type()?.is_dir() { count_files(&entry.path())? } else { 1 };
     }
-    Ok(found)
+    Ok(count)
 }
 
 /// Puts files in their place, all at once, if any of them differs. The group of the volume, if it has one, may read them
 /// whatever their modes say.
-fn write(place: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
-    let is_same = files
-        .iter()
-        .all(|(path, (bytes, _))| fs::read(place.join(path)).is_ok_and(|known| known == *bytes));
-    let link = place.join(DATA);
+fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
+    let is_unchanged = files.iter().all(|(path, (bytes, _))| {
+        fs::read(volume_dir.join(path)).is_ok_and(|current| current == *bytes)
+    });
+    let link = volume_dir.join(DATA_LINK);
     // One of ours: a name beside the link.
-    let is_ours = |target: &PathBuf| {
-        let mut parts = target.components();
-        matches!(parts.next(), Some(Component::Normal(_)))
-            && parts.next().is_none()
+    let is_data_dir = |target: &PathBuf| {
+        let mut components = target.components();
+        matches!(components.next(), Some(Component::Normal(_)))
+            && components.next().is_none()
             && target.to_string_lossy().starts_with("..")
     };
-    let before = fs::read_link(&link).ok().filter(is_ours);
-    if let Some(before) = &before
-        && is_same
-        && count(&place.join(before))? == files.len()
+    let previous = fs::read_link(&link).ok().filter(is_data_dir);
+    if let Some(previous) = &previous
+        && is_unchanged
+        && count_files(&volume_dir.join(previous))? == files.len()
     {
         return Ok(());
     }
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(place)?;
-    let number = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let folder = format!("..{number}");
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(volume_dir)?;
+    let timestamp = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let data_dir = format!("..{timestamp}");
     for (path, (bytes, mode)) in files {
         if path.split('/').any(|part| part == ".." || part.is_empty()) {
             return Err(io::Error::other(format!("{path} leads out of the volume")));
         }
-        let file = place.join(&folder).join(path);
+        let file = volume_dir.join(&data_dir).join(path);
         if let Some(parent) = file.parent() {
             fs::create_dir_all(parent)?;
         }
@@ -297,80 +323,80 @@ fn write(place: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
         let mut mode = u32::try_from(*mode).unwrap_or(0o644);
         if group.is_some() {
             std::os::unix::fs::chown(&file, None, group)?;
-            mode |= GROUP_READS;
+            mode |= GROUP_READ_MODE;
         }
         fs::set_permissions(&file, fs::Permissions::from_mode(mode))?;
     }
-    fs::create_dir_all(place.join(&folder))?;
-    let next = place.join("..data_tmp");
-    let _ = fs::remove_file(&next);
-    std::os::unix::fs::symlink(&folder, &next)?;
-    fs::rename(&next, &link)?;
+    fs::create_dir_all(volume_dir.join(&data_dir))?;
+    let temp_link = volume_dir.join("..data_tmp");
+    let _ = fs::remove_file(&temp_link);
+    std::os::unix::fs::symlink(&data_dir, &temp_link)?;
+    fs::rename(&temp_link, &link)?;
     for path in files.keys() {
         let first = path.split('/').next().unwrap_or(path);
-        let shown = place.join(first);
-        if shown.symlink_metadata().is_err() {
-            std::os::unix::fs::symlink(Path::new(DATA).join(first), shown)?;
+        let visible_link = volume_dir.join(first);
+        if visible_link.symlink_metadata().is_err() {
+            std::os::unix::fs::symlink(Path::new(DATA_LINK).join(first), visible_link)?;
         }
     }
     // Links to what is no longer there.
-    for entry in fs::read_dir(place)?.flatten() {
+    for entry in fs::read_dir(volume_dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_known = name.starts_with("..")
+        let is_expected = name.starts_with("..")
             || files.keys().any(|path| path.split('/').next() == Some(&*name));
-        if !is_known {
+        if !is_expected {
             fs::remove_file(entry.path())?;
         }
     }
-    if let Some(before) = before {
-        let _ = fs::remove_dir_all(place.join(before));
+    if let Some(previous) = previous {
+        let _ = fs::remove_dir_all(volume_dir.join(previous));
     }
     Ok(())
 }
 
 /// Removes all folders of a pod, once nothing is mounted in them any more.
-pub(crate) fn unmount(parts: &Parts, uid: &str) -> io::Result<()> {
-    let dir = dir_of(parts, uid);
-    subpaths::clear(&dir)?;
+pub(crate) fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
+    let dir = pod_dir(agent, uid);
+    subpaths::unmount_all(&dir)?;
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
 /// Containers may write in it.
-fn is_own(volume: &Value) -> bool {
+fn is_writable(volume: &Value) -> bool {
     volume.get("emptyDir").or(volume.get("hostPath")).is_some()
 }
 
 /// What a container sees of the volumes, and of its own files.
 pub(super) fn mounts(
-    parts: &Parts,
+    agent: &AgentContext,
     pod: &Value,
     container: &Value,
     variables: &[(String, String)],
 ) -> Result<Vec<proto::Mount>, String> {
     let uid = text(pod, "metadata.uid");
     let mut mounts = Vec::new();
-    for (number, mount) in items(container, "volumeMounts").enumerate() {
+    for (index, mount) in items(container, "volumeMounts").enumerate() {
         let name = text(mount, "name");
         let volume = items(pod, "spec.volumes").find(|volume| text(volume, "name") == name);
         let volume = volume.ok_or_else(|| format!("volume {name} is not there"))?;
         let mut path = match volume.get("hostPath") {
             Some(source) => PathBuf::from(text(source, "path")),
-            None => volumes_of(parts, uid).join(name),
+            None => volumes_dir(agent, uid).join(name),
         };
-        let below = environment::expand(text(mount, "subPathExpr"), variables);
-        let below = if below.is_empty() { text(mount, "subPath").to_owned() } else { below };
-        if !below.is_empty() {
-            if below.starts_with('/') || below.split('/').any(|part| part == "..") {
-                return Err(format!("subPath {below} leads out of volume {name}"));
+        let subpath = environment::expand(text(mount, "subPathExpr"), variables);
+        let subpath = if subpath.is_empty() { text(mount, "subPath").to_owned() } else { subpath };
+        if !subpath.is_empty() {
+            if subpath.starts_with('/') || subpath.split('/').any(|part| part == "..") {
+                return Err(format!("subPath {subpath} leads out of volume {name}"));
             }
-            let place = dir_of(parts, uid).join("subpaths").join(text(container, "name"));
-            let place = place.join(number.to_string());
-            subpaths::show(&path, &below, &place)
-                .map_err(|error| format!("subPath {below} of volume {name}: {error}"))?;
-            path = place;
+            let target = pod_dir(agent, uid).join("subpaths").join(text(container, "name"));
+            let target = target.join(index.to_string());
+            subpaths::bind_mount(&path, &subpath, &target)
+                .map_err(|error| format!("subPath {subpath} of volume {name}: {error}"))?;
+            path = target;
         }
         let propagation = match text(mount, "mountPropagation") {
             "HostToContainer" => proto::MountPropagation::PropagationHostToContainer,
@@ -381,7 +407,7 @@ pub(super) fn mounts(
             container_path: text(mount, "mountPath").to_owned(),
             host_path: path.display().to_string(),
             // What comes from the cluster is written by this agent alone: it must not follow a container's links.
-            readonly: mount["readOnly"] == true || !is_own(volume),
+            readonly: mount["readOnly"] == true || !is_writable(volume),
             propagation: propagation.into(),
         });
     }
@@ -396,11 +422,11 @@ pub(super) fn hosts(pod: &Value, address: &str) -> String {
             .to_owned();
     let (name, subdomain) =
         (super::config::hostname(pod), tripod_kube_api::meta::text(pod, "spec.subdomain"));
-    let full = format!(
+    let fqdn = format!(
         "{name}.{subdomain}.{}.svc.cluster.local\t",
         tripod_kube_api::meta::text(pod, "metadata.namespace")
     );
-    let _ = writeln!(text, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &full });
+    let _ = writeln!(text, "{address}\t{}{name}", if subdomain.is_empty() { "" } else { &fqdn });
     for alias in items(pod, "spec.hostAliases") {
         let names: Vec<&str> = items(alias, "hostnames").filter_map(Value::as_str).collect();
         let _ =
@@ -418,32 +444,38 @@ mod tests {
     }
 
     #[test]
-    fn files_change_all_at_once() {
+    fn updates_files_atomically() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("v");
+        let volume_dir = dir.path().join("v");
         let files = Files::from([("a".into(), file("1")), ("b/c".into(), file("2"))]);
-        write(&place, &files, None).unwrap();
-        assert_eq!(fs::read_to_string(place.join("b/c")).unwrap(), "2");
-        let first = fs::read_link(place.join(DATA)).unwrap();
-        write(&place, &Files::from([("a".into(), file("3"))]), None).unwrap();
-        assert_eq!(fs::read_to_string(place.join("a")).unwrap(), "3");
-        assert!(!place.join("b").exists() && !place.join(first).exists());
-        write(&place, &Files::from([("a".into(), file("3")), ("b".into(), file("4"))]), None)
-            .unwrap();
-        write(&place, &Files::from([("a".into(), file("3"))]), None).unwrap();
-        assert!(!place.join("b").exists(), "taken away though the rest is the same");
+        write_atomically(&volume_dir, &files, None).unwrap();
+        assert_eq!(fs::read_to_string(volume_dir.join("b/c")).unwrap(), "2");
+        let first = fs::read_link(volume_dir.join(DATA_LINK)).unwrap();
+        write_atomically(&volume_dir, &Files::from([("a".into(), file("3"))]), None).unwrap();
+        assert_eq!(fs::read_to_string(volume_dir.join("a")).unwrap(), "3");
+        assert!(!volume_dir.join("b").exists() && !volume_dir.join(first).exists());
+        write_atomically(
+            &volume_dir,
+            &Files::from([("a".into(), file("3")), ("b".into(), file("4"))]),
+            None,
+        )
+        .unwrap();
+        write_atomically(&volume_dir, &Files::from([("a".into(), file("3"))]), None).unwrap();
+        assert!(!volume_dir.join("b").exists(), "taken away though the rest is the same");
         // A container's link to elsewhere is not ours to follow.
-        let elsewhere = dir.path().join("elsewhere");
-        fs::create_dir(&elsewhere).unwrap();
-        fs::remove_file(place.join(DATA)).unwrap();
-        std::os::unix::fs::symlink(&elsewhere, place.join(DATA)).unwrap();
-        write(&place, &Files::from([("a".into(), file("5"))]), None).unwrap();
-        assert!(elsewhere.exists());
-        let mode = || fs::metadata(place.join("a")).unwrap().permissions().mode() & 0o777;
+        let outside = dir.path().join("elsewhere");
+        fs::create_dir(&outside).unwrap();
+        fs::remove_file(volume_dir.join(DATA_LINK)).unwrap();
+        std::os::unix::fs::symlink(&outside, volume_dir.join(DATA_LINK)).unwrap();
+        write_atomically(&volume_dir, &Files::from([("a".into(), file("5"))]), None).unwrap();
+        assert!(outside.exists());
+        let mode = || fs::metadata(volume_dir.join("a")).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(), 0o600);
-        let own = fs::metadata(&place).unwrap().gid();
-        write(&place, &Files::from([("a".into(), file("4"))]), Some(own)).unwrap();
+        let gid = fs::metadata(&volume_dir).unwrap().gid();
+        write_atomically(&volume_dir, &Files::from([("a".into(), file("4"))]), Some(gid)).unwrap();
         assert_eq!(mode(), 0o640, "the group of the volume reads");
-        assert!(write(&place, &Files::from([("../x".into(), file(""))]), None).is_err());
+        assert!(
+            write_atomically(&volume_dir, &Files::from([("../x".into(), file(""))]), None).is_err()
+        );
     }
 }

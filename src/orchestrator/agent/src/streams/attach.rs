@@ -16,13 +16,13 @@ use tokio::{
 };
 
 use super::exec::{
-    CLOSE, FRAMES_MAX, Frame, PIECE_BYTES, RESIZE, STATUS, STDERR, STDIN, STDOUT, read_frame,
-    status_of, write_frames,
+    CHUNK_BYTES, CLOSE, FRAMES_MAX, Frame, RESIZE, STATUS, STDERR, STDIN, STDOUT, exit_status_json,
+    read_frame, write_frames,
 };
-use crate::{Parts, Stream, cri::proto};
+use crate::{AgentContext, Stream, cri::proto};
 
 /// How the engine calls Kubernetes' channels.
-const NAMES: [(u8, &str); 5] = [
+const STREAM_TYPES: [(u8, &str); 5] = [
     (STATUS, "error"),
     (STDIN, "stdin"),
     (STDOUT, "stdout"),
@@ -33,13 +33,13 @@ const NAMES: [(u8, &str); 5] = [
 const FIN: u8 = 1;
 
 /// A frame that opens a stream. Its headers are "compressed": one block as it is, and an empty one that ends it.
-fn opening(stream: u8, of_type: &str) -> io::Result<Vec<u8>> {
+fn syn_stream(stream: u8, stream_type: &str) -> io::Result<Vec<u8>> {
     const NAME: &str = "streamtype";
     let length = |text: &str| u8::try_from(text.len()).map_err(io::Error::other);
     let mut headers = vec![0, 0, 0, 1, 0, 0, 0, length(NAME)?];
     headers.extend(NAME.bytes());
-    headers.extend([0, 0, 0, length(of_type)?]);
-    headers.extend(of_type.bytes());
+    headers.extend([0, 0, 0, length(stream_type)?]);
+    headers.extend(stream_type.bytes());
     let mut block = if stream == 1 { vec![0x78, 0x01] } else { Vec::new() };
     let length = u16::try_from(headers.len()).map_err(io::Error::other)?;
     block.push(0);
@@ -78,51 +78,52 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + 
 }
 
 /// Sends what the engine says; returns when the process has ended. Without a status by the engine all is well.
-async fn output(
-    mut engine: impl AsyncRead + Unpin,
+async fn forward_output(
+    mut runtime: impl AsyncRead + Unpin,
     channels: &[u8],
     frames: &mpsc::Sender<Frame>,
 ) -> io::Result<()> {
     let mut status = Vec::new();
-    while let Ok(first) = engine.read_u32().await {
-        let second = engine.read_u32().await?;
-        let mut left = usize::try_from(second & 0xff_ffff).map_err(io::Error::other)?;
+    while let Ok(stream_id) = runtime.read_u32().await {
+        let flags_and_length = runtime.read_u32().await?;
+        let mut remaining =
+            usize::try_from(flags_and_length & 0xff_ffff).map_err(io::Error::other)?;
         // Control frames have the highest bit; the engine says nothing in them that matters here.
         let channel =
-            usize::try_from(first / 2).ok().and_then(|place| channels.get(place)).copied();
-        while left > 0 {
-            let mut piece = vec![0; left.min(PIECE_BYTES)];
-            engine.read_exact(&mut piece).await?;
-            left -= piece.len();
+            usize::try_from(stream_id / 2).ok().and_then(|index| channels.get(index)).copied();
+        while remaining > 0 {
+            let mut chunk = vec![0; remaining.min(CHUNK_BYTES)];
+            runtime.read_exact(&mut chunk).await?;
+            remaining -= chunk.len();
             match channel {
-                Some(STATUS) => status.extend(piece),
-                Some(channel) => frames.send((channel, piece)).await.map_err(io::Error::other)?,
+                Some(STATUS) => status.extend(chunk),
+                Some(channel) => frames.send((channel, chunk)).await.map_err(io::Error::other)?,
                 None => {}
             }
         }
     }
-    let status = if status.is_empty() { status_of(0) } else { status };
+    let status = if status.is_empty() { exit_status_json(0) } else { status };
     frames.send((STATUS, status)).await.map_err(io::Error::other)
 }
 
 /// Attaches a client until it goes or the process ends.
 pub(super) async fn run(
-    parts: &Parts,
+    agent: &AgentContext,
     id: &str,
     request: &Value,
     stream: Box<dyn Stream>,
 ) -> io::Result<()> {
     let (stdin, tty) = (request["stdin"] == true, request["tty"] == true);
-    let wanted = proto::AttachRequest {
+    let attach_request = proto::AttachRequest {
         container_id: id.to_owned(),
         stdin,
         tty,
         stdout: true,
         stderr: !tty,
     };
-    let url = parts.engine.attach(wanted).await.map_err(io::Error::other)?.url;
-    let (from_engine, mut to_engine) = tokio::io::split(connect(&url).await?);
-    let is_wanted = |channel: u8| match channel {
+    let url = agent.runtime.attach(attach_request).await.map_err(io::Error::other)?.url;
+    let (from_runtime, mut to_runtime) = tokio::io::split(connect(&url).await?);
+    let is_enabled = |channel: u8| match channel {
         STDIN => stdin,
         STDERR => !tty,
         RESIZE => tty,
@@ -130,36 +131,38 @@ pub(super) async fn run(
     };
     // The streams have the numbers 1, 3, 5 and so on.
     let opened: Vec<(u8, &str)> =
-        NAMES.into_iter().filter(|(channel, _)| is_wanted(*channel)).collect();
+        STREAM_TYPES.into_iter().filter(|(channel, _)| is_enabled(*channel)).collect();
     let channels: Vec<u8> = opened.iter().map(|(channel, _)| *channel).collect();
-    for ((_, name), number) in opened.into_iter().zip((1..).step_by(2)) {
-        to_engine.write_all(&opening(number, name)?).await?;
+    for ((_, name), stream_id) in opened.into_iter().zip((1..).step_by(2)) {
+        to_runtime.write_all(&syn_stream(stream_id, name)?).await?;
     }
-    to_engine.flush().await?;
+    to_runtime.flush().await?;
     let (mut from_client, to_client) = tokio::io::split(stream);
-    let (frames, to_send) = mpsc::channel(FRAMES_MAX);
-    let sending = tokio::spawn(write_frames(to_send, to_client));
+    let (frames, outgoing) = mpsc::channel(FRAMES_MAX);
+    let writer = tokio::spawn(write_frames(outgoing, to_client));
     let input = async {
-        while let Ok((channel, content)) = read_frame(&mut from_client).await {
-            let (channel, content, flags) =
-                if channel == CLOSE { (STDIN, Vec::new(), FIN) } else { (channel, content, 0) };
-            let Some(place) = channels.iter().position(|known| *known == channel) else { continue };
-            let head = [place * 2 + 1, usize::from(flags) << 24 | content.len()];
-            for number in head.map(u32::try_from) {
-                to_engine.write_u32(number.map_err(io::Error::other)?).await?;
+        while let Ok((channel, payload)) = read_frame(&mut from_client).await {
+            let (channel, payload, flags) =
+                if channel == CLOSE { (STDIN, Vec::new(), FIN) } else { (channel, payload, 0) };
+            let Some(index) = channels.iter().position(|candidate| *candidate == channel) else {
+                continue;
+            };
+            let header = [index * 2 + 1, usize::from(flags) << 24 | payload.len()];
+            for word in header.map(u32::try_from) {
+                to_runtime.write_u32(word.map_err(io::Error::other)?).await?;
             }
-            to_engine.write_all(&content).await?;
-            to_engine.flush().await?;
+            to_runtime.write_all(&payload).await?;
+            to_runtime.flush().await?;
         }
         Ok(())
     };
-    let ended = tokio::select! {
-        ended = input => ended,
-        ended = output(from_engine, &channels, &frames) => ended,
+    let result = tokio::select! {
+        result = input => result,
+        result = forward_output(from_runtime, &channels, &frames) => result,
     };
     drop(frames);
-    sending.await.map_err(io::Error::other)??;
-    ended
+    writer.await.map_err(io::Error::other)??;
+    result
 }
 
 #[cfg(test)]
@@ -167,12 +170,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_the_engine_says_is_sorted() {
-        let mut said = vec![0x80, 3, 0, 2, 0, 0, 0, 4, 0, 0, 0, 1];
-        said.extend([0, 0, 0, 3, 0, 0, 0, 2, b'h', b'i']);
-        said.extend([0, 0, 0, 1, 1, 0, 0, 1, b'!']);
+    async fn demultiplexes_runtime_output() {
+        let mut input = vec![0x80, 3, 0, 2, 0, 0, 0, 4, 0, 0, 0, 1];
+        input.extend([0, 0, 0, 3, 0, 0, 0, 2, b'h', b'i']);
+        input.extend([0, 0, 0, 1, 1, 0, 0, 1, b'!']);
         let (frames, mut sent) = mpsc::channel(4);
-        output(&said[..], &[STATUS, STDOUT], &frames).await.unwrap();
+        forward_output(&input[..], &[STATUS, STDOUT], &frames).await.unwrap();
         assert_eq!(sent.recv().await, Some((STDOUT, b"hi".to_vec())));
         assert_eq!(sent.recv().await, Some((STATUS, b"!".to_vec())));
     }

@@ -25,7 +25,7 @@ pub(super) const RESIZE: u8 = 4;
 pub(super) const CLOSE: u8 = 255;
 /// Where containerd keeps the state of its containers for runc.
 const RUNC_ROOT: &str = "/run/containerd/runc/k8s.io";
-pub(super) const PIECE_BYTES: usize = 32 << 10;
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 /// Longest frame taken, in bytes.
 const FRAME_BYTES_MAX: u32 = 8 << 20;
 /// Frames that wait to be sent.
@@ -33,44 +33,44 @@ pub(super) const FRAMES_MAX: usize = 16;
 
 pub(super) type Frame = (u8, Vec<u8>);
 
-pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
-    let channel = from.read_u8().await?;
-    let length = from.read_u32().await?;
+pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+    let channel = reader.read_u8().await?;
+    let length = reader.read_u32().await?;
     if length > FRAME_BYTES_MAX {
         return Err(io::Error::other("a frame is too long"));
     }
-    let mut content = vec![0; length as usize];
-    from.read_exact(&mut content).await?;
-    Ok((channel, content))
+    let mut payload = vec![0; length as usize];
+    reader.read_exact(&mut payload).await?;
+    Ok((channel, payload))
 }
 
 pub(super) async fn write_frames(
     mut frames: mpsc::Receiver<Frame>,
-    mut to: impl AsyncWrite + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    while let Some((channel, content)) = frames.recv().await {
+    while let Some((channel, payload)) = frames.recv().await {
         let mut frame = vec![channel];
-        frame.extend(u32::try_from(content.len()).map_err(io::Error::other)?.to_be_bytes());
-        frame.extend(content);
-        to.write_all(&frame).await?;
-        to.flush().await?;
+        frame.extend(u32::try_from(payload.len()).map_err(io::Error::other)?.to_be_bytes());
+        frame.extend(payload);
+        writer.write_all(&frame).await?;
+        writer.flush().await?;
     }
-    to.shutdown().await
+    writer.shutdown().await
 }
 
 /// Sends what a process says.
-async fn pump(mut from: impl AsyncRead + Unpin, channel: u8, to: mpsc::Sender<Frame>) {
-    let mut piece = vec![0; PIECE_BYTES];
+async fn pump(mut reader: impl AsyncRead + Unpin, channel: u8, frames: mpsc::Sender<Frame>) {
+    let mut chunk = vec![0; CHUNK_BYTES];
     // A terminal whose other end is closed gives an error: it is the end.
-    while let Ok(length @ 1..) = from.read(&mut piece).await {
-        if to.send((channel, piece[..length].to_vec())).await.is_err() {
+    while let Ok(length @ 1..) = reader.read(&mut chunk).await {
+        if frames.send((channel, chunk[..length].to_vec())).await.is_err() {
             return;
         }
     }
 }
 
 /// How a command ended, as clients read it.
-pub(super) fn status_of(code: i32) -> Vec<u8> {
+pub(super) fn exit_status_json(code: i32) -> Vec<u8> {
     if code == 0 {
         return json!({ "metadata": {}, "status": "Success" }).to_string().into_bytes();
     }
@@ -93,35 +93,35 @@ pub(super) async fn run(id: &str, request: &Value, stream: Box<dyn Stream>) -> i
     }
     command.arg(id).args(items(request, "command").filter_map(Value::as_str)).kill_on_drop(true);
     let (from_client, to_client) = tokio::io::split(stream);
-    let (frames, to_send) = mpsc::channel(FRAMES_MAX);
-    let sending = tokio::spawn(write_frames(to_send, to_client));
+    let (frames, outgoing) = mpsc::channel(FRAMES_MAX);
+    let writer = tokio::spawn(write_frames(outgoing, to_client));
     let code = if is_tty {
-        with_terminal(command, from_client, &frames).await?
+        run_with_tty(command, from_client, &frames).await?
     } else {
-        with_pipes(command, request["stdin"] == true, from_client, &frames).await?
+        run_with_pipes(command, request["stdin"] == true, from_client, &frames).await?
     };
-    let _ = frames.send((STATUS, status_of(code))).await;
+    let _ = frames.send((STATUS, exit_status_json(code))).await;
     drop(frames);
-    sending.await.map_err(io::Error::other)?
+    writer.await.map_err(io::Error::other)?
 }
 
-fn code_of(status: std::process::ExitStatus) -> i32 {
+fn exit_code(status: std::process::ExitStatus) -> i32 {
     status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
 
-async fn with_pipes(
+async fn run_with_pipes(
     mut command: Command,
     has_stdin: bool,
-    mut from: impl AsyncRead + Unpin,
+    mut reader: impl AsyncRead + Unpin,
     frames: &mpsc::Sender<Frame>,
 ) -> io::Result<i32> {
     let stdin = if has_stdin { Stdio::piped() } else { Stdio::null() };
     let mut child = command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut stdin = child.stdin.take();
     let input = async {
-        while let Ok((channel, content)) = read_frame(&mut from).await {
+        while let Ok((channel, payload)) = read_frame(&mut reader).await {
             let is_closed = match (channel, &mut stdin) {
-                (STDIN, Some(pipe)) => pipe.write_all(&content).await.is_err(),
+                (STDIN, Some(pipe)) => pipe.write_all(&payload).await.is_err(),
                 _ => channel == CLOSE,
             };
             if is_closed {
@@ -142,13 +142,13 @@ async fn with_pipes(
     tokio::select! {
         // Without the client nobody waits for the command: it is killed.
         () = input => Err(io::ErrorKind::BrokenPipe.into()),
-        status = output => Ok(code_of(status?)),
+        status = output => Ok(exit_code(status?)),
     }
 }
 
-async fn with_terminal(
+async fn run_with_tty(
     mut command: Command,
-    mut from: impl AsyncRead + Unpin,
+    mut client: impl AsyncRead + Unpin,
     frames: &mpsc::Sender<Frame>,
 ) -> io::Result<i32> {
     use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
@@ -164,18 +164,18 @@ async fn with_terminal(
     let control = std::fs::File::from(master);
     let mut writer = tokio::fs::File::from_std(control.try_clone()?);
     let reader = tokio::fs::File::from_std(control.try_clone()?);
-    let process = child.id().and_then(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?));
+    let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?));
     let input = async {
-        while let Ok((channel, content)) = read_frame(&mut from).await {
+        while let Ok((channel, payload)) = read_frame(&mut client).await {
             match channel {
                 STDIN => {
-                    let written = writer.write_all(&content).await.and(writer.flush().await);
+                    let written = writer.write_all(&payload).await.and(writer.flush().await);
                     if written.is_err() {
                         return;
                     }
                 }
                 RESIZE => {
-                    let size: Value = serde_json::from_slice(&content).unwrap_or_default();
+                    let size: Value = serde_json::from_slice(&payload).unwrap_or_default();
                     let number = |field: &str| {
                         size[field]
                             .as_u64()
@@ -189,9 +189,8 @@ async fn with_terminal(
                         ws_ypixel: 0,
                     };
                     let _ = rustix::termios::tcsetwinsize(control.as_fd(), size);
-                    if let Some(process) = process {
-                        let _ =
-                            rustix::process::kill_process(process, rustix::process::Signal::WINCH);
+                    if let Some(pid) = pid {
+                        let _ = rustix::process::kill_process(pid, rustix::process::Signal::WINCH);
                     }
                 }
                 // The end of the input is a key on a terminal.
@@ -206,6 +205,6 @@ async fn with_terminal(
     };
     tokio::select! {
         () = input => Err(io::ErrorKind::BrokenPipe.into()),
-        status = output => Ok(code_of(status?)),
+        status = output => Ok(exit_code(status?)),
     }
 }

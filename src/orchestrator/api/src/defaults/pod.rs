@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{each, or};
-use crate::meta::fields;
+use super::{objects_mut, set_default};
+use crate::meta::object_mut;
 
 /// 0644: the mode of files in volumes.
 const FILE_MODE: i64 = 420;
@@ -11,9 +11,9 @@ const FILE_MODE: i64 = 420;
 /// Defaults of a pod, beyond those that templates have too.
 pub(super) fn pod(pod: &mut Map<String, Value>) {
     spec(pod);
-    or(pod, "enableServiceLinks", true);
+    set_default(pod, "enableServiceLinks", true);
     for list in ["containers", "initContainers"] {
-        for container in each(pod, list) {
+        for container in objects_mut(pod, list) {
             requests_from_limits(container);
         }
     }
@@ -21,21 +21,21 @@ pub(super) fn pod(pod: &mut Map<String, Value>) {
 
 /// Who limits a resource and requests nothing requests the limit.
 fn requests_from_limits(container: &mut Map<String, Value>) {
-    let resources = fields(container.entry("resources").or_insert_with(|| json!({})));
+    let resources = object_mut(container.entry("resources").or_insert_with(|| json!({})));
     let Some(Value::Object(limits)) = resources.get("limits").cloned() else { return };
-    let requests = fields(resources.entry("requests").or_insert_with(|| json!({})));
-    for (name, amount) in limits {
-        or(requests, &name, amount);
+    let requests = object_mut(resources.entry("requests").or_insert_with(|| json!({})));
+    for (name, quantity) in limits {
+        set_default(requests, &name, quantity);
     }
 }
 
 /// Defaults of a pod's or template's `spec`.
 pub(super) fn spec(spec: &mut Map<String, Value>) {
-    or(spec, "restartPolicy", "Always");
-    or(spec, "dnsPolicy", "ClusterFirst");
-    or(spec, "terminationGracePeriodSeconds", 30);
-    or(spec, "schedulerName", "default-scheduler");
-    or(spec, "securityContext", json!({}));
+    set_default(spec, "restartPolicy", "Always");
+    set_default(spec, "dnsPolicy", "ClusterFirst");
+    set_default(spec, "terminationGracePeriodSeconds", 30);
+    set_default(spec, "schedulerName", "default-scheduler");
+    set_default(spec, "securityContext", json!({}));
     let on_host = spec.get("hostNetwork") == Some(&Value::Bool(true));
     // Both names of one field.
     if let Some(account) =
@@ -45,11 +45,11 @@ pub(super) fn spec(spec: &mut Map<String, Value>) {
         spec.insert("serviceAccountName".to_owned(), account);
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for one in each(spec, list) {
-            container(one, on_host);
+        for entry in objects_mut(spec, list) {
+            container(entry, on_host);
         }
     }
-    each(spec, "volumes").for_each(volume);
+    objects_mut(spec, "volumes").for_each(volume);
 }
 
 /// `Always` for images whose content may change under their name.
@@ -67,26 +67,26 @@ pub fn image_pull_policy(image: &str) -> &'static str {
 
 fn container(container: &mut Map<String, Value>, on_host: bool) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or_default().to_owned();
-    or(container, "imagePullPolicy", image_pull_policy(&image));
-    or(container, "terminationMessagePath", "/dev/termination-log");
-    or(container, "terminationMessagePolicy", "File");
-    or(container, "resources", json!({}));
-    for port in each(container, "ports") {
-        or(port, "protocol", "TCP");
+    set_default(container, "imagePullPolicy", image_pull_policy(&image));
+    set_default(container, "terminationMessagePath", "/dev/termination-log");
+    set_default(container, "terminationMessagePolicy", "File");
+    set_default(container, "resources", json!({}));
+    for port in objects_mut(container, "ports") {
+        set_default(port, "protocol", "TCP");
         if on_host {
-            let same = port.get("containerPort").cloned().unwrap_or_default();
-            or(port, "hostPort", same);
+            let container_port = port.get("containerPort").cloned().unwrap_or_default();
+            set_default(port, "hostPort", container_port);
         }
     }
-    for variable in each(container, "env") {
+    for variable in objects_mut(container, "env") {
         if let Some(field) = variable.get_mut("valueFrom").and_then(|from| from.get_mut("fieldRef"))
         {
-            or(fields(field), "apiVersion", "v1");
+            set_default(object_mut(field), "apiVersion", "v1");
         }
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         if let Some(probe) = container.get_mut(name) {
-            let probe = fields(probe);
+            let probe = object_mut(probe);
             action(probe);
             for (key, value) in [
                 ("timeoutSeconds", 1),
@@ -94,14 +94,14 @@ fn container(container: &mut Map<String, Value>, on_host: bool) {
                 ("successThreshold", 1),
                 ("failureThreshold", 3),
             ] {
-                or(probe, key, value);
+                set_default(probe, key, value);
             }
         }
     }
     if let Some(lifecycle) = container.get_mut("lifecycle") {
         for hook in ["postStart", "preStop"] {
             if let Some(hook) = lifecycle.get_mut(hook) {
-                action(fields(hook));
+                action(object_mut(hook));
             }
         }
     }
@@ -109,12 +109,12 @@ fn container(container: &mut Map<String, Value>, on_host: bool) {
 
 fn action(action: &mut Map<String, Value>) {
     if let Some(get) = action.get_mut("httpGet") {
-        let get = fields(get);
-        or(get, "path", "/");
-        or(get, "scheme", "HTTP");
+        let get = object_mut(get);
+        set_default(get, "path", "/");
+        set_default(get, "scheme", "HTTP");
     }
     if let Some(grpc) = action.get_mut("grpc") {
-        or(fields(grpc), "service", "");
+        set_default(object_mut(grpc), "service", "");
     }
 }
 
@@ -124,26 +124,26 @@ fn volume(volume: &mut Map<String, Value>) {
     }
     for kind in ["secret", "configMap", "downwardAPI", "projected"] {
         let Some(source) = volume.get_mut(kind) else { continue };
-        let source = fields(source);
-        or(source, "defaultMode", FILE_MODE);
-        each(source, "items").for_each(item);
-        for part in each(source, "sources") {
-            if let Some(token) = part.get_mut("serviceAccountToken") {
-                or(fields(token), "expirationSeconds", 3600);
+        let source = object_mut(source);
+        set_default(source, "defaultMode", FILE_MODE);
+        objects_mut(source, "items").for_each(item);
+        for projection in objects_mut(source, "sources") {
+            if let Some(token) = projection.get_mut("serviceAccountToken") {
+                set_default(object_mut(token), "expirationSeconds", 3600);
             }
-            if let Some(downward) = part.get_mut("downwardAPI") {
-                each(fields(downward), "items").for_each(item);
+            if let Some(downward) = projection.get_mut("downwardAPI") {
+                objects_mut(object_mut(downward), "items").for_each(item);
             }
         }
     }
     if let Some(path) = volume.get_mut("hostPath") {
-        or(fields(path), "type", "");
+        set_default(object_mut(path), "type", "");
     }
 }
 
 fn item(item: &mut Map<String, Value>) {
     if let Some(field) = item.get_mut("fieldRef") {
-        or(fields(field), "apiVersion", "v1");
+        set_default(object_mut(field), "apiVersion", "v1");
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_pulled_again_where_their_content_may_change() {
+    fn defaults_image_pull_policy() {
         for (image, want) in [
             ("nginx", "Always"),
             ("nginx:latest", "Always"),
@@ -166,9 +166,9 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_requests_where_nothing_else_is_said() {
+    fn requests_default_to_limits() {
         let mut spec = json!({"containers": [{"resources": {"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1m"}}}]});
-        pod(fields(&mut spec));
+        pod(object_mut(&mut spec));
         assert_eq!(
             spec["containers"][0]["resources"]["requests"],
             json!({"cpu": "1m", "memory": "1Gi"})

@@ -6,8 +6,8 @@
 
 use serde_json::{Map, Value};
 
-use super::Refused;
-use crate::schema::{Field, Merge, Shape, Type};
+use super::PatchError;
+use crate::schema::{Field, FieldType, Merge, Schema};
 
 type Fields = Map<String, Value>;
 
@@ -20,31 +20,31 @@ const DELETE: &str = "$deleteFromPrimitiveList/";
 pub(super) fn merge(
     mut old: Fields,
     patch: &Fields,
-    shape: Option<&'static Type>,
-) -> Result<Option<Fields>, Refused> {
+    schema: Option<&'static Schema>,
+) -> Result<Option<Fields>, PatchError> {
     match patch.get(DIRECTIVE).map(|value| value.as_str().unwrap_or_default()) {
         None | Some("merge") => {}
         Some("delete") => return Ok(None),
         Some("replace") => old = Fields::new(),
         Some(other) => {
-            return Err(Refused::Malformed(format!("unknown patch type found: {other}")));
+            return Err(PatchError::Malformed(format!("unknown patch type found: {other}")));
         }
     }
     if let Some(retained) = patch.get(RETAIN).and_then(Value::as_array) {
-        old.retain(|key, _| retained.iter().any(|one| one == key));
+        old.retain(|key, _| retained.iter().any(|entry| entry == key));
     }
     for (key, value) in patch {
         if key == DIRECTIVE || key == RETAIN || key.starts_with(ORDER) {
             continue;
         }
         if let Some(list) = key.strip_prefix(DELETE) {
-            if let (Some(Value::Array(items)), Value::Array(gone)) = (old.get_mut(list), value) {
-                items.retain(|item| !gone.contains(item));
+            if let (Some(Value::Array(items)), Value::Array(removed)) = (old.get_mut(list), value) {
+                items.retain(|item| !removed.contains(item));
             }
             continue;
         }
-        let field = shape.and_then(|shape| shape.field(key));
-        let inner = field.and_then(|field| type_of(field.shape));
+        let field = schema.and_then(|schema| schema.field(key));
+        let inner_schema = field.and_then(|field| element_schema(field.field_type));
         match value {
             Value::Null => {
                 old.remove(key);
@@ -54,13 +54,13 @@ pub(super) fn merge(
                     Some(Value::Object(before)) if !is_replaced(field) => before,
                     _ => Fields::new(),
                 };
-                if let Some(after) = merge(before, changes, inner)? {
+                if let Some(after) = merge(before, changes, inner_schema)? {
                     old.insert(key.clone(), Value::Object(after));
                 }
             }
             Value::Array(changes) => {
                 let merge_key = match field.map(|field| field.merge) {
-                    Some(Merge::By(merge_key)) => merge_key,
+                    Some(Merge::ByKey(merge_key)) => merge_key,
                     _ => {
                         old.insert(key.clone(), Value::Array(changes.clone()));
                         continue;
@@ -71,7 +71,7 @@ pub(super) fn merge(
                     _ => Vec::new(),
                 };
                 let order = patch.get(&format!("{ORDER}{key}")).and_then(Value::as_array);
-                let after = merge_list(before, changes, merge_key, inner, order)?;
+                let after = merge_list(before, changes, merge_key, inner_schema, order)?;
                 old.insert(key.clone(), Value::Array(after));
             }
             other => {
@@ -79,39 +79,40 @@ pub(super) fn merge(
             }
         }
     }
-    reorder_untouched(&mut old, patch, shape);
+    reorder_untouched(&mut old, patch, schema);
     Ok(Some(old))
 }
 
 fn is_replaced(field: Option<&'static Field>) -> bool {
     field.is_some_and(|field| {
-        field.merge == Merge::Replace && matches!(field.shape, Shape::Object(_))
+        field.merge == Merge::Replace && matches!(field.field_type, FieldType::Object(_))
     })
 }
 
 /// An order may come for a list that is not patched itself.
-fn reorder_untouched(old: &mut Fields, patch: &Fields, shape: Option<&'static Type>) {
+fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&'static Schema>) {
     for (key, order) in patch {
         let Some(list) = key.strip_prefix(ORDER) else { continue };
         if patch.contains_key(list) {
             continue;
         }
-        let merge_key = match shape.and_then(|shape| shape.field(list)).map(|field| field.merge) {
-            Some(Merge::By(merge_key)) => merge_key,
+        let merge_key = match schema.and_then(|schema| schema.field(list)).map(|field| field.merge)
+        {
+            Some(Merge::ByKey(merge_key)) => merge_key,
             _ => continue,
         };
         if let (Some(Value::Array(items)), Value::Array(order)) = (old.get_mut(list), order) {
             let before = items.clone();
-            *items = in_order(std::mem::take(items), &before, order, merge_key);
+            *items = reorder(std::mem::take(items), &before, order, merge_key);
         }
     }
 }
 
 /// The type of an object, or of the items of a list.
-fn type_of(shape: Shape) -> Option<&'static Type> {
-    match shape {
-        Shape::Object(place) => Some(Type::at(place)),
-        Shape::List(inner) => type_of(*inner),
+fn element_schema(field_type: FieldType) -> Option<&'static Schema> {
+    match field_type {
+        FieldType::Object(index) => Some(Schema::by_index(index)),
+        FieldType::List(inner) => element_schema(*inner),
         _ => None,
     }
 }
@@ -125,11 +126,11 @@ fn merge_list(
     before: Vec<Value>,
     changes: &[Value],
     merge_key: &str,
-    inner: Option<&'static Type>,
+    inner_schema: Option<&'static Schema>,
     order: Option<&Vec<Value>>,
-) -> Result<Vec<Value>, Refused> {
+) -> Result<Vec<Value>, PatchError> {
     let replaces = |change: &Value| {
-        change[DIRECTIVE] == "replace" && change.as_object().is_some_and(|one| one.len() == 1)
+        change[DIRECTIVE] == "replace" && change.as_object().is_some_and(|entry| entry.len() == 1)
     };
     if changes.iter().any(replaces) {
         return Ok(changes.iter().filter(|change| !replaces(change)).cloned().collect());
@@ -143,42 +144,45 @@ fn merge_list(
             continue;
         }
         let Value::Object(fields) = change else {
-            return Err(Refused::Malformed("a list of objects is patched by objects".to_owned()));
+            return Err(PatchError::Malformed(
+                "a list of objects is patched by objects".to_owned(),
+            ));
         };
         let id = identity(change, merge_key);
         if id.is_null() {
-            let why = format!("map: {change} does not contain declared merge key: {merge_key}");
-            return Err(Refused::Malformed(why));
+            let message = format!("map: {change} does not contain declared merge key: {merge_key}");
+            return Err(PatchError::Malformed(message));
         }
-        let place = after.iter().position(|item| identity(item, merge_key) == id);
-        let old = place.map(|place| after[place].as_object().cloned().unwrap_or_default());
-        match (merge(old.unwrap_or_default(), fields, inner)?, place) {
-            (Some(merged), Some(place)) => after[place] = Value::Object(merged),
+        let index = after.iter().position(|item| identity(item, merge_key) == id);
+        let old = index.map(|index| after[index].as_object().cloned().unwrap_or_default());
+        match (merge(old.unwrap_or_default(), fields, inner_schema)?, index) {
+            (Some(merged), Some(index)) => after[index] = Value::Object(merged),
             (Some(merged), None) => after.push(Value::Object(merged)),
-            (None, Some(place)) => {
-                after.remove(place);
+            (None, Some(index)) => {
+                after.remove(index);
             }
             (None, None) => {}
         }
     }
-    Ok(in_order(after, &before, order.map_or(changes, Vec::as_slice), merge_key))
+    Ok(reorder(after, &before, order.map_or(changes, Vec::as_slice), merge_key))
 }
 
 /// What the patch names comes in its order, the rest in the order that it had: each item before the first one that it
 /// stood before.
-fn in_order(items: Vec<Value>, before: &[Value], order: &[Value], merge_key: &str) -> Vec<Value> {
-    let place = |item: &Value, list: &[Value]| {
-        list.iter().position(|one| identity(one, merge_key) == identity(item, merge_key))
+fn reorder(items: Vec<Value>, before: &[Value], order: &[Value], merge_key: &str) -> Vec<Value> {
+    let position = |item: &Value, list: &[Value]| {
+        list.iter().position(|entry| identity(entry, merge_key) == identity(item, merge_key))
     };
-    let (mut named, mut others): (Vec<Value>, Vec<Value>) =
-        items.into_iter().partition(|item| place(item, order).is_some());
-    named.sort_by_key(|item| place(item, order));
-    others.sort_by_key(|item| place(item, before));
-    let mut sorted = Vec::with_capacity(named.len() + others.len());
+    let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =
+        items.into_iter().partition(|item| position(item, order).is_some());
+    ordered.sort_by_key(|item| position(item, order));
+    others.sort_by_key(|item| position(item, before));
+    let mut sorted = Vec::with_capacity(ordered.len() + others.len());
     let mut others = others.into_iter().peekable();
-    for item in named {
-        let was = place(&item, before);
-        while let Some(other) = others.next_if(|other| was.is_some() && place(other, before) < was)
+    for item in ordered {
+        let old_index = position(&item, before);
+        while let Some(other) =
+            others.next_if(|other| old_index.is_some() && position(other, before) < old_index)
         {
             sorted.push(other);
         }
@@ -195,7 +199,7 @@ mod tests {
     use super::*;
 
     fn patched(kind: &str, mut object: Value, patch: &Value) -> Value {
-        super::super::strategic(&mut object, patch, Type::named(kind).unwrap()).unwrap();
+        super::super::strategic(&mut object, patch, Schema::by_name(kind).unwrap()).unwrap();
         object
     }
 
@@ -204,7 +208,7 @@ mod tests {
             .as_array()
             .unwrap()
             .iter()
-            .map(|one| one["name"].as_str().unwrap())
+            .map(|entry| entry["name"].as_str().unwrap())
             .collect()
     }
 
@@ -220,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_kept_for_what_the_patch_does_not_name() {
+    fn keeps_order_of_unlisted_items() {
         let pod = json!({"containers": [{"name": "a"}, {"name": "sidecar"}, {"name": "b"}]});
         let patch = json!({
             "$setElementOrder/containers": [{"name": "new"}, {"name": "b"}, {"name": "a"}],
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_strategy_drops_what_it_does_not_retain() {
+    fn retain_keys_drops_other_fields() {
         let spec = json!({"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}});
         let patch = json!({"strategy": {"$retainKeys": ["type"], "type": "Recreate"}});
         let after = patched("apps.v1.DeploymentSpec", spec, &patch);
@@ -253,11 +257,11 @@ mod tests {
     }
 
     #[test]
-    fn a_change_without_its_key_is_refused() {
+    fn rejects_item_without_merge_key() {
         let mut pod = json!({"containers": []});
         let patch = json!({"containers": [{"image": "x"}]});
         assert!(
-            super::super::strategic(&mut pod, &patch, Type::named("core.v1.PodSpec").unwrap())
+            super::super::strategic(&mut pod, &patch, Schema::by_name("core.v1.PodSpec").unwrap())
                 .is_err()
         );
     }

@@ -2,17 +2,18 @@
 
 use serde_json::Value;
 
-use super::{age, containers, count, name, or_none, pairs, selector, since};
+use super::{age, containers, count, format_labels, name, or_none, selector, since};
 use crate::{
-    meta::{is_terminating, is_true, items, text},
+    meta::{is_condition_true, is_terminating, items, text},
     time,
 };
 
-fn wide(object: &Value) -> [Value; 3] {
+fn wide_cells(object: &Value) -> [Value; 3] {
     let [names, images] = containers(&object["spec"]["template"]["spec"]);
-    let chosen = &object["spec"]["selector"];
-    let is_plain = chosen.get("matchLabels").is_none() && chosen.get("matchExpressions").is_none();
-    [names, images, if is_plain { pairs(chosen) } else { selector(chosen) }]
+    let spec_selector = &object["spec"]["selector"];
+    let is_plain = spec_selector.get("matchLabels").is_none()
+        && spec_selector.get("matchExpressions").is_none();
+    [names, images, if is_plain { format_labels(spec_selector) } else { selector(spec_selector) }]
 }
 
 pub(super) fn deployment(object: &Value, now: i64) -> Vec<Value> {
@@ -25,7 +26,7 @@ pub(super) fn deployment(object: &Value, now: i64) -> Vec<Value> {
         count(object, "status.availableReplicas").into(),
         age(object, now),
     ];
-    cells.extend(wide(object));
+    cells.extend(wide_cells(object));
     cells
 }
 
@@ -37,7 +38,7 @@ pub(super) fn replicas(object: &Value, now: i64) -> Vec<Value> {
         count(object, "status.readyReplicas").into(),
         age(object, now),
     ];
-    cells.extend(wide(object));
+    cells.extend(wide_cells(object));
     cells
 }
 
@@ -52,9 +53,9 @@ pub(super) fn daemon_set(object: &Value, now: i64) -> Vec<Value> {
     ] {
         cells.push(count(&object["status"], field).into());
     }
-    cells.push(pairs(&object["spec"]["template"]["spec"]["nodeSelector"]));
+    cells.push(format_labels(&object["spec"]["template"]["spec"]["nodeSelector"]));
     cells.push(age(object, now));
-    cells.extend(wide(object));
+    cells.extend(wide_cells(object));
     cells
 }
 
@@ -66,29 +67,30 @@ pub(super) fn stateful_set(object: &Value, now: i64) -> Vec<Value> {
 }
 
 pub(super) fn job(object: &Value, now: i64) -> Vec<Value> {
-    let state = if is_true(object, "Complete") {
+    let state = if is_condition_true(object, "Complete") {
         "Complete"
-    } else if is_true(object, "Failed") {
+    } else if is_condition_true(object, "Failed") {
         "Failed"
     } else if is_terminating(object) {
         "Terminating"
-    } else if is_true(object, "Suspended") {
+    } else if is_condition_true(object, "Suspended") {
         "Suspended"
     } else {
         "Running"
     };
-    let (done, parallel) = (count(object, "status.succeeded"), count(object, "spec.parallelism"));
+    let (succeeded, parallel) =
+        (count(object, "status.succeeded"), count(object, "spec.parallelism"));
     let completions = match object["spec"]["completions"].as_i64() {
-        Some(wanted) => format!("{done}/{wanted}"),
-        None if parallel > 1 => format!("{done}/1 of {parallel}"),
-        None => format!("{done}/1"),
+        Some(desired) => format!("{succeeded}/{desired}"),
+        None if parallel > 1 => format!("{succeeded}/1 of {parallel}"),
+        None => format!("{succeeded}/1"),
     };
     let started = time::parse(text(object, "status.startTime"));
-    let ended = time::parse(text(object, "status.completionTime")).unwrap_or(now);
-    let duration = started.map(|started| time::age(ended - started)).unwrap_or_default();
+    let finished = time::parse(text(object, "status.completionTime")).unwrap_or(now);
+    let duration = started.map(|started| time::age(finished - started)).unwrap_or_default();
     let mut cells =
         vec![name(object), state.into(), completions.into(), duration.into(), age(object, now)];
-    cells.extend(wide(object));
+    cells.extend(wide_cells(object));
     cells
 }
 

@@ -4,11 +4,11 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::{NONE, age, count, name, or_none, pairs, since};
-use crate::meta::{self, at, is_terminating, is_true, items, text};
+use super::{NONE, age, count, format_labels, name, or_none, since};
+use crate::meta::{self, is_condition_true, is_terminating, items, text, value_at};
 
 /// Endpoints shown; more are counted.
-const ENDPOINTS_SHOWN: usize = 3;
+const ENDPOINTS_SHOWN_MAX: usize = 3;
 
 pub(super) fn config_map(object: &Value, now: i64) -> Vec<Value> {
     let size = |field: &str| object[field].as_object().map_or(0, |data| data.len());
@@ -16,7 +16,7 @@ pub(super) fn config_map(object: &Value, now: i64) -> Vec<Value> {
 }
 
 /// Why a container that has ended did so.
-fn end(terminated: &Value) -> String {
+fn termination_reason(terminated: &Value) -> String {
     let reason = text(terminated, "reason");
     match terminated["signal"].as_i64() {
         _ if !reason.is_empty() => reason.to_owned(),
@@ -27,12 +27,13 @@ fn end(terminated: &Value) -> String {
 
 /// An init container that goes on running beside the others.
 fn is_sidecar(pod: &Value, container: &str) -> bool {
-    let mut all = items(pod, "spec.initContainers");
-    all.any(|one| text(one, "name") == container && text(one, "restartPolicy") == "Always")
+    let mut containers = items(pod, "spec.initContainers");
+    containers
+        .any(|spec| text(spec, "name") == container && text(spec, "restartPolicy") == "Always")
 }
 
 /// What the first unfinished init container is at.
-fn initializing(pod: &Value) -> Option<String> {
+fn init_status(pod: &Value) -> Option<String> {
     let total = items(pod, "spec.initContainers").count();
     for (index, status) in items(pod, "status.initContainerStatuses").enumerate() {
         let state = &status["state"];
@@ -43,7 +44,7 @@ fn initializing(pod: &Value) -> Option<String> {
         }
         let waiting = text(state, "waiting.reason");
         return Some(if state["terminated"].is_object() {
-            format!("Init:{}", end(&state["terminated"]))
+            format!("Init:{}", termination_reason(&state["terminated"]))
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
@@ -55,60 +56,64 @@ fn initializing(pod: &Value) -> Option<String> {
 
 pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
     let sidecars =
-        items(pod, "spec.initContainers").filter(|one| text(one, "restartPolicy") == "Always");
+        items(pod, "spec.initContainers").filter(|spec| text(spec, "restartPolicy") == "Always");
     let total = items(pod, "spec.containers").count() + sidecars.count();
-    let (mut ready, mut restarts, mut last_end) = (0, 0, None::<&str>);
+    let (mut ready, mut restarts, mut last_restart) = (0, 0, None::<&str>);
     let mut state = text(pod, "status.phase").to_owned();
     if !text(pod, "status.reason").is_empty() {
         text(pod, "status.reason").clone_into(&mut state);
     }
-    if meta::condition(pod, "PodScheduled").is_some_and(|one| one["reason"] == "SchedulingGated") {
+    if meta::condition(pod, "PodScheduled")
+        .is_some_and(|condition| condition["reason"] == "SchedulingGated")
+    {
         "SchedulingGated".clone_into(&mut state);
     }
-    let waiting = initializing(pod);
+    let waiting = init_status(pod);
     let statuses: Vec<&Value> = items(pod, "status.containerStatuses").collect();
     // Once they are done, nobody asks how often the first ones were tried.
-    let first = items(pod, "status.initContainerStatuses")
+    let init_statuses = items(pod, "status.initContainerStatuses")
         .filter(|status| waiting.is_some() || is_sidecar(pod, text(status, "name")));
-    for status in first.chain(statuses.iter().copied()) {
+    for status in init_statuses.chain(statuses.iter().copied()) {
         restarts += status["restartCount"].as_i64().unwrap_or(0);
-        let ended = at(status, "lastState.terminated.finishedAt").as_str();
-        last_end = last_end.max(ended);
-        let counts = is_sidecar(pod, text(status, "name")) && status["started"] == true;
-        ready += usize::from(counts && status["ready"] == true);
+        let finished_at = value_at(status, "lastState.terminated.finishedAt").as_str();
+        last_restart = last_restart.max(finished_at);
+        let is_started_sidecar = is_sidecar(pod, text(status, "name")) && status["started"] == true;
+        ready += usize::from(is_started_sidecar && status["ready"] == true);
     }
     if let Some(waiting) = waiting {
         state = waiting;
     } else {
-        let mut runs = false;
+        let mut has_running = false;
         for status in statuses.iter().rev() {
             let reason = text(status, "state.waiting.reason");
             if !reason.is_empty() {
                 reason.clone_into(&mut state);
             } else if status["state"]["terminated"].is_object() {
-                state = end(&status["state"]["terminated"]);
+                state = termination_reason(&status["state"]["terminated"]);
             } else if status["ready"] == true && status["state"]["running"].is_object() {
-                runs = true;
+                has_running = true;
                 ready += 1;
             }
         }
-        if state == "Completed" && runs {
-            state = if is_true(pod, "Ready") { "Running" } else { "NotReady" }.to_owned();
+        if state == "Completed" && has_running {
+            state = if is_condition_true(pod, "Ready") { "Running" } else { "NotReady" }.to_owned();
         }
     }
-    let has_ended = ["Succeeded", "Failed"].contains(&text(pod, "status.phase"));
+    let is_terminal = ["Succeeded", "Failed"].contains(&text(pod, "status.phase"));
     if is_terminating(pod) && text(pod, "status.reason") == "NodeLost" {
         "Unknown".clone_into(&mut state);
-    } else if is_terminating(pod) && !has_ended {
+    } else if is_terminating(pod) && !is_terminal {
         "Terminating".clone_into(&mut state);
     }
     let mut restarts_text = restarts.to_string();
-    if let Some(ended) = last_end.filter(|_| restarts > 0) {
-        let _ = write!(restarts_text, " ({} ago)", since(ended, now));
+    if let Some(finished_at) = last_restart.filter(|_| restarts > 0) {
+        let _ = write!(restarts_text, " ({} ago)", since(finished_at, now));
     }
     let gates: Vec<&Value> = items(pod, "spec.readinessGates").collect();
-    let open = gates.iter().filter(|gate| is_true(pod, text(gate, "conditionType"))).count();
-    let gates = if gates.is_empty() { NONE.to_owned() } else { format!("{open}/{}", gates.len()) };
+    let passed =
+        gates.iter().filter(|gate| is_condition_true(pod, text(gate, "conditionType"))).count();
+    let gates =
+        if gates.is_empty() { NONE.to_owned() } else { format!("{passed}/{}", gates.len()) };
     vec![
         name(pod),
         format!("{ready}/{total}").into(),
@@ -123,7 +128,8 @@ pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
 }
 
 pub(super) fn node(node: &Value, now: i64) -> Vec<Value> {
-    let mut state = match meta::condition(node, "Ready").map(|one| text(one, "status")) {
+    let mut state = match meta::condition(node, "Ready").map(|condition| text(condition, "status"))
+    {
         Some("True") => "Ready".to_owned(),
         Some(_) => "NotReady".to_owned(),
         None => "Unknown".to_owned(),
@@ -137,9 +143,13 @@ pub(super) fn node(node: &Value, now: i64) -> Vec<Value> {
     };
     let mut roles: Vec<String> = labels.filter_map(role).collect();
     roles.sort_unstable();
-    let address = |of_type: &str| {
-        let mut all = items(node, "status.addresses");
-        or_none(all.find(|one| text(one, "type") == of_type).map_or("", |one| text(one, "address")))
+    let address = |address_type: &str| {
+        let mut addresses = items(node, "status.addresses");
+        or_none(
+            addresses
+                .find(|entry| text(entry, "type") == address_type)
+                .map_or("", |entry| text(entry, "address")),
+        )
     };
     let info = |field: &str| {
         let value = text(&node["status"]["nodeInfo"], field);
@@ -160,19 +170,23 @@ pub(super) fn node(node: &Value, now: i64) -> Vec<Value> {
 }
 
 pub(super) fn service(service: &Value, now: i64) -> Vec<Value> {
-    let of_type = text(service, "spec.type");
+    let service_type = text(service, "spec.type");
     let external: Vec<&str> =
         items(service, "spec.externalIPs").filter_map(Value::as_str).collect();
-    let external = match of_type {
+    let external = match service_type {
         "ExternalName" => text(service, "spec.externalName").to_owned(),
         "LoadBalancer" => {
-            let given: Vec<&str> = items(service, "status.loadBalancer.ingress")
-                .map(|one| {
-                    if text(one, "ip").is_empty() { text(one, "hostname") } else { text(one, "ip") }
+            let assigned: Vec<&str> = items(service, "status.loadBalancer.ingress")
+                .map(|ingress| {
+                    if text(ingress, "ip").is_empty() {
+                        text(ingress, "hostname")
+                    } else {
+                        text(ingress, "ip")
+                    }
                 })
                 .chain(external)
                 .collect();
-            if given.is_empty() { "<pending>".to_owned() } else { given.join(",") }
+            if assigned.is_empty() { "<pending>".to_owned() } else { assigned.join(",") }
         }
         _ => external.join(","),
     };
@@ -186,51 +200,51 @@ pub(super) fn service(service: &Value, now: i64) -> Vec<Value> {
     let ports: Vec<String> = items(service, "spec.ports").map(port).collect();
     vec![
         name(service),
-        of_type.into(),
+        service_type.into(),
         or_none(text(service, "spec.clusterIP")),
         or_none(&external),
         or_none(&ports.join(",")),
         age(service, now),
-        pairs(&service["spec"]["selector"]),
+        format_labels(&service["spec"]["selector"]),
     ]
 }
 
 /// A few, and how many more there are.
-fn some(all: &[String], shown: usize) -> Value {
-    let mut text = all.iter().take(shown).map(String::as_str).collect::<Vec<_>>().join(",");
-    if all.len() > shown {
-        let _ = write!(text, " + {} more...", all.len() - shown);
+fn truncated_list(entries: &[String], limit: usize) -> Value {
+    let mut text = entries.iter().take(limit).map(String::as_str).collect::<Vec<_>>().join(",");
+    if entries.len() > limit {
+        let _ = write!(text, " + {} more...", entries.len() - limit);
     }
     or_none(&text)
 }
 
 pub(super) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for subset in items(object, "subsets") {
         for address in items(subset, "addresses") {
             let ip = text(address, "ip");
             let ports = items(subset, "ports").map(|port| format!("{ip}:{}", count(port, "port")));
-            all.extend(ports);
+            entries.extend(ports);
             if items(subset, "ports").next().is_none() {
-                all.push(ip.to_owned());
+                entries.push(ip.to_owned());
             }
         }
     }
-    vec![name(object), some(&all, ENDPOINTS_SHOWN), age(object, now)]
+    vec![name(object), truncated_list(&entries, ENDPOINTS_SHOWN_MAX), age(object, now)]
 }
 
 pub(super) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
     let port = |port: &Value| port["port"].as_i64().map_or("*".to_owned(), |port| port.to_string());
     let ports: Vec<String> = items(object, "ports").map(port).collect();
-    let addresses = items(object, "endpoints").flat_map(|one| items(one, "addresses"));
+    let addresses = items(object, "endpoints").flat_map(|endpoint| items(endpoint, "addresses"));
     let addresses: Vec<String> =
-        addresses.filter_map(|one| one.as_str().map(str::to_owned)).collect();
+        addresses.filter_map(|address| address.as_str().map(str::to_owned)).collect();
     let unset = |value: Value| if value == NONE { "<unset>".into() } else { value };
     vec![
         name(object),
         text(object, "addressType").into(),
-        unset(some(&ports, ENDPOINTS_SHOWN)),
-        unset(some(&addresses, ENDPOINTS_SHOWN)),
+        unset(truncated_list(&ports, ENDPOINTS_SHOWN_MAX)),
+        unset(truncated_list(&addresses, ENDPOINTS_SHOWN_MAX)),
         age(object, now),
     ]
 }
@@ -242,16 +256,16 @@ mod tests {
     use super::*;
 
     fn row(status: &Value, deleted: bool) -> Vec<String> {
-        let mut one =
+        let mut object =
             json!({"metadata": {"name": "p"}, "spec": {"containers": [{}, {}]}, "status": status});
         if deleted {
-            one["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z".into();
+            object["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z".into();
         }
-        pod(&one, 100)[1..4].iter().map(|cell| cell.as_str().unwrap().to_owned()).collect()
+        pod(&object, 100)[1..4].iter().map(|cell| cell.as_str().unwrap().to_owned()).collect()
     }
 
     #[test]
-    fn a_pods_state_is_that_of_its_worst_container() {
+    fn pod_status_reflects_worst_container() {
         let running = json!({"ready": true, "restartCount": 0, "state": {"running": {}}});
         let both = json!({"phase": "Running", "containerStatuses": [running, running]});
         assert_eq!(row(&both, false), ["2/2", "Running", "0"]);
@@ -260,7 +274,7 @@ mod tests {
             "lastState": {"terminated": {"finishedAt": "1970-01-01T00:00:40Z"}}});
         let first =
             json!({"name": "first", "restartCount": 5, "state": {"terminated": {"exitCode": 0}}});
-        let one = json!({"phase": "Running", "containerStatuses": [running, crashing], "initContainerStatuses": [first]});
-        assert_eq!(row(&one, false), ["1/2", "CrashLoopBackOff", "3 (60s ago)"]);
+        let degraded = json!({"phase": "Running", "containerStatuses": [running, crashing], "initContainerStatuses": [first]});
+        assert_eq!(row(&degraded, false), ["1/2", "CrashLoopBackOff", "3 (60s ago)"]);
     }
 }

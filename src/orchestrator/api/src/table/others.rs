@@ -3,44 +3,51 @@
 use serde_json::Value;
 
 use super::{NONE, age, count, name, or_none, since};
-use crate::meta::{at, items, text};
+use crate::meta::{items, text, value_at};
 
 pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
-    let first_of = |paths: &[&str]| {
-        let found = paths.iter().map(|path| text(object, path)).find(|moment| !moment.is_empty());
+    let first_non_empty = |paths: &[&str]| {
+        let found =
+            paths.iter().map(|path| text(object, path)).find(|timestamp| !timestamp.is_empty());
         found.unwrap_or_default().to_owned()
     };
-    let last =
-        first_of(&["series.lastObservedTime", "lastTimestamp", "eventTime", "firstTimestamp"]);
-    let first = first_of(&["firstTimestamp", "eventTime"]);
-    let times = count(object, "series.count").max(count(object, "count")).max(1);
+    let last = first_non_empty(&[
+        "series.lastObservedTime",
+        "lastTimestamp",
+        "eventTime",
+        "firstTimestamp",
+    ]);
+    let first = first_non_empty(&["firstTimestamp", "eventTime"]);
+    let occurrences = count(object, "series.count").max(count(object, "count")).max(1);
     // The newer group names the same fields otherwise.
-    let about = if object["involvedObject"].is_object() { "involvedObject" } else { "regarding" };
-    let about = &object[about];
-    let message = first_of(&["message", "note"]);
-    let source = first_of(&["source.component", "reportingController", "reportingComponent"]);
-    let kind = text(about, "kind").to_lowercase();
+    let involved =
+        if object["involvedObject"].is_object() { "involvedObject" } else { "regarding" };
+    let involved = &object[involved];
+    let message = first_non_empty(&["message", "note"]);
+    let source =
+        first_non_empty(&["source.component", "reportingController", "reportingComponent"]);
+    let kind = text(involved, "kind").to_lowercase();
     vec![
         since(&last, now).into(),
         text(object, "type").into(),
         text(object, "reason").into(),
-        format!("{kind}/{}", text(about, "name")).into(),
-        text(about, "fieldPath").into(),
+        format!("{kind}/{}", text(involved, "name")).into(),
+        text(involved, "fieldPath").into(),
         source.into(),
         message.trim().into(),
         since(&first, now).into(),
-        times.into(),
+        occurrences.into(),
         name(object),
     ]
 }
 
 pub(super) fn quota(object: &Value, now: i64) -> Vec<Value> {
     let (mut requests, mut limits) = (Vec::new(), Vec::new());
-    for (resource, hard) in at(object, "status.hard").as_object().into_iter().flatten() {
+    for (resource, hard) in value_at(object, "status.hard").as_object().into_iter().flatten() {
         let used = text(&object["status"]["used"], resource);
-        let used = at(object, "status.used")[resource].as_str().unwrap_or(used);
-        let part = format!("{resource}: {used}/{}", hard.as_str().unwrap_or_default());
-        if resource.starts_with("limits") { limits.push(part) } else { requests.push(part) }
+        let used = value_at(object, "status.used")[resource].as_str().unwrap_or(used);
+        let usage = format!("{resource}: {used}/{}", hard.as_str().unwrap_or_default());
+        if resource.starts_with("limits") { limits.push(usage) } else { requests.push(usage) }
     }
     vec![name(object), age(object, now), requests.join(", ").into(), limits.join(", ").into()]
 }
@@ -59,7 +66,7 @@ pub(super) fn revision(object: &Value, now: i64) -> Vec<Value> {
 
 pub(super) fn signing_request(object: &Value, now: i64) -> Vec<Value> {
     let mut states: Vec<&str> =
-        items(object, "status.conditions").map(|one| text(one, "type")).collect();
+        items(object, "status.conditions").map(|condition| text(condition, "type")).collect();
     if states.is_empty() {
         states.push("Pending");
     }
@@ -80,9 +87,9 @@ pub(super) fn signing_request(object: &Value, now: i64) -> Vec<Value> {
 pub(super) fn ingress(object: &Value, now: i64) -> Vec<Value> {
     let hosts: Vec<&str> = items(object, "spec.rules").map(|rule| text(rule, "host")).collect();
     let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).collect();
-    let address = |one: &Value| {
-        let ip = text(one, "ip");
-        if ip.is_empty() { text(one, "hostname").to_owned() } else { ip.to_owned() }
+    let address = |ingress: &Value| {
+        let ip = text(ingress, "ip");
+        if ip.is_empty() { text(ingress, "hostname").to_owned() } else { ip.to_owned() }
     };
     let addresses: Vec<String> =
         items(object, "status.loadBalancer.ingress").map(address).collect();
@@ -98,30 +105,37 @@ pub(super) fn ingress(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-pub(super) fn budget(object: &Value, now: i64) -> Vec<Value> {
-    let share = |field: &str| match &object["spec"][field] {
+pub(super) fn disruption_budget(object: &Value, now: i64) -> Vec<Value> {
+    let threshold = |field: &str| match &object["spec"][field] {
         Value::Number(number) => number.to_string(),
         Value::String(text) => text.clone(),
         _ => "N/A".to_owned(),
     };
     vec![
         name(object),
-        share("minAvailable").into(),
-        share("maxUnavailable").into(),
+        threshold("minAvailable").into(),
+        threshold("maxUnavailable").into(),
         count(object, "status.disruptionsAllowed").into(),
         age(object, now),
     ]
 }
 
 pub(super) fn binding(object: &Value, now: i64) -> Vec<Value> {
-    let of = |kind: &str| {
-        let all = items(object, "subjects").filter(|one| text(one, "kind") == kind);
-        let shown = |one: &Value| match text(one, "namespace") {
-            "" => text(one, "name").to_owned(),
-            namespace => format!("{namespace}/{}", text(one, "name")),
+    let subjects_of_kind = |kind: &str| {
+        let subjects = items(object, "subjects").filter(|subject| text(subject, "kind") == kind);
+        let display_name = |subject: &Value| match text(subject, "namespace") {
+            "" => text(subject, "name").to_owned(),
+            namespace => format!("{namespace}/{}", text(subject, "name")),
         };
-        Value::from(all.map(shown).collect::<Vec<_>>().join(", "))
+        Value::from(subjects.map(display_name).collect::<Vec<_>>().join(", "))
     };
     let role = format!("{}/{}", text(object, "roleRef.kind"), text(object, "roleRef.name"));
-    vec![name(object), role.into(), age(object, now), of("User"), of("Group"), of("ServiceAccount")]
+    vec![
+        name(object),
+        role.into(),
+        age(object, now),
+        subjects_of_kind("User"),
+        subjects_of_kind("Group"),
+        subjects_of_kind("ServiceAccount"),
+    ]
 }

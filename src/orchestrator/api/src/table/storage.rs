@@ -6,7 +6,7 @@ use super::{age, count, name};
 use crate::meta::{is_terminating, items, text};
 
 /// Access modes as people write them.
-fn modes(object: &Value, path: &str) -> Value {
+fn access_modes(object: &Value, path: &str) -> Value {
     let short = |mode: &Value| match mode.as_str().unwrap_or_default() {
         "ReadWriteOnce" => "RWO",
         "ReadOnlyMany" => "ROX",
@@ -28,7 +28,7 @@ pub(super) fn claim(object: &Value, now: i64) -> Vec<Value> {
         phase.into(),
         text(object, "spec.volumeName").into(),
         text(object, "status.capacity.storage").into(),
-        modes(object, "status.accessModes"),
+        access_modes(object, "status.accessModes"),
         text(object, "spec.storageClassName").into(),
         or_unset(text(object, "spec.volumeAttributesClassName")),
         age(object, now),
@@ -44,7 +44,7 @@ pub(super) fn volume(object: &Value, now: i64) -> Vec<Value> {
     vec![
         name(object),
         text(object, "spec.capacity.storage").into(),
-        modes(object, "spec.accessModes"),
+        access_modes(object, "spec.accessModes"),
         text(object, "spec.persistentVolumeReclaimPolicy").into(),
         text(object, "status.phase").into(),
         claim.into(),
@@ -57,15 +57,15 @@ pub(super) fn volume(object: &Value, now: i64) -> Vec<Value> {
 }
 
 pub(super) fn class(object: &Value, now: i64) -> Vec<Value> {
-    const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
-    let is_default = object["metadata"]["annotations"][DEFAULT] == "true";
-    let shown = if is_default {
+    const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
+    let is_default = object["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true";
+    let display_name = if is_default {
         format!("{} (default)", text(object, "metadata.name")).into()
     } else {
         name(object)
     };
     vec![
-        shown,
+        display_name,
         text(object, "provisioner").into(),
         text(object, "reclaimPolicy").into(),
         text(object, "volumeBindingMode").into(),
@@ -75,39 +75,40 @@ pub(super) fn class(object: &Value, now: i64) -> Vec<Value> {
 }
 
 /// One target of an autoscaler: what is, and what should be.
-fn target(metric: &Value, object: &Value) -> String {
-    let wanted = &metric["resource"]["target"];
-    let of = text(metric, "resource.name");
-    if of.is_empty() {
+fn format_metric(metric: &Value, object: &Value) -> String {
+    let target = &metric["resource"]["target"];
+    let resource = text(metric, "resource.name");
+    if resource.is_empty() {
         return "<unknown>".to_owned();
     }
-    let mut known =
-        items(object, "status.currentMetrics").filter(|one| text(one, "resource.name") == of);
-    let known = known.next().map(|one| &one["resource"]["current"]);
-    if let Some(share) = wanted["averageUtilization"].as_i64() {
-        let now = known.and_then(|known| known["averageUtilization"].as_i64());
-        let now = now.map_or_else(|| "<unknown>".to_owned(), |now| format!("{now}%"));
-        return format!("{of}: {now}/{share}%");
+    let mut status = items(object, "status.currentMetrics")
+        .filter(|entry| text(entry, "resource.name") == resource);
+    let status = status.next().map(|entry| &entry["resource"]["current"]);
+    if let Some(utilization) = target["averageUtilization"].as_i64() {
+        let current = status.and_then(|status| status["averageUtilization"].as_i64());
+        let current =
+            current.map_or_else(|| "<unknown>".to_owned(), |current| format!("{current}%"));
+        return format!("{resource}: {current}/{utilization}%");
     }
-    let now = known.map_or("<unknown>", |known| text(known, "averageValue"));
-    format!("{of}: {now}/{}", text(wanted, "averageValue"))
+    let current = status.map_or("<unknown>", |status| text(status, "averageValue"));
+    format!("{resource}: {current}/{}", text(target, "averageValue"))
 }
 
 pub(super) fn autoscaler(object: &Value, now: i64) -> Vec<Value> {
-    let goal = &object["spec"]["scaleTargetRef"];
+    let scale_target = &object["spec"]["scaleTargetRef"];
     let mut targets: Vec<String> =
-        items(object, "spec.metrics").map(|metric| target(metric, object)).collect();
-    if let Some(share) = object["spec"]["targetCPUUtilizationPercentage"].as_i64() {
-        targets.push(format!("cpu: <unknown>/{share}%"));
+        items(object, "spec.metrics").map(|metric| format_metric(metric, object)).collect();
+    if let Some(utilization) = object["spec"]["targetCPUUtilizationPercentage"].as_i64() {
+        targets.push(format!("cpu: <unknown>/{utilization}%"));
     }
     let targets = if targets.is_empty() { "<none>".to_owned() } else { targets.join(", ") };
     vec![
         name(object),
-        format!("{}/{}", text(goal, "kind"), text(goal, "name")).into(),
+        format!("{}/{}", text(scale_target, "kind"), text(scale_target, "name")).into(),
         targets.into(),
         object["spec"]["minReplicas"]
             .as_i64()
-            .map_or("<unset>".to_owned(), |least| least.to_string())
+            .map_or("<unset>".to_owned(), |min| min.to_string())
             .into(),
         count(object, "spec.maxReplicas").into(),
         count(object, "status.currentReplicas").into(),

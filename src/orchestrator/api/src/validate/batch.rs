@@ -3,7 +3,7 @@
 use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
 
-use super::{Errors, affinity, natural, pod::template};
+use super::{Errors, affinity, non_negative, pod::template};
 use crate::{
     cron::Schedule,
     meta::{items, text},
@@ -11,10 +11,10 @@ use crate::{
 };
 
 /// Pods that may run at once for a Job whose pods are numbered.
-const INDEXED_MAX: i64 = 100_000;
+const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 
 /// A Job's `spec`.
-pub(super) fn job(spec: &Value, at: &str, errors: &mut Errors) {
+pub(super) fn job(spec: &Value, path: &str, errors: &mut Errors) {
     let numbers = [
         "parallelism",
         "completions",
@@ -24,82 +24,88 @@ pub(super) fn job(spec: &Value, at: &str, errors: &mut Errors) {
         "maxFailedIndexes",
         "ttlSecondsAfterFinished",
     ];
-    natural(spec, at, &numbers, errors);
-    affinity::selector(&spec["selector"], &format!("{at}.selector"), errors);
+    non_negative(spec, path, &numbers, errors);
+    affinity::selector(&spec["selector"], &format!("{path}.selector"), errors);
     let (mode, modes) = (text(spec, "completionMode"), ["NonIndexed", "Indexed"]);
     if !mode.is_empty() && !modes.contains(&mode) {
-        errors.push(FieldError::unsupported(format!("{at}.completionMode"), mode, &modes));
+        errors.push(FieldError::unsupported(format!("{path}.completionMode"), mode, &modes));
     }
     if mode == "Indexed" {
         if spec["completions"].is_null() {
-            let why = "when completion mode is Indexed";
-            errors.push(FieldError::required(format!("{at}.completions"), why));
+            let detail = "when completion mode is Indexed";
+            errors.push(FieldError::required(format!("{path}.completions"), detail));
         }
-        if let Some(count) = spec["parallelism"].as_i64().filter(|count| *count > INDEXED_MAX) {
-            let why = format!(
-                "must be less than or equal to {INDEXED_MAX} when completion mode is Indexed"
+        if let Some(count) =
+            spec["parallelism"].as_i64().filter(|count| *count > INDEXED_PARALLELISM_MAX)
+        {
+            let detail = format!(
+                "must be less than or equal to {INDEXED_PARALLELISM_MAX} when completion mode is Indexed"
             );
-            errors.push(FieldError::invalid(format!("{at}.parallelism"), count, &why));
+            errors.push(FieldError::invalid(format!("{path}.parallelism"), count, &detail));
         }
     }
-    of_indexes(spec, at, errors);
-    template(&spec["template"], &format!("{at}.template"), errors);
-    let field = format!("{at}.template.spec.restartPolicy");
+    indexed_fields(spec, path, errors);
+    template(&spec["template"], &format!("{path}.template"), errors);
+    let field = format!("{path}.template.spec.restartPolicy");
     match text(spec, "template.spec.restartPolicy") {
         // It is the default: nobody has said anything.
         "Always" => {
             errors.push(FieldError::required(field, "valid values: \"OnFailure\", \"Never\""));
         }
         policy if policy != "Never" && !spec["podFailurePolicy"].is_null() => {
-            let why = "only \"Never\" is supported when podFailurePolicy is specified";
-            errors.push(FieldError::invalid(field, policy, why));
+            let detail = "only \"Never\" is supported when podFailurePolicy is specified";
+            errors.push(FieldError::invalid(field, policy, detail));
         }
         _ => {}
     }
 }
 
 /// Whether these are indexes below `end`: one, or the first and the last of several.
-fn is_span(span: &str, end: u64) -> bool {
-    let (first, last) = span.split_once('-').unwrap_or((span, span));
+fn is_index_range(range: &str, end: u64) -> bool {
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (first, last) = (first.parse::<u64>(), last.parse::<u64>());
     matches!((first, last), (Ok(first), Ok(last)) if first <= last && last < end)
 }
 
 /// What only Jobs with numbered pods can have.
-fn of_indexes(spec: &Value, at: &str, errors: &mut Errors) {
+fn indexed_fields(spec: &Value, path: &str, errors: &mut Errors) {
     let is_indexed = text(spec, "completionMode") == "Indexed";
     for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
         if !is_indexed && !spec[field].is_null() {
-            let why = "requires indexed completion mode";
-            errors.push(FieldError::invalid(format!("{at}.{field}"), spec[field].clone(), why));
+            let detail = "requires indexed completion mode";
+            errors.push(FieldError::invalid(
+                format!("{path}.{field}"),
+                spec[field].clone(),
+                detail,
+            ));
         }
     }
-    let all = spec["completions"].as_u64().unwrap_or(0);
-    for (place, rule) in items(spec, "successPolicy.rules").enumerate() {
-        let field = format!("{at}.successPolicy.rules[{place}]");
+    let completions = spec["completions"].as_u64().unwrap_or(0);
+    for (index, rule) in items(spec, "successPolicy.rules").enumerate() {
+        let field = format!("{path}.successPolicy.rules[{index}]");
         match rule["succeededIndexes"].as_str() {
-            Some(text) if !text.split(',').all(|span| is_span(span, all)) => {
-                let why = "error parsing succeededIndexes: not a list of indexes of this job";
-                errors.push(FieldError::invalid(format!("{field}.succeededIndexes"), text, why));
+            Some(text) if !text.split(',').all(|range| is_index_range(range, completions)) => {
+                let detail = "error parsing succeededIndexes: not a list of indexes of this job";
+                errors.push(FieldError::invalid(format!("{field}.succeededIndexes"), text, detail));
             }
             None if rule["succeededCount"].is_null() => {
-                let why = "at least one of succeededCount or succeededIndexes must be specified";
-                errors.push(FieldError::required(field, why));
+                let detail = "at least one of succeededCount or succeededIndexes must be specified";
+                errors.push(FieldError::required(field, detail));
             }
             _ => {}
         }
     }
-    let most = spec["maxFailedIndexes"].as_i64();
-    if most.is_some() && spec["backoffLimitPerIndex"].is_null() {
-        let why = "when maxFailedIndexes is specified";
-        errors.push(FieldError::required(format!("{at}.backoffLimitPerIndex"), why));
+    let max_failed = spec["maxFailedIndexes"].as_i64();
+    if max_failed.is_some() && spec["backoffLimitPerIndex"].is_null() {
+        let detail = "when maxFailedIndexes is specified";
+        errors.push(FieldError::required(format!("{path}.backoffLimitPerIndex"), detail));
     }
-    if let (Some(most), Some(all)) = (most, spec["completions"].as_i64())
+    if let (Some(max_failed), Some(completions)) = (max_failed, spec["completions"].as_i64())
         && is_indexed
-        && most > all
+        && max_failed > completions
     {
-        let why = "must be less than or equal to completions";
-        errors.push(FieldError::invalid(format!("{at}.maxFailedIndexes"), most, why));
+        let detail = "must be less than or equal to completions";
+        errors.push(FieldError::invalid(format!("{path}.maxFailedIndexes"), max_failed, detail));
     }
 }
 
@@ -109,16 +115,16 @@ pub(super) fn cron_job(spec: &Value, errors: &mut Errors) {
     if schedule.is_empty() {
         errors.push(FieldError::required("spec.schedule", ""));
     } else if schedule.contains("TZ") {
-        let why = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-        errors.push(FieldError::invalid("spec.schedule", schedule, why));
-    } else if let Err(why) = Schedule::read(schedule) {
-        errors.push(FieldError::invalid("spec.schedule", schedule, &why));
+        let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
+        errors.push(FieldError::invalid("spec.schedule", schedule, detail));
+    } else if let Err(detail) = Schedule::try_parse(schedule) {
+        errors.push(FieldError::invalid("spec.schedule", schedule, &detail));
     }
     let numbers =
         ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"];
-    natural(spec, "spec", &numbers, errors);
+    non_negative(spec, "spec", &numbers, errors);
     if let Some(zone) = spec["timeZone"].as_str() {
-        let why = match zone {
+        let detail = match zone {
             "" => "timeZone must be nil or non-empty string".to_owned(),
             _ if zone.eq_ignore_ascii_case("local") => {
                 "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones"
@@ -127,19 +133,19 @@ pub(super) fn cron_job(spec: &Value, errors: &mut Errors) {
             _ => format!("unknown time zone {zone}"),
         };
         if !is_time_zone(zone) {
-            errors.push(FieldError::invalid("spec.timeZone", zone, &why));
+            errors.push(FieldError::invalid("spec.timeZone", zone, &detail));
         }
     }
     let (policy, policies) = (text(spec, "concurrencyPolicy"), ["Allow", "Forbid", "Replace"]);
     if !policies.contains(&policy) {
         errors.push(FieldError::unsupported("spec.concurrencyPolicy", policy, &policies));
     }
-    let own = &spec["jobTemplate"]["spec"];
-    job(own, "spec.jobTemplate.spec", errors);
-    if !own["selector"].is_null() {
-        let why = "`selector` will be auto-generated";
-        let at = "spec.jobTemplate.spec.selector";
-        errors.push(FieldError::invalid(at, own["selector"].clone(), why));
+    let job_spec = &spec["jobTemplate"]["spec"];
+    job(job_spec, "spec.jobTemplate.spec", errors);
+    if !job_spec["selector"].is_null() {
+        let detail = "`selector` will be auto-generated";
+        let path = "spec.jobTemplate.spec.selector";
+        errors.push(FieldError::invalid(path, job_spec["selector"].clone(), detail));
     }
 }
 
@@ -154,20 +160,20 @@ fn is_time_zone(name: &str) -> bool {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
-    fn of_job(change: Value) -> Value {
+    fn job_spec(overrides: Value) -> Value {
         let pod = json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "x"}]});
         let mut spec = json!({"template": {"spec": pod}});
-        for (name, value) in change.as_object().unwrap() {
+        for (name, value) in overrides.as_object().unwrap() {
             spec[name] = value.clone();
         }
         spec
     }
 
     #[test]
-    fn jobs_are_checked_as_kubernetes_does() {
-        for (change, want) in [
+    fn job_errors_match_kubernetes() {
+        for (overrides, want) in [
             (json!({}), vec![]),
             (
                 json!({"completionMode": "Indexed", "parallelism": 2}),
@@ -186,20 +192,24 @@ mod tests {
                 ],
             ),
         ] {
-            let job = json!({"metadata": {"name": "j"}, "spec": of_job(change)});
-            assert_eq!(complaints("batch/v1", "Job", job), want);
+            let job = json!({"metadata": {"name": "j"}, "spec": job_spec(overrides)});
+            assert_eq!(validation_errors("batch/v1", "Job", job), want);
         }
     }
 
     #[test]
-    fn cron_jobs_are_checked_as_kubernetes_does() {
-        let cron = |change: Value| {
+    fn cron_job_errors_match_kubernetes() {
+        let cron = |overrides: Value| {
             let mut spec =
-                json!({"schedule": "@every 1h", "jobTemplate": {"spec": of_job(json!({}))}});
-            for (name, value) in change.as_object().unwrap() {
+                json!({"schedule": "@every 1h", "jobTemplate": {"spec": job_spec(json!({}))}});
+            for (name, value) in overrides.as_object().unwrap() {
                 spec[name] = value.clone();
             }
-            complaints("batch/v1", "CronJob", json!({"metadata": {"name": "c"}, "spec": spec}))
+            validation_errors(
+                "batch/v1",
+                "CronJob",
+                json!({"metadata": {"name": "c"}, "spec": spec}),
+            )
         };
         assert_eq!(cron(json!({"timeZone": "Europe/Berlin"})), [""; 0]);
         assert_eq!(

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, PORT, PORT_MAX, faults, names, natural, one_of, resources};
+use super::{
+    Errors, PORT_MAX, PORT_RANGE_ERROR, add_invalid, names, non_negative, one_of, resources,
+};
 use crate::{
     meta::{items, text},
     status::FieldError,
 };
 
 /// Fields of a pod that its containers may see in variables.
-const SEEN: [&str; 9] = [
+const ENV_FIELD_PATHS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
     "metadata.uid",
@@ -23,7 +25,7 @@ const SEEN: [&str; 9] = [
     "status.podIPs",
 ];
 /// Fields of a pod that have names and that nobody may see there.
-const UNSEEN: [&str; 5] = [
+const NON_ENV_FIELD_PATHS: [&str; 5] = [
     "metadata.annotations",
     "metadata.labels",
     "spec.restartPolicy",
@@ -31,7 +33,7 @@ const UNSEEN: [&str; 5] = [
     "status.phase",
 ];
 /// Amounts of a container that it may see.
-const AMOUNTS: [&str; 6] = [
+const ENV_RESOURCES: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
     "limits.memory",
@@ -39,166 +41,175 @@ const AMOUNTS: [&str; 6] = [
     "requests.ephemeral-storage",
     "requests.memory",
 ];
-const ONE_HANDLER: &str = "may not specify more than 1 handler type";
-const ONE_SOURCE: &str = "may not have more than one field specified at a time";
+const MULTIPLE_HANDLERS_ERROR: &str = "may not specify more than 1 handler type";
+const MULTIPLE_SOURCES_ERROR: &str = "may not have more than one field specified at a time";
 
 /// A container of a pod or template. `grace_s`: seconds that the pod has to end.
 pub(super) fn container(
     container: &Value,
-    at: &str,
+    path: &str,
     volumes: &BTreeSet<String>,
     grace_s: i64,
     errors: &mut Errors,
 ) {
     let (name, image) = (text(container, "name"), text(container, "image"));
     if name.is_empty() {
-        errors.push(FieldError::required(format!("{at}.name"), ""));
+        errors.push(FieldError::required(format!("{path}.name"), ""));
     } else {
-        faults(&format!("{at}.name"), name, names::of_label(name), errors);
+        add_invalid(&format!("{path}.name"), name, names::validate_dns_label(name), errors);
     }
     if image.is_empty() {
-        errors.push(FieldError::required(format!("{at}.image"), ""));
+        errors.push(FieldError::required(format!("{path}.image"), ""));
     } else if image.trim() != image {
-        let why = "must not have leading or trailing whitespace";
-        errors.push(FieldError::invalid(format!("{at}.image"), image, why));
+        let detail = "must not have leading or trailing whitespace";
+        errors.push(FieldError::invalid(format!("{path}.image"), image, detail));
     }
     let policies = ["File", "FallbackToLogsOnError"];
-    one_of(container, at, "terminationMessagePolicy", &policies, errors);
-    ports(container, at, errors);
-    environment(container, at, errors);
-    mounts(container, at, volumes, errors);
-    one_of(container, at, "imagePullPolicy", &["Always", "IfNotPresent", "Never"], errors);
-    resources::requirements(&container["resources"], &format!("{at}.resources"), errors);
-    security(&container["securityContext"], &format!("{at}.securityContext"), errors);
+    one_of(container, path, "terminationMessagePolicy", &policies, errors);
+    ports(container, path, errors);
+    environment(container, path, errors);
+    mounts(container, path, volumes, errors);
+    one_of(container, path, "imagePullPolicy", &["Always", "IfNotPresent", "Never"], errors);
+    resources::requirements(&container["resources"], &format!("{path}.resources"), errors);
+    security(&container["securityContext"], &format!("{path}.securityContext"), errors);
     for hook in ["postStart", "preStop"] {
         let handler = &container["lifecycle"][hook];
         if !handler.is_null() {
             let kinds = ["exec", "httpGet", "tcpSocket", "sleep"];
-            action(handler, &format!("{at}.lifecycle.{hook}"), &kinds, grace_s, errors);
+            action(handler, &format!("{path}.lifecycle.{hook}"), &kinds, grace_s, errors);
         }
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         if !container[name].is_null() {
-            probe(&container[name], &format!("{at}.{name}"), name, grace_s, errors);
+            probe(&container[name], &format!("{path}.{name}"), name, grace_s, errors);
         }
     }
 }
 
 /// What only containers may have that stay.
-pub(super) fn only_starts(container: &Value, at: &str, errors: &mut Errors) {
+pub(super) fn init_container(container: &Value, path: &str, errors: &mut Errors) {
     for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
         if !container[field].is_null() {
-            let why = "may not be set for init containers without restartPolicy=Always";
-            errors.push(FieldError::forbidden(format!("{at}.{field}"), why));
+            let detail = "may not be set for init containers without restartPolicy=Always";
+            errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
 }
 
 /// Whom a container or pod runs as, and which system calls it may make.
-pub(super) fn seccomp(context: &Value, at: &str, errors: &mut Errors) {
+pub(super) fn common_security(context: &Value, path: &str, errors: &mut Errors) {
     let kinds = ["Localhost", "RuntimeDefault", "Unconfined"];
     let profile = &context["seccompProfile"];
     if !profile.is_null() {
-        let at = format!("{at}.seccompProfile");
+        let path = format!("{path}.seccompProfile");
         match text(profile, "type") {
-            "" => errors.push(FieldError::required(format!("{at}.type"), "type is required")),
-            _ => one_of(profile, &at, "type", &kinds, errors),
+            "" => errors.push(FieldError::required(format!("{path}.type"), "type is required")),
+            _ => one_of(profile, &path, "type", &kinds, errors),
         }
     }
     for field in ["runAsUser", "runAsGroup", "fsGroup"] {
         if let Some(id) =
             context[field].as_i64().filter(|id| !(0..=i64::from(i32::MAX)).contains(id))
         {
-            let why = "must be between 0 and 2147483647, inclusive";
-            errors.push(FieldError::invalid(format!("{at}.{field}"), id, why));
+            let detail = "must be between 0 and 2147483647, inclusive";
+            errors.push(FieldError::invalid(format!("{path}.{field}"), id, detail));
         }
     }
 }
 
-fn security(context: &Value, at: &str, errors: &mut Errors) {
-    seccomp(context, at, errors);
-    let adds_all = items(context, "capabilities.add").any(|one| one == "CAP_SYS_ADMIN");
-    for (is_set, what) in [
+fn security(context: &Value, path: &str, errors: &mut Errors) {
+    common_security(context, path, errors);
+    let adds_sys_admin =
+        items(context, "capabilities.add").any(|capability| capability == "CAP_SYS_ADMIN");
+    for (is_set, setting) in [
         (context["privileged"] == true, "`privileged` to true"),
-        (adds_all, "`capabilities.Add` CAP_SYS_ADMIN"),
+        (adds_sys_admin, "`capabilities.Add` CAP_SYS_ADMIN"),
     ] {
         if is_set && context["allowPrivilegeEscalation"] == false {
-            let why = format!("cannot set `allowPrivilegeEscalation` to false and {what}");
-            errors.push(FieldError::invalid(at, context.clone(), &why));
+            let detail = format!("cannot set `allowPrivilegeEscalation` to false and {setting}");
+            errors.push(FieldError::invalid(path, context.clone(), &detail));
         }
     }
 }
 
-fn mounts(container: &Value, at: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
+fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
     let mut paths = BTreeSet::new();
     for (index, mount) in items(container, "volumeMounts").enumerate() {
-        let at = format!("{at}.volumeMounts[{index}]");
-        let (volume, path) = (text(mount, "name"), text(mount, "mountPath"));
+        let path = format!("{path}.volumeMounts[{index}]");
+        let (volume, mount_path) = (text(mount, "name"), text(mount, "mountPath"));
         if volume.is_empty() {
-            errors.push(FieldError::required(format!("{at}.name"), ""));
+            errors.push(FieldError::required(format!("{path}.name"), ""));
         }
         if !volumes.contains(volume) {
-            errors.push(FieldError::not_found(format!("{at}.name"), volume));
+            errors.push(FieldError::not_found(format!("{path}.name"), volume));
         }
-        if path.is_empty() {
-            errors.push(FieldError::required(format!("{at}.mountPath"), ""));
+        if mount_path.is_empty() {
+            errors.push(FieldError::required(format!("{path}.mountPath"), ""));
         }
-        if !paths.insert(path) {
-            errors.push(FieldError::invalid(format!("{at}.mountPath"), path, "must be unique"));
+        if !paths.insert(mount_path) {
+            errors.push(FieldError::invalid(
+                format!("{path}.mountPath"),
+                mount_path,
+                "must be unique",
+            ));
         }
         if text(mount, "subPath").split('/').any(|part| part == "..") {
-            let why = "must not contain '..'";
-            errors.push(FieldError::invalid(format!("{at}.subPath"), text(mount, "subPath"), why));
+            let detail = "must not contain '..'";
+            errors.push(FieldError::invalid(
+                format!("{path}.subPath"),
+                text(mount, "subPath"),
+                detail,
+            ));
         }
     }
 }
 
 /// A port by its number or name.
-pub(super) fn port(port: &Value, at: &str, errors: &mut Errors) {
+pub(super) fn port(port: &Value, path: &str, errors: &mut Errors) {
     if let Some(name) = port.as_str() {
-        faults(at, name, names::of_port(name), errors);
+        add_invalid(path, name, names::validate_port_name(name), errors);
         return;
     }
     let number = port.as_i64().unwrap_or(0);
     if !(1..=PORT_MAX).contains(&number) {
-        errors.push(FieldError::invalid(at, number, PORT));
+        errors.push(FieldError::invalid(path, number, PORT_RANGE_ERROR));
     }
 }
 
 /// What is done to a container: one thing of those in `kinds`.
-fn action(handler: &Value, at: &str, kinds: &[&str], grace_s: i64, errors: &mut Errors) {
-    let chosen: Vec<&&str> = kinds.iter().filter(|kind| !handler[**kind].is_null()).collect();
-    for more in chosen.iter().skip(1) {
-        errors.push(FieldError::forbidden(format!("{at}.{more}"), ONE_HANDLER));
+fn action(handler: &Value, path: &str, kinds: &[&str], grace_s: i64, errors: &mut Errors) {
+    let specified: Vec<&&str> = kinds.iter().filter(|kind| !handler[**kind].is_null()).collect();
+    for extra in specified.iter().skip(1) {
+        errors.push(FieldError::forbidden(format!("{path}.{extra}"), MULTIPLE_HANDLERS_ERROR));
     }
-    let Some(kind) = chosen.first() else {
-        errors.push(FieldError::required(at, "must specify a handler type"));
+    let Some(kind) = specified.first() else {
+        errors.push(FieldError::required(path, "must specify a handler type"));
         return;
     };
-    let (how, at) = (&handler[**kind], format!("{at}.{kind}"));
+    let (config, path) = (&handler[**kind], format!("{path}.{kind}"));
     match **kind {
-        "exec" if items(how, "command").next().is_none() => {
-            errors.push(FieldError::required(format!("{at}.command"), ""));
+        "exec" if items(config, "command").next().is_none() => {
+            errors.push(FieldError::required(format!("{path}.command"), ""));
         }
         "exec" => {}
         "sleep" => {
-            let seconds = how["seconds"].as_i64().unwrap_or(0);
+            let seconds = config["seconds"].as_i64().unwrap_or(0);
             if !(0..=grace_s).contains(&seconds) {
-                let why = format!(
+                let detail = format!(
                     "must be non-negative and less than terminationGracePeriodSeconds ({grace_s})"
                 );
-                errors.push(FieldError::invalid(at, seconds, &why));
+                errors.push(FieldError::invalid(path, seconds, &detail));
             }
         }
         _ => {
-            port(&how["port"], &format!("{at}.port"), errors);
-            one_of(how, &at, "scheme", &["HTTP", "HTTPS"], errors);
+            port(&config["port"], &format!("{path}.port"), errors);
+            one_of(config, &path, "scheme", &["HTTP", "HTTPS"], errors);
         }
     }
 }
 
-fn probe(probe: &Value, at: &str, name: &str, grace_s: i64, errors: &mut Errors) {
-    action(probe, at, &["exec", "httpGet", "tcpSocket", "grpc"], grace_s, errors);
+fn probe(probe: &Value, path: &str, name: &str, grace_s: i64, errors: &mut Errors) {
+    action(probe, path, &["exec", "httpGet", "tcpSocket", "grpc"], grace_s, errors);
     let numbers = [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -206,51 +217,55 @@ fn probe(probe: &Value, at: &str, name: &str, grace_s: i64, errors: &mut Errors)
         "successThreshold",
         "failureThreshold",
     ];
-    natural(probe, at, &numbers, errors);
+    non_negative(probe, path, &numbers, errors);
     if name != "readinessProbe"
         && probe["successThreshold"].as_i64().is_some_and(|count| count != 1)
     {
-        let field = format!("{at}.successThreshold");
+        let field = format!("{path}.successThreshold");
         errors.push(FieldError::invalid(field, probe["successThreshold"].clone(), "must be 1"));
     }
 }
 
-fn ports(container: &Value, at: &str, errors: &mut Errors) {
+fn ports(container: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, port) in items(container, "ports").enumerate() {
-        let at = format!("{at}.ports[{index}]");
+        let path = format!("{path}.ports[{index}]");
         let name = text(port, "name");
-        let wrong = if name.is_empty() { Vec::new() } else { names::of_port(name) };
-        if !name.is_empty() && wrong.is_empty() && !seen.insert(name) {
-            errors.push(FieldError::duplicate(format!("{at}.name"), name));
+        let details = if name.is_empty() { Vec::new() } else { names::validate_port_name(name) };
+        if !name.is_empty() && details.is_empty() && !seen.insert(name) {
+            errors.push(FieldError::duplicate(format!("{path}.name"), name));
         }
-        faults(&format!("{at}.name"), name, wrong, errors);
+        add_invalid(&format!("{path}.name"), name, details, errors);
         let number = port["containerPort"].as_i64().unwrap_or(0);
         if number == 0 {
-            errors.push(FieldError::required(format!("{at}.containerPort"), ""));
+            errors.push(FieldError::required(format!("{path}.containerPort"), ""));
         } else if !(1..=PORT_MAX).contains(&number) {
-            errors.push(FieldError::invalid(format!("{at}.containerPort"), number, PORT));
+            errors.push(FieldError::invalid(
+                format!("{path}.containerPort"),
+                number,
+                PORT_RANGE_ERROR,
+            ));
         }
         if port["hostPort"].as_i64().is_some_and(|port| !(0..=PORT_MAX).contains(&port)) {
-            let field = format!("{at}.hostPort");
-            errors.push(FieldError::invalid(field, port["hostPort"].clone(), PORT));
+            let field = format!("{path}.hostPort");
+            errors.push(FieldError::invalid(field, port["hostPort"].clone(), PORT_RANGE_ERROR));
         }
-        one_of(port, &at, "protocol", &["SCTP", "TCP", "UDP"], errors);
+        one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
     }
 }
 
-fn environment(container: &Value, at: &str, errors: &mut Errors) {
+fn environment(container: &Value, path: &str, errors: &mut Errors) {
     for (index, variable) in items(container, "env").enumerate() {
-        let at = format!("{at}.env[{index}]");
+        let path = format!("{path}.env[{index}]");
         let name = text(variable, "name");
         if name.is_empty() {
-            errors.push(FieldError::required(format!("{at}.name"), ""));
-        } else if name.contains('=') || !name.bytes().all(|one| (b' '..=b'~').contains(&one)) {
-            let why = "a valid environment variable name must consist only of printable ASCII characters other than '='";
-            errors.push(FieldError::invalid(format!("{at}.name"), name, why));
+            errors.push(FieldError::required(format!("{path}.name"), ""));
+        } else if name.contains('=') || !name.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+            let detail = "a valid environment variable name must consist only of printable ASCII characters other than '='";
+            errors.push(FieldError::invalid(format!("{path}.name"), name, detail));
         }
         if !variable["valueFrom"].is_null() {
-            value_from(variable, &format!("{at}.valueFrom"), errors);
+            value_from(variable, &format!("{path}.valueFrom"), errors);
         }
     }
     for (index, source) in items(container, "envFrom").enumerate() {
@@ -258,47 +273,59 @@ fn environment(container: &Value, at: &str, errors: &mut Errors) {
         for kind in ["configMapRef", "secretRef"].iter().filter(|kind| !source[**kind].is_null()) {
             count += 1;
             if text(&source[*kind], "name").is_empty() {
-                let field = format!("{at}.envFrom[{index}].{kind}.name");
+                let field = format!("{path}.envFrom[{index}].{kind}.name");
                 errors.push(FieldError::required(field, ""));
             }
         }
-        let why = match count {
+        let detail = match count {
             0 => "must specify one of: `configMapRef` or `secretRef`",
             1 => continue,
-            _ => ONE_SOURCE,
+            _ => MULTIPLE_SOURCES_ERROR,
         };
-        errors.push(FieldError::invalid(format!("{at}.envFrom"), "", why));
+        errors.push(FieldError::invalid(format!("{path}.envFrom"), "", detail));
     }
 }
 
-fn value_from(variable: &Value, at: &str, errors: &mut Errors) {
-    let from = &variable["valueFrom"];
-    if !from["fieldRef"].is_null() {
-        field_ref(&from["fieldRef"], &format!("{at}.fieldRef"), errors);
+fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
+    let source = &variable["valueFrom"];
+    if !source["fieldRef"].is_null() {
+        field_ref(&source["fieldRef"], &format!("{path}.fieldRef"), errors);
     }
-    let amount = text(from, "resourceFieldRef.resource");
-    if !from["resourceFieldRef"].is_null() {
-        let field = format!("{at}.resourceFieldRef.resource");
-        let is_huge = ["limits.hugepages-", "requests.hugepages-"];
-        if amount.is_empty() {
+    let resource = text(source, "resourceFieldRef.resource");
+    if !source["resourceFieldRef"].is_null() {
+        let field = format!("{path}.resourceFieldRef.resource");
+        let huge_page_prefixes = ["limits.hugepages-", "requests.hugepages-"];
+        if resource.is_empty() {
             errors.push(FieldError::required(field, ""));
-        } else if !AMOUNTS.contains(&amount) && !is_huge.iter().any(|one| amount.starts_with(one)) {
-            errors.push(FieldError::unsupported(field, amount, &AMOUNTS));
+        } else if !ENV_RESOURCES.contains(&resource)
+            && !huge_page_prefixes.iter().any(|prefix| resource.starts_with(prefix))
+        {
+            errors.push(FieldError::unsupported(field, resource, &ENV_RESOURCES));
         }
     }
     for kind in ["configMapKeyRef", "secretKeyRef"] {
-        if !from[kind].is_null() {
-            let (name, key) = (text(&from[kind], "name"), text(&from[kind], "key"));
-            faults(&format!("{at}.{kind}.name"), name, names::of_subdomain(name), errors);
+        if !source[kind].is_null() {
+            let (name, key) = (text(&source[kind], "name"), text(&source[kind], "key"));
+            add_invalid(
+                &format!("{path}.{kind}.name"),
+                name,
+                names::validate_subdomain(name),
+                errors,
+            );
             if key.is_empty() {
-                errors.push(FieldError::required(format!("{at}.{kind}.key"), ""));
+                errors.push(FieldError::required(format!("{path}.{kind}.key"), ""));
             } else {
-                faults(&format!("{at}.{kind}.key"), key, names::of_config_key(key), errors);
+                add_invalid(
+                    &format!("{path}.{kind}.key"),
+                    key,
+                    names::validate_config_key(key),
+                    errors,
+                );
             }
         }
     }
-    let sources = from.as_object().map_or(0, serde_json::Map::len);
-    let why = match sources {
+    let sources = source.as_object().map_or(0, serde_json::Map::len);
+    let detail = match sources {
         0 => {
             "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`"
         }
@@ -306,28 +333,28 @@ fn value_from(variable: &Value, at: &str, errors: &mut Errors) {
             "may not be specified when `value` is not empty"
         }
         1 => return,
-        _ => ONE_SOURCE,
+        _ => MULTIPLE_SOURCES_ERROR,
     };
-    errors.push(FieldError::invalid(at, "", why));
+    errors.push(FieldError::invalid(path, "", detail));
 }
 
-fn field_ref(selector: &Value, at: &str, errors: &mut Errors) {
-    let (path, at) = (text(selector, "fieldPath"), format!("{at}.fieldPath"));
-    let keyed = path.strip_suffix("']").and_then(|path| path.split_once("['"));
-    if path.is_empty() {
-        errors.push(FieldError::required(at, ""));
+fn field_ref(selector: &Value, path: &str, errors: &mut Errors) {
+    let (field_path, path) = (text(selector, "fieldPath"), format!("{path}.fieldPath"));
+    let keyed = field_path.strip_suffix("']").and_then(|rest| rest.split_once("['"));
+    if field_path.is_empty() {
+        errors.push(FieldError::required(path, ""));
     } else if let Some((field, _)) = keyed {
         if !["metadata.annotations", "metadata.labels"].contains(&field) {
-            let why = format!(
-                "error converting fieldPath: field label does not support subscript: {path}"
+            let detail = format!(
+                "error converting fieldPath: field label does not support subscript: {field_path}"
             );
-            errors.push(FieldError::invalid(at, path, &why));
+            errors.push(FieldError::invalid(path, field_path, &detail));
         }
-    } else if UNSEEN.contains(&path) {
-        errors.push(FieldError::unsupported(at, path, &SEEN));
-    } else if !SEEN.contains(&path) {
-        let why = format!("error converting fieldPath: field label not supported: {path}");
-        errors.push(FieldError::invalid(at, path, &why));
+    } else if NON_ENV_FIELD_PATHS.contains(&field_path) {
+        errors.push(FieldError::unsupported(path, field_path, &ENV_FIELD_PATHS));
+    } else if !ENV_FIELD_PATHS.contains(&field_path) {
+        let detail = format!("error converting fieldPath: field label not supported: {field_path}");
+        errors.push(FieldError::invalid(path, field_path, &detail));
     }
 }
 
@@ -335,10 +362,10 @@ fn field_ref(selector: &Value, at: &str, errors: &mut Errors) {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::validate::tests::of_pod;
+    use crate::validate::tests::pod_errors;
 
     #[test]
-    fn containers_are_checked_as_kubernetes_does() {
+    fn container_errors_match_kubernetes() {
         let handlers = "must specify a handler type";
         let cases: Vec<(Value, Vec<String>)> = vec![
             (
@@ -395,8 +422,8 @@ mod tests {
         for (mut container, want) in cases {
             (container["name"], container["image"]) = ("a".into(), "x".into());
             let want: Vec<String> =
-                want.iter().map(|one| format!("spec.containers[0].{one}")).collect();
-            assert_eq!(of_pod(json!({"containers": [container]})), want);
+                want.iter().map(|error| format!("spec.containers[0].{error}")).collect();
+            assert_eq!(pod_errors(json!({"containers": [container]})), want);
         }
     }
 }

@@ -3,23 +3,23 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
 
-use super::{Errors, faults, names};
+use super::{Errors, add_invalid, names};
 use crate::{meta::text, status::FieldError};
 
 /// Bytes that the data of a ConfigMap or Secret may have.
 const BYTES_MAX: usize = 1 << 20;
-const ACCOUNT: &str = "kubernetes.io/service-account.name";
+const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
 /// The data of a ConfigMap or Secret.
 pub(super) fn data(kind: &str, object: &Value, errors: &mut Errors) {
     let mut bytes = 0;
     for field in ["data", "binaryData"] {
         for (key, value) in object[field].as_object().into_iter().flatten() {
-            let at = format!("{field}[{key}]");
-            faults(&at, key, names::of_config_key(key), errors);
+            let path = format!("{field}[{key}]");
+            add_invalid(&path, key, names::validate_config_key(key), errors);
             if field == "data" && !object["binaryData"][key].is_null() {
-                let why = "duplicate of key present in binaryData";
-                errors.push(FieldError::invalid(at, key.as_str(), why));
+                let detail = "duplicate of key present in binaryData";
+                errors.push(FieldError::invalid(path, key.as_str(), detail));
             }
             let value = value.as_str().unwrap_or_default();
             let is_text = kind == "ConfigMap" && field == "data";
@@ -36,55 +36,58 @@ pub(super) fn data(kind: &str, object: &Value, errors: &mut Errors) {
 
 /// What secrets of a type must have.
 fn secret(object: &Value, errors: &mut Errors) {
-    let is_there = |key: &str| !object["data"][key].is_null();
-    let wanted: &[&str] = match text(object, "type") {
+    let has_key = |key: &str| !object["data"][key].is_null();
+    let required: &[&str] = match text(object, "type") {
         "kubernetes.io/tls" => &["tls.crt", "tls.key"],
         "kubernetes.io/dockerconfigjson" => &[".dockerconfigjson"],
         "kubernetes.io/dockercfg" => &[".dockercfg"],
         "kubernetes.io/ssh-auth" => &["ssh-privatekey"],
         // One of them is enough.
-        "kubernetes.io/basic-auth" if !is_there("username") && !is_there("password") => {
+        "kubernetes.io/basic-auth" if !has_key("username") && !has_key("password") => {
             &["username", "password"]
         }
         "kubernetes.io/service-account-token" => {
-            if object["metadata"]["annotations"][ACCOUNT].as_str().is_none_or(str::is_empty) {
-                let at = format!("metadata.annotations[{ACCOUNT}]");
-                errors.push(FieldError::required(at, ""));
+            if object["metadata"]["annotations"][SERVICE_ACCOUNT_ANNOTATION]
+                .as_str()
+                .is_none_or(str::is_empty)
+            {
+                let path = format!("metadata.annotations[{SERVICE_ACCOUNT_ANNOTATION}]");
+                errors.push(FieldError::required(path, ""));
             }
             return;
         }
         _ => return,
     };
-    for key in wanted {
-        let at = format!("data[{key}]");
-        if !is_there(key) {
-            errors.push(FieldError::required(at, ""));
+    for key in required {
+        let path = format!("data[{key}]");
+        if !has_key(key) {
+            errors.push(FieldError::required(path, ""));
         } else if key.starts_with(".docker")
-            && let Some(why) = not_json(&object["data"][key])
+            && let Some(detail) = json_error(&object["data"][key])
         {
-            errors.push(FieldError::invalid(at, "<secret contents redacted>", &why));
+            errors.push(FieldError::invalid(path, "<secret contents redacted>", &detail));
         }
     }
 }
 
 /// Why bytes are no JSON object, in Go's words.
-fn not_json(encoded: &Value) -> Option<String> {
+fn json_error(encoded: &Value) -> Option<String> {
     let bytes = STANDARD.decode(encoded.as_str()?).ok()?;
     let error = serde_json::from_slice::<Map<String, Value>>(&bytes).err()?;
-    let first = bytes.iter().find(|one| !one.is_ascii_whitespace());
+    let first = bytes.iter().find(|byte| !byte.is_ascii_whitespace());
     Some(match first {
         _ if error.is_eof() => "unexpected end of JSON input".to_owned(),
         Some(b'{') => {
-            let line = bytes.split(|one| *one == b'\n').nth(error.line().saturating_sub(1));
-            let wrong = line.and_then(|line| line.get(error.column().saturating_sub(1)));
-            format!("invalid character {:?} in JSON", char::from(*wrong.unwrap_or(&b'?')))
+            let line = bytes.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1));
+            let invalid = line.and_then(|line| line.get(error.column().saturating_sub(1)));
+            format!("invalid character {:?} in JSON", char::from(*invalid.unwrap_or(&b'?')))
         }
         Some(b'[') => {
             "json: cannot unmarshal array into Go value of type map[string]interface {}".to_owned()
         }
         other => {
-            let wrong = char::from(*other.unwrap_or(&b'?'));
-            format!("invalid character {wrong:?} looking for beginning of value")
+            let invalid = char::from(*other.unwrap_or(&b'?'));
+            format!("invalid character {invalid:?} looking for beginning of value")
         }
     })
 }
@@ -94,11 +97,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
     #[test]
-    fn secrets_have_what_their_type_needs() {
-        for (of_type, data, want) in [
+    fn secret_type_requires_keys() {
+        for (secret_type, data, want) in [
             ("tls", json!({"tls.crt": ""}), vec!["data[tls.key]: Required value"]),
             ("basic-auth", json!({"password": ""}), vec![]),
             (
@@ -121,18 +124,18 @@ mod tests {
                 vec!["metadata.annotations[kubernetes.io/service-account.name]: Required value"],
             ),
         ] {
-            let of_type = format!("kubernetes.io/{of_type}");
-            let secret = json!({"metadata": {"name": "s"}, "type": of_type, "data": data});
-            assert_eq!(complaints("v1", "Secret", secret), want, "{of_type}");
+            let secret_type = format!("kubernetes.io/{secret_type}");
+            let secret = json!({"metadata": {"name": "s"}, "type": secret_type, "data": data});
+            assert_eq!(validation_errors("v1", "Secret", secret), want, "{secret_type}");
         }
     }
 
     #[test]
-    fn a_key_stands_in_one_place() {
+    fn rejects_key_in_data_and_binary_data() {
         let map =
             json!({"metadata": {"name": "m"}, "data": {"a": "b"}, "binaryData": {"a": "Yg=="}});
         assert_eq!(
-            complaints("v1", "ConfigMap", map),
+            validation_errors("v1", "ConfigMap", map),
             ["data[a]: Invalid value: \"a\": duplicate of key present in binaryData"]
         );
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, faults, names};
+use super::{Errors, add_invalid, names};
 use crate::{
     meta::{items, text},
     quantity::Quantity,
@@ -12,9 +12,9 @@ use crate::{
 };
 
 /// Amounts that containers have by themselves.
-const OF_CONTAINERS: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+const CONTAINER_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Kinds that are counted under their plain names.
-const COUNTED: [&str; 9] = [
+const OBJECT_COUNT_RESOURCES: [&str; 9] = [
     "pods",
     "resourcequotas",
     "services",
@@ -44,108 +44,110 @@ fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-fn is_of_quota(name: &str) -> bool {
+fn is_quota_resource(name: &str) -> bool {
     let bare = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits."));
-    OF_CONTAINERS.contains(&name)
-        || COUNTED.contains(&name)
+    CONTAINER_RESOURCES.contains(&name)
+        || OBJECT_COUNT_RESOURCES.contains(&name)
         || is_huge_pages(name)
         || name == "requests.storage"
-        || bare.is_some_and(|bare| OF_CONTAINERS.contains(&bare) || is_huge_pages(bare))
+        || bare.is_some_and(|bare| CONTAINER_RESOURCES.contains(&bare) || is_huge_pages(bare))
 }
 
 /// A name that stands for something; `true` if it is well formed.
-fn name_of(name: &str, at: &str, errors: &mut Errors) -> bool {
-    let wrong = names::of_key(name);
-    let is_fine = wrong.is_empty();
-    faults(at, name, wrong, errors);
-    if is_fine && !name.contains('/') && !is_of_quota(name) && name != "storage" {
-        let why = "must be a standard resource type or fully qualified";
-        errors.push(FieldError::invalid(at, name, why));
+fn resource_name(name: &str, path: &str, errors: &mut Errors) -> bool {
+    let details = names::validate_qualified_name(name);
+    let is_well_formed = details.is_empty();
+    add_invalid(path, name, details, errors);
+    if is_well_formed && !name.contains('/') && !is_quota_resource(name) && name != "storage" {
+        let detail = "must be a standard resource type or fully qualified";
+        errors.push(FieldError::invalid(path, name, detail));
     }
-    is_fine
+    is_well_formed
 }
 
-fn name_of_containers(name: &str, at: &str, errors: &mut Errors) {
-    let is_fine = name_of(name, at, errors);
+fn container_resource_name(name: &str, path: &str, errors: &mut Errors) {
+    let is_well_formed = resource_name(name, path, errors);
     if !name.contains('/') {
-        if !OF_CONTAINERS.contains(&name) && !is_huge_pages(name) {
-            let why = "must be a standard resource for containers";
-            errors.push(FieldError::invalid(at, name, why));
+        if !CONTAINER_RESOURCES.contains(&name) && !is_huge_pages(name) {
+            let detail = "must be a standard resource for containers";
+            errors.push(FieldError::invalid(path, name, detail));
         }
-    } else if is_fine && !is_native(name) && name.starts_with("requests.") {
-        let why = "doesn't follow extended resource name standard";
-        errors.push(FieldError::invalid(at, name, why));
+    } else if is_well_formed && !is_native(name) && name.starts_with("requests.") {
+        let detail = "doesn't follow extended resource name standard";
+        errors.push(FieldError::invalid(path, name, detail));
     }
 }
 
-fn amount(name: &str, value: &Value, at: &str, errors: &mut Errors) {
-    let Some(amount) = value.as_str().and_then(Quantity::parse) else { return };
-    if amount.is_negative() {
-        errors.push(FieldError::invalid(at, value.clone(), super::NOT_NEGATIVE));
+fn resource_quantity(name: &str, value: &Value, path: &str, errors: &mut Errors) {
+    let Some(quantity) = value.as_str().and_then(Quantity::parse) else { return };
+    if quantity.is_negative() {
+        errors.push(FieldError::invalid(path, value.clone(), super::NEGATIVE_ERROR));
     }
-    if (COUNTED.contains(&name) || !is_native(name)) && amount != Quantity::of(amount.value()) {
-        errors.push(FieldError::invalid(at, value.clone(), "must be an integer"));
+    if (OBJECT_COUNT_RESOURCES.contains(&name) || !is_native(name))
+        && quantity != Quantity::from_units(quantity.value())
+    {
+        errors.push(FieldError::invalid(path, value.clone(), "must be an integer"));
     }
 }
 
 /// A container's `resources`.
-pub(super) fn requirements(resources: &Value, at: &str, errors: &mut Errors) {
-    let amounts = |kind: &str| resources[kind].as_object().into_iter().flatten();
+pub(super) fn requirements(resources: &Value, path: &str, errors: &mut Errors) {
+    let quantities = |kind: &str| resources[kind].as_object().into_iter().flatten();
     for kind in ["limits", "requests"] {
-        for (name, value) in amounts(kind) {
-            let at = format!("{at}.{kind}[{name}]");
-            name_of_containers(name, &at, errors);
-            amount(name, value, &at, errors);
+        for (name, value) in quantities(kind) {
+            let path = format!("{path}.{kind}[{name}]");
+            container_resource_name(name, &path, errors);
+            resource_quantity(name, value, &path, errors);
         }
     }
-    for (name, value) in amounts("requests") {
+    for (name, value) in quantities("requests") {
         // What is not shared is had as a whole: its limit is its request.
-        let is_shared = is_native(name) && !is_huge_pages(name);
+        let can_overcommit = is_native(name) && !is_huge_pages(name);
         let read = |value: &Value| value.as_str().and_then(Quantity::parse);
         let limit = &resources["limits"][name];
-        let Some(most) = read(limit) else {
-            if !is_shared {
-                let why = "Limit must be set for non overcommitable resources";
-                errors.push(FieldError::required(format!("{at}.limits"), why));
+        let Some(max) = read(limit) else {
+            if !can_overcommit {
+                let detail = "Limit must be set for non overcommitable resources";
+                errors.push(FieldError::required(format!("{path}.limits"), detail));
             }
             continue;
         };
         let limit = limit.as_str().unwrap_or_default();
-        let why = match read(value) {
-            Some(wanted) if wanted != most && !is_shared => {
+        let detail = match read(value) {
+            Some(request) if request != max && !can_overcommit => {
                 format!("must be equal to {name} limit of {limit}")
             }
-            Some(wanted) if wanted > most => {
+            Some(request) if request > max => {
                 format!("must be less than or equal to {name} limit of {limit}")
             }
             _ => continue,
         };
-        errors.push(FieldError::invalid(format!("{at}.requests"), value.clone(), &why));
+        errors.push(FieldError::invalid(format!("{path}.requests"), value.clone(), &detail));
     }
 }
 
 /// A ResourceQuota's `spec`.
 pub(super) fn quota(spec: &Value, errors: &mut Errors) {
     for (name, value) in spec["hard"].as_object().into_iter().flatten() {
-        let at = format!("spec.hard[{name}]");
-        name_of(name, &at, errors);
-        if !name.contains('/') && !is_of_quota(name) {
-            let why = "must be a standard resource for quota";
-            errors.push(FieldError::invalid(at.clone(), name.as_str(), why));
+        let path = format!("spec.hard[{name}]");
+        resource_name(name, &path, errors);
+        if !name.contains('/') && !is_quota_resource(name) {
+            let detail = "must be a standard resource for quota";
+            errors.push(FieldError::invalid(path.clone(), name.as_str(), detail));
         }
-        amount(name, value, &at, errors);
+        resource_quantity(name, value, &path, errors);
     }
     let scopes: BTreeSet<&str> = items(spec, "scopes").filter_map(Value::as_str).collect();
-    let mut refuse = |why: &str| {
-        errors.push(FieldError::invalid("spec.scopes", spec["scopes"].clone(), why));
+    let mut reject = |detail: &str| {
+        errors.push(FieldError::invalid("spec.scopes", spec["scopes"].clone(), detail));
     };
     scopes
         .iter()
-        .filter(|one| !QUOTA_SCOPES.contains(one))
-        .for_each(|_| refuse("unsupported scope"));
-    for one in ["BestEffort", "Terminating"] {
-        if scopes.contains(one) && scopes.contains(format!("Not{one}").as_str()) {
-            refuse("conflicting scopes");
+        .filter(|scope| !QUOTA_SCOPES.contains(scope))
+        .for_each(|_| reject("unsupported scope"));
+    for scope in ["BestEffort", "Terminating"] {
+        if scopes.contains(scope) && scopes.contains(format!("Not{scope}").as_str()) {
+            reject("conflicting scopes");
         }
     }
 }
@@ -155,49 +157,49 @@ pub(super) fn limit_range(spec: &Value, errors: &mut Errors) {
     const FIELDS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
     let mut seen = BTreeSet::new();
     for (index, limit) in items(spec, "limits").enumerate() {
-        let at = format!("spec.limits[{index}]");
-        let of_type = text(limit, "type");
-        let is_known = ["Container", "Pod", "PersistentVolumeClaim"].contains(&of_type);
-        let wrong = names::of_key(of_type);
-        if wrong.is_empty() && !of_type.contains('/') && !is_known {
-            let why = "must be a standard limit type or fully qualified";
-            errors.push(FieldError::invalid(format!("{at}.type"), of_type, why));
+        let path = format!("spec.limits[{index}]");
+        let limit_type = text(limit, "type");
+        let is_known = ["Container", "Pod", "PersistentVolumeClaim"].contains(&limit_type);
+        let details = names::validate_qualified_name(limit_type);
+        if details.is_empty() && !limit_type.contains('/') && !is_known {
+            let detail = "must be a standard limit type or fully qualified";
+            errors.push(FieldError::invalid(format!("{path}.type"), limit_type, detail));
         }
-        faults(&format!("{at}.type"), of_type, wrong, errors);
-        if !seen.insert(of_type) {
-            errors.push(FieldError::duplicate(format!("{at}.type"), of_type));
+        add_invalid(&format!("{path}.type"), limit_type, details, errors);
+        if !seen.insert(limit_type) {
+            errors.push(FieldError::duplicate(format!("{path}.type"), limit_type));
         }
-        let mut known = BTreeSet::new();
+        let mut resource_names = BTreeSet::new();
         for field in FIELDS {
-            if of_type == "Pod" && field.starts_with("default") && !limit[field].is_null() {
-                let why = "may not be specified when `type` is 'Pod'";
-                errors.push(FieldError::forbidden(format!("{at}.{field}"), why));
+            if limit_type == "Pod" && field.starts_with("default") && !limit[field].is_null() {
+                let detail = "may not be specified when `type` is 'Pod'";
+                errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
                 continue;
             }
             for (name, _) in limit[field].as_object().into_iter().flatten() {
-                let at = format!("{at}.{field}[{name}]");
-                if ["Pod", "Container"].contains(&of_type) {
-                    name_of_containers(name, &at, errors);
+                let path = format!("{path}.{field}[{name}]");
+                if ["Pod", "Container"].contains(&limit_type) {
+                    container_resource_name(name, &path, errors);
                 } else {
-                    name_of(name, &at, errors);
+                    resource_name(name, &path, errors);
                 }
-                known.insert(name.as_str());
+                resource_names.insert(name.as_str());
             }
         }
         let storage = |field: &str| limit[field]["storage"].is_string();
-        if of_type == "PersistentVolumeClaim" && !storage("min") && !storage("max") {
-            let why =
+        if limit_type == "PersistentVolumeClaim" && !storage("min") && !storage("max") {
+            let detail =
                 "either minimum or maximum storage value is required, but neither was provided";
-            errors.push(FieldError::required(format!("{at}.limits"), why));
+            errors.push(FieldError::required(format!("{path}.limits"), detail));
         }
-        for name in known {
-            in_order(limit, name, &at, errors);
+        for name in resource_names {
+            bounds_order(limit, name, &path, errors);
         }
     }
 }
 
 /// The bounds of one resource must leave room for each other.
-fn in_order(limit: &Value, name: &str, at: &str, errors: &mut Errors) {
+fn bounds_order(limit: &Value, name: &str, path: &str, errors: &mut Errors) {
     // The lesser with its name, the greater with its, and the field that is blamed.
     const PAIRS: [(&str, &str, &str, &str, &str); 6] = [
         ("min", "min value", "max", "max value", "min"),
@@ -216,27 +218,31 @@ fn in_order(limit: &Value, name: &str, at: &str, errors: &mut Errors) {
     let read = |field: &str| {
         let text = limit[field][name].as_str()?;
         // Pods have no defaults, which is told elsewhere.
-        let counts = limit["type"] != "Pod" || !field.starts_with("default");
-        Some((Quantity::parse(text).filter(|_| counts)?, text))
+        let applies = limit["type"] != "Pod" || !field.starts_with("default");
+        Some((Quantity::parse(text).filter(|_| applies)?, text))
     };
-    for (less, less_name, more, more_name, blamed) in PAIRS {
-        let (Some((least, low)), Some((most, high))) = (read(less), read(more)) else { continue };
-        if least > most {
-            let why = format!("{less_name} {low} is greater than {more_name} {high}");
+    for (lower, lower_name, upper, upper_name, reported) in PAIRS {
+        let (Some((min, low)), Some((max, high))) = (read(lower), read(upper)) else { continue };
+        if min > max {
+            let detail = format!("{lower_name} {low} is greater than {upper_name} {high}");
             // The last two show the bound, not what is beyond it.
-            let shown = match (less, blamed) {
+            let value = match (lower, reported) {
                 ("min", "default") => low,
                 ("default", _) => high,
-                _ => limit[blamed][name].as_str().unwrap_or_default(),
+                _ => limit[reported][name].as_str().unwrap_or_default(),
             };
-            errors.push(FieldError::invalid(format!("{at}.{blamed}[{name}]"), shown, &why));
+            errors.push(FieldError::invalid(format!("{path}.{reported}[{name}]"), value, &detail));
         }
     }
     if let Some((ratio, text)) = read("maxLimitRequestRatio")
-        && ratio < Quantity::of(1)
+        && ratio < Quantity::from_units(1)
     {
-        let why = format!("ratio {text} is less than 1");
-        errors.push(FieldError::invalid(format!("{at}.maxLimitRequestRatio[{name}]"), text, &why));
+        let detail = format!("ratio {text} is less than 1");
+        errors.push(FieldError::invalid(
+            format!("{path}.maxLimitRequestRatio[{name}]"),
+            text,
+            &detail,
+        ));
     }
 }
 
@@ -244,18 +250,18 @@ fn in_order(limit: &Value, name: &str, at: &str, errors: &mut Errors) {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
     fn container(resources: Value) -> Vec<String> {
         let container = json!({"name": "a", "image": "x", "resources": resources});
         let template = json!({"spec": {"containers": [container]}});
         let object = json!({"metadata": {"name": "t"}, "template": template});
-        complaints("v1", "PodTemplate", object)
+        validation_errors("v1", "PodTemplate", object)
     }
 
     #[test]
-    fn containers_ask_for_what_there_is() {
-        let at = "template.spec.containers[0].resources";
+    fn validates_container_resources() {
+        let path = "template.spec.containers[0].resources";
         for (resources, want) in [
             (json!({"requests": {"cpu": "1"}, "limits": {"example.com/gpu": "1"}}), vec![]),
             (
@@ -280,15 +286,15 @@ mod tests {
                 vec![".requests[cpu]: Invalid value: \"-1\": must be greater than or equal to 0"],
             ),
         ] {
-            let want: Vec<String> = want.iter().map(|one| format!("{at}{one}")).collect();
+            let want: Vec<String> = want.iter().map(|error| format!("{path}{error}")).collect();
             assert_eq!(container(resources), want);
         }
     }
 
     #[test]
-    fn limits_and_quotas_must_make_sense() {
+    fn validates_limit_ranges_and_quotas() {
         let spec = |kind: &str, spec: Value| {
-            complaints("v1", kind, json!({"metadata": {"name": "l"}, "spec": spec}))
+            validation_errors("v1", kind, json!({"metadata": {"name": "l"}, "spec": spec}))
         };
         let range = |limit: Value| spec("LimitRange", json!({"limits": [limit]}));
         assert_eq!(

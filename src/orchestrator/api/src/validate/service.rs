@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use serde_json::Value;
 
-use super::{Errors, PORT, PORT_MAX, container, faults, labels, names, one_of};
+use super::{Errors, PORT_MAX, PORT_RANGE_ERROR, add_invalid, container, labels, names, one_of};
 use crate::{
     meta::{items, text},
     status::FieldError,
@@ -12,16 +12,16 @@ use crate::{
 
 /// A Service's `spec`.
 pub(super) fn service(spec: &Value, errors: &mut Errors) {
-    let of_type = text(spec, "type");
-    let has_no_address = text(spec, "clusterIP") == "None";
+    let service_type = text(spec, "type");
+    let is_headless = text(spec, "clusterIP") == "None";
     let count = items(spec, "ports").count();
-    if count == 0 && !has_no_address && of_type != "ExternalName" {
+    if count == 0 && !is_headless && service_type != "ExternalName" {
         errors.push(FieldError::required("spec.ports", ""));
     }
-    match of_type {
-        "LoadBalancer" | "NodePort" if has_no_address => {
-            let why = format!("may not be set to 'None' for {of_type} services");
-            errors.push(FieldError::invalid("spec.clusterIPs[0]", "None", &why));
+    match service_type {
+        "LoadBalancer" | "NodePort" if is_headless => {
+            let detail = format!("may not be set to 'None' for {service_type} services");
+            errors.push(FieldError::invalid("spec.clusterIPs[0]", "None", &detail));
         }
         "ExternalName" => {
             let name = text(spec, "externalName");
@@ -30,35 +30,35 @@ pub(super) fn service(spec: &Value, errors: &mut Errors) {
             if bare.is_empty() {
                 errors.push(FieldError::required("spec.externalName", ""));
             } else {
-                faults("spec.externalName", bare, names::of_subdomain(bare), errors);
+                add_invalid("spec.externalName", bare, names::validate_subdomain(bare), errors);
             }
         }
         _ => {}
     }
     for (index, address) in items(spec, "externalIPs").filter_map(Value::as_str).enumerate() {
-        if let Some(why) = is_special(address) {
-            errors.push(FieldError::invalid(format!("spec.externalIPs[{index}]"), address, why));
+        if let Some(detail) = external_ip_error(address) {
+            errors.push(FieldError::invalid(format!("spec.externalIPs[{index}]"), address, detail));
         }
     }
-    ports(spec, of_type, errors);
+    ports(spec, service_type, errors);
     labels(&spec["selector"], "spec.selector", errors);
     one_of(spec, "spec", "sessionAffinity", &["ClientIP", "None"], errors);
     one_of(spec, "spec", "internalTrafficPolicy", &["Cluster", "Local"], errors);
     one_of(spec, "spec", "externalTrafficPolicy", &["Cluster", "Local"], errors);
     // Without a selector and an address it is only a name, for addresses of any kind.
-    if of_type != "ExternalName" && !(has_no_address && spec["selector"].is_null()) {
-        families(spec, errors);
+    if service_type != "ExternalName" && !(is_headless && spec["selector"].is_null()) {
+        ip_families(spec, errors);
     }
     let types = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
     one_of(spec, "spec", "type", &types, errors);
 }
 
 /// Why no service can be reached at an address from outside.
-fn is_special(address: &str) -> Option<&'static str> {
+fn external_ip_error(address: &str) -> Option<&'static str> {
     let Ok(address) = address.parse::<IpAddr>() else {
         return Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
     };
-    let is_near = match address {
+    let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
@@ -66,7 +66,7 @@ fn is_special(address: &str) -> Option<&'static str> {
         Some("may not be unspecified (0.0.0.0 or ::)")
     } else if address.is_loopback() {
         Some("may not be in the loopback range (127.0.0.0/8, ::1/128)")
-    } else if is_near {
+    } else if is_link_local {
         Some("may not be in the link-local range (169.254.0.0/16, fe80::/10)")
     } else if address.is_multicast() {
         Some("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)")
@@ -76,53 +76,53 @@ fn is_special(address: &str) -> Option<&'static str> {
 }
 
 /// This cluster has IPv4 and nothing else.
-fn families(spec: &Value, errors: &mut Errors) {
+fn ip_families(spec: &Value, errors: &mut Errors) {
     let policy = text(spec, "ipFamilyPolicy");
     if policy == "RequireDualStack" {
-        let why = "this cluster is not configured for dual-stack services";
-        errors.push(FieldError::invalid("spec.ipFamilyPolicy", policy, why));
+        let detail = "this cluster is not configured for dual-stack services";
+        errors.push(FieldError::invalid("spec.ipFamilyPolicy", policy, detail));
     }
     for (index, family) in items(spec, "ipFamilies").filter_map(Value::as_str).enumerate() {
         if family != "IPv4" {
-            let at = format!("spec.ipFamilies[{index}]");
-            errors.push(FieldError::invalid(at, family, "not configured on this cluster"));
+            let path = format!("spec.ipFamilies[{index}]");
+            errors.push(FieldError::invalid(path, family, "not configured on this cluster"));
         }
     }
 }
 
-fn ports(spec: &Value, of_type: &str, errors: &mut Errors) {
+fn ports(spec: &Value, service_type: &str, errors: &mut Errors) {
     let count = items(spec, "ports").count();
     let (mut names_seen, mut ports_seen) = (BTreeSet::new(), BTreeSet::new());
     let mut node_ports = BTreeSet::new();
     for (index, port) in items(spec, "ports").enumerate() {
-        let at = format!("spec.ports[{index}]");
+        let path = format!("spec.ports[{index}]");
         let (name, number) = (text(port, "name"), port["port"].as_i64().unwrap_or(0));
         let protocol = text(port, "protocol");
         if !name.is_empty() {
-            faults(&format!("{at}.name"), name, names::of_label(name), errors);
+            add_invalid(&format!("{path}.name"), name, names::validate_dns_label(name), errors);
             if !names_seen.insert(name) {
-                errors.push(FieldError::duplicate(format!("{at}.name"), name));
+                errors.push(FieldError::duplicate(format!("{path}.name"), name));
             }
         } else if count > 1 {
-            errors.push(FieldError::required(format!("{at}.name"), ""));
+            errors.push(FieldError::required(format!("{path}.name"), ""));
         }
         if !(1..=PORT_MAX).contains(&number) {
-            errors.push(FieldError::invalid(format!("{at}.port"), number, PORT));
+            errors.push(FieldError::invalid(format!("{path}.port"), number, PORT_RANGE_ERROR));
         }
-        one_of(port, &at, "protocol", &["SCTP", "TCP", "UDP"], errors);
-        container::port(&port["targetPort"], &format!("{at}.targetPort"), errors);
+        one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
+        container::port(&port["targetPort"], &format!("{path}.targetPort"), errors);
         if let Some(node_port) = port["nodePort"].as_i64().filter(|port| *port != 0) {
-            let field = format!("{at}.nodePort");
-            if of_type == "ClusterIP" {
-                let why = "may not be used when `type` is 'ClusterIP'";
-                errors.push(FieldError::forbidden(field, why));
+            let field = format!("{path}.nodePort");
+            if service_type == "ClusterIP" {
+                let detail = "may not be used when `type` is 'ClusterIP'";
+                errors.push(FieldError::forbidden(field, detail));
             } else if !node_ports.insert((protocol, node_port)) {
                 errors.push(FieldError::duplicate(field, node_port));
             }
         }
         if !ports_seen.insert((number, protocol)) {
-            let shown = serde_json::json!({ "port": number, "protocol": protocol });
-            errors.push(FieldError::duplicate(at, shown));
+            let value = serde_json::json!({ "port": number, "protocol": protocol });
+            errors.push(FieldError::duplicate(path, value));
         }
     }
 }
@@ -131,12 +131,13 @@ fn ports(spec: &Value, of_type: &str, errors: &mut Errors) {
 mod tests {
     use serde_json::json;
 
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
     #[test]
-    fn services_need_ports_that_differ() {
-        let service =
-            |spec| complaints("v1", "Service", json!({"metadata": {"name": "s"}, "spec": spec}));
+    fn requires_unique_ports() {
+        let service = |spec| {
+            validation_errors("v1", "Service", json!({"metadata": {"name": "s"}, "spec": spec}))
+        };
         assert_eq!(service(json!({"ports": [{"port": 80}]})), [""; 0]);
         assert_eq!(service(json!({"clusterIP": "None"})), [""; 0]);
         assert_eq!(service(json!({})), ["spec.ports: Required value"]);
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn services_fit_their_type_and_the_cluster() {
+    fn validates_type_and_ip_family() {
         for (spec, want) in [
             (
                 json!({"type": "NodePort", "clusterIP": "None", "ports": [{"port": 80}]}),
@@ -172,7 +173,7 @@ mod tests {
             ),
         ] {
             let service = json!({"metadata": {"name": "s"}, "spec": spec});
-            assert_eq!(complaints("v1", "Service", service), want);
+            assert_eq!(validation_errors("v1", "Service", service), want);
         }
     }
 }

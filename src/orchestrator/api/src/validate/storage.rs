@@ -2,16 +2,17 @@
 
 use serde_json::Value;
 
-use super::{Errors, affinity, faults, names, one_of};
+use super::{Errors, add_invalid, affinity, names, one_of};
 use crate::{
     meta::{items, text},
     quantity::Quantity,
     status::FieldError,
 };
 
-const MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+const ACCESS_MODES: [&str; 4] =
+    ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 /// Fields of a volume's `spec` that say nothing about where it is.
-pub(super) const NOT_SOURCES: [&str; 9] = [
+pub(super) const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
     "claimRef",
@@ -23,43 +24,45 @@ pub(super) const NOT_SOURCES: [&str; 9] = [
     "volumeMode",
 ];
 
-fn modes(spec: &Value, why: &str, errors: &mut Errors) {
+fn access_modes(spec: &Value, detail: &str, errors: &mut Errors) {
     let modes: Vec<&str> = items(spec, "accessModes").filter_map(Value::as_str).collect();
     if modes.is_empty() {
-        errors.push(FieldError::required("spec.accessModes", why));
+        errors.push(FieldError::required("spec.accessModes", detail));
     }
-    for mode in modes.iter().filter(|mode| !MODES.contains(mode)) {
-        errors.push(FieldError::unsupported("spec.accessModes", mode, &MODES));
+    for mode in modes.iter().filter(|mode| !ACCESS_MODES.contains(mode)) {
+        errors.push(FieldError::unsupported("spec.accessModes", mode, &ACCESS_MODES));
     }
     if modes.len() > 1 && modes.contains(&"ReadWriteOncePod") {
-        let why = "may not use ReadWriteOncePod with other access modes";
-        errors.push(FieldError::forbidden("spec.accessModes", why));
+        let detail = "may not use ReadWriteOncePod with other access modes";
+        errors.push(FieldError::forbidden("spec.accessModes", detail));
     }
 }
 
-fn size(amount: &Value, at: &str, errors: &mut Errors) {
-    let is_positive = |amount: Quantity| amount > Quantity::default();
-    if !amount.as_str().and_then(Quantity::parse).is_some_and(is_positive) {
-        errors.push(FieldError::invalid(at, amount.clone(), "must be greater than zero"));
+fn size(quantity: &Value, path: &str, errors: &mut Errors) {
+    let is_positive = |quantity: Quantity| quantity > Quantity::default();
+    if !quantity.as_str().and_then(Quantity::parse).is_some_and(is_positive) {
+        errors.push(FieldError::invalid(path, quantity.clone(), "must be greater than zero"));
     }
 }
 
 fn class_and_mode(spec: &Value, errors: &mut Errors) {
     let class = text(spec, "storageClassName");
     if !class.is_empty() {
-        faults("spec.storageClassName", class, names::of_subdomain(class), errors);
+        add_invalid("spec.storageClassName", class, names::validate_subdomain(class), errors);
     }
     one_of(spec, "spec", "volumeMode", &["Block", "Filesystem"], errors);
 }
 
 /// A PersistentVolume's `spec`.
 pub(super) fn volume(spec: &Value, errors: &mut Errors) {
-    modes(spec, "", errors);
+    access_modes(spec, "", errors);
     let capacity = &spec["capacity"];
     if capacity.is_null() {
         errors.push(FieldError::required("spec.capacity", ""));
     }
-    if capacity["storage"].is_null() || capacity.as_object().is_some_and(|all| all.len() > 1) {
+    if capacity["storage"].is_null()
+        || capacity.as_object().is_some_and(|entries| entries.len() > 1)
+    {
         errors.push(FieldError::unsupported_value("spec.capacity", capacity, &["storage"]));
     } else {
         size(&capacity["storage"], "spec.capacity[storage]", errors);
@@ -71,11 +74,13 @@ pub(super) fn volume(spec: &Value, errors: &mut Errors) {
         affinity::node_selector(node, "spec.nodeAffinity.required", errors);
     }
     let fields = spec.as_object().into_iter().flatten();
-    let sources: Vec<&String> =
-        fields.map(|(name, _)| name).filter(|name| !NOT_SOURCES.contains(&name.as_str())).collect();
-    for more in sources.iter().skip(1) {
-        let why = "may not specify more than 1 volume type";
-        errors.push(FieldError::forbidden(format!("spec.{more}"), why));
+    let sources: Vec<&String> = fields
+        .map(|(name, _)| name)
+        .filter(|name| !NON_SOURCE_FIELDS.contains(&name.as_str()))
+        .collect();
+    for extra in sources.iter().skip(1) {
+        let detail = "may not specify more than 1 volume type";
+        errors.push(FieldError::forbidden(format!("spec.{extra}"), detail));
     }
     for source in ["hostPath", "local"] {
         if !spec[source].is_null() && text(&spec[source], "path").is_empty() {
@@ -83,8 +88,8 @@ pub(super) fn volume(spec: &Value, errors: &mut Errors) {
         }
     }
     if !spec["local"].is_null() && node.is_null() {
-        let why = "Local volume requires node affinity";
-        errors.push(FieldError::required("spec.nodeAffinity", why));
+        let detail = "Local volume requires node affinity";
+        errors.push(FieldError::required("spec.nodeAffinity", detail));
     }
     if sources.is_empty() {
         errors.push(FieldError::required("spec", "must specify a volume type"));
@@ -94,13 +99,13 @@ pub(super) fn volume(spec: &Value, errors: &mut Errors) {
 
 /// A PersistentVolumeClaim's `spec`.
 pub(super) fn claim(spec: &Value, errors: &mut Errors) {
-    modes(spec, "at least 1 access mode is required", errors);
+    access_modes(spec, "at least 1 access mode is required", errors);
     affinity::selector(&spec["selector"], "spec.selector", errors);
-    let (wanted, at) = (&spec["resources"]["requests"]["storage"], "spec.resources[storage]");
-    if wanted.is_null() {
-        errors.push(FieldError::required(at, ""));
+    let (request, path) = (&spec["resources"]["requests"]["storage"], "spec.resources[storage]");
+    if request.is_null() {
+        errors.push(FieldError::required(path, ""));
     } else {
-        size(wanted, at, errors);
+        size(request, path, errors);
     }
     class_and_mode(spec, errors);
 }
@@ -111,8 +116,8 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
     if provisioner.is_empty() {
         errors.push(FieldError::required("provisioner", ""));
     } else {
-        let wrong = names::of_key(&provisioner.to_ascii_lowercase());
-        faults("provisioner", provisioner, wrong, errors);
+        let details = names::validate_qualified_name(&provisioner.to_ascii_lowercase());
+        add_invalid("provisioner", provisioner, details, errors);
     }
     for (field, supported) in [
         ("reclaimPolicy", ["Delete", "Retain"]),
@@ -129,15 +134,15 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
     #[test]
-    fn storage_says_where_and_how_much() {
-        let of = |kind: &str, spec: Value| {
-            complaints("v1", kind, json!({"metadata": {"name": "v"}, "spec": spec}))
+    fn validates_volumes_claims_and_classes() {
+        let errors_for = |kind: &str, spec: Value| {
+            validation_errors("v1", kind, json!({"metadata": {"name": "v"}, "spec": spec}))
         };
         assert_eq!(
-            of("PersistentVolume", json!({})),
+            errors_for("PersistentVolume", json!({})),
             [
                 "spec.accessModes: Required value",
                 "spec.capacity: Required value",
@@ -145,12 +150,12 @@ mod tests {
                 "spec: Required value: must specify a volume type",
             ]
         );
-        let whole = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"}});
-        assert_eq!(of("PersistentVolume", whole), [""; 0]);
-        let wrong =
+        let valid = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"}});
+        assert_eq!(errors_for("PersistentVolume", valid), [""; 0]);
+        let invalid =
             json!({"accessModes": ["Sometimes"], "resources": {"requests": {"storage": "0"}}});
         assert_eq!(
-            of("PersistentVolumeClaim", wrong),
+            errors_for("PersistentVolumeClaim", invalid),
             [
                 "spec.accessModes: Unsupported value: \"Sometimes\": supported values: \"ReadOnlyMany\", \
                  \"ReadWriteMany\", \"ReadWriteOnce\", \"ReadWriteOncePod\"",
@@ -158,7 +163,11 @@ mod tests {
             ]
         );
         assert_eq!(
-            complaints("storage.k8s.io/v1", "StorageClass", json!({"metadata": {"name": "c"}})),
+            validation_errors(
+                "storage.k8s.io/v1",
+                "StorageClass",
+                json!({"metadata": {"name": "c"}})
+            ),
             ["provisioner: Required value"]
         );
     }

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::{Errors, storage::NOT_SOURCES};
+use super::{Errors, storage::NON_SOURCE_FIELDS};
 use crate::{
     kinds::Resource,
-    meta::{at, text},
+    meta::{text, value_at},
     quantity::Quantity,
     status::FieldError,
 };
@@ -15,18 +15,18 @@ const IMMUTABLE: &str = "field is immutable";
 /// What is wrong with `new` in the place of `old`. What was accepted once holds nothing up: neither a change elsewhere
 /// nor a controller's release.
 #[must_use]
-pub fn replaced(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
+pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     let mut errors = super::object(resource, new);
-    errors.extend(changed(resource, old, new));
+    errors.extend(immutable_fields(resource, old, new));
     if !errors.is_empty() {
-        let known = super::object(resource, old);
-        errors.retain(|error| !known.contains(error));
+        let preexisting = super::object(resource, old);
+        errors.retain(|error| !preexisting.contains(error));
     }
     errors
 }
 
 /// What is wrong with a change from `old` to `new`.
-fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
+fn immutable_fields(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let immutable: &[&str] = match resource.kind {
         "Deployment" | "ReplicaSet" | "DaemonSet" => &["spec.selector"],
@@ -40,8 +40,8 @@ fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
         _ => &[],
     };
     for path in immutable {
-        if at(old, path) != at(new, path) {
-            let shown = match *path {
+        if value_at(old, path) != value_at(new, path) {
+            let value = match *path {
                 "value" => {
                     return vec![FieldError::forbidden(
                         "value",
@@ -55,9 +55,9 @@ fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
                         "cannot change roleRef",
                     )];
                 }
-                path => at(new, path).clone(),
+                path => value_at(new, path).clone(),
             };
-            errors.push(FieldError::invalid(*path, shown, IMMUTABLE));
+            errors.push(FieldError::invalid(*path, value, IMMUTABLE));
         }
     }
     if resource.kind == "Job" {
@@ -68,16 +68,16 @@ fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
         "ConfigMap" | "Secret" if old["immutable"] == true => {
             for field in ["immutable", "data", "binaryData"] {
                 if old[field] != new[field] {
-                    let why = "field is immutable when `immutable` is set";
-                    errors.push(FieldError::forbidden(field, why));
+                    let detail = "field is immutable when `immutable` is set";
+                    errors.push(FieldError::forbidden(field, detail));
                 }
             }
         }
         "StorageClass" => {
             for field in ["parameters", "provisioner", "reclaimPolicy"] {
                 if old[field] != new[field] {
-                    let why = format!("updates to {field} are forbidden.");
-                    errors.push(FieldError::forbidden(field, &why));
+                    let detail = format!("updates to {field} are forbidden.");
+                    errors.push(FieldError::forbidden(field, &detail));
                 }
             }
         }
@@ -85,19 +85,19 @@ fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
             if old["spec"]["template"] != new["spec"]["template"]
                 && old["spec"]["suspend"] != true =>
         {
-            let shown = new["spec"]["template"].clone();
-            errors.push(FieldError::invalid("spec.template", shown, IMMUTABLE));
+            let value = new["spec"]["template"].clone();
+            errors.push(FieldError::invalid("spec.template", value, IMMUTABLE));
         }
-        "PersistentVolume" if source_of(old) != source_of(new) => {
-            let why = "spec.persistentvolumesource is immutable after creation";
-            errors.push(FieldError::forbidden("spec.persistentvolumesource", why));
+        "PersistentVolume" if volume_source(old) != volume_source(new) => {
+            let detail = "spec.persistentvolumesource is immutable after creation";
+            errors.push(FieldError::forbidden("spec.persistentvolumesource", detail));
         }
         "Node"
             if !text(old, "spec.podCIDR").is_empty()
                 && old["spec"]["podCIDR"] != new["spec"]["podCIDR"] =>
         {
-            let why = "node updates may not change podCIDR except from \"\" to valid";
-            errors.push(FieldError::forbidden("spec.podCIDRs", why));
+            let detail = "node updates may not change podCIDR except from \"\" to valid";
+            errors.push(FieldError::forbidden("spec.podCIDRs", detail));
         }
         "Service" => service(old, new, &mut errors),
         "StatefulSet" => stateful_set(&old["spec"], &new["spec"], &mut errors),
@@ -108,15 +108,15 @@ fn changed(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
 }
 
 /// Where a volume's data is: what is none of its other fields.
-fn source_of(volume: &Value) -> Vec<(&String, &Value)> {
-    let all = volume["spec"].as_object().into_iter().flatten();
-    all.filter(|(field, _)| !NOT_SOURCES.contains(&field.as_str())).collect()
+fn volume_source(volume: &Value) -> Vec<(&String, &Value)> {
+    let fields = volume["spec"].as_object().into_iter().flatten();
+    fields.filter(|(field, _)| !NON_SOURCE_FIELDS.contains(&field.as_str())).collect()
 }
 
 fn service(old: &Value, new: &Value, errors: &mut Errors) {
     let (before, after) = (text(old, "spec.clusterIP"), text(new, "spec.clusterIP"));
-    let had_none = before.is_empty() || text(old, "spec.type") == "ExternalName";
-    if before != after && !had_none && text(new, "spec.type") != "ExternalName" {
+    let was_unset = before.is_empty() || text(old, "spec.type") == "ExternalName";
+    if before != after && !was_unset && text(new, "spec.type") != "ExternalName" {
         errors.push(FieldError::invalid(
             "spec.clusterIPs[0]",
             new["spec"]["clusterIPs"].clone(),
@@ -126,7 +126,7 @@ fn service(old: &Value, new: &Value, errors: &mut Errors) {
 }
 
 fn stateful_set(old: &Value, new: &Value, errors: &mut Errors) {
-    const FREE: [&str; 7] = [
+    const MUTABLE: [&str; 7] = [
         "replicas",
         "ordinals",
         "template",
@@ -135,65 +135,67 @@ fn stateful_set(old: &Value, new: &Value, errors: &mut Errors) {
         "persistentVolumeClaimRetentionPolicy",
         "minReadySeconds",
     ];
-    if without(old, &FREE) != without(new, &FREE) {
-        let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
+    if without(old, &MUTABLE) != without(new, &MUTABLE) {
+        let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
                    'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and \
                    'minReadySeconds' are forbidden";
-        errors.push(FieldError::forbidden("spec", why));
+        errors.push(FieldError::forbidden("spec", detail));
     }
 }
 
 /// Numbered pods may become more or fewer together with those that run at once.
 fn completions(old: &Value, new: &Value, errors: &mut Errors) {
-    let (field, wanted) = ("spec.completions", &new["completions"]);
-    if old["completions"] == *wanted {
+    let (field, requested) = ("spec.completions", &new["completions"]);
+    if old["completions"] == *requested {
         return;
     }
     if new["completionMode"] != "Indexed" {
-        errors.push(FieldError::invalid(field, wanted.clone(), IMMUTABLE));
-    } else if !wanted.is_null() && *wanted != new["parallelism"] {
-        let why = "can only be modified in tandem with spec.parallelism";
-        errors.push(FieldError::invalid(field, wanted.clone(), why));
+        errors.push(FieldError::invalid(field, requested.clone(), IMMUTABLE));
+    } else if !requested.is_null() && *requested != new["parallelism"] {
+        let detail = "can only be modified in tandem with spec.parallelism";
+        errors.push(FieldError::invalid(field, requested.clone(), detail));
     }
 }
 
 fn claim(old: &Value, new: &Value, errors: &mut Errors) {
     let is_bound = text(new, "status.phase") == "Bound";
     // It gets a volume once; a bound one may grow.
-    let mut free = Vec::new();
+    let mut mutable = Vec::new();
     if text(old, "spec.volumeName").is_empty() {
-        free.push("volumeName");
+        mutable.push("volumeName");
     }
     if old["spec"]["storageClassName"].is_null() {
-        free.push("storageClassName");
+        mutable.push("storageClassName");
     }
     if is_bound {
-        free.extend(["resources", "volumeAttributesClassName"]);
+        mutable.extend(["resources", "volumeAttributesClassName"]);
     }
-    if without(&old["spec"], &free) != without(&new["spec"], &free) {
-        let why = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
-        errors.push(FieldError::forbidden("spec", why));
+    if without(&old["spec"], &mutable) != without(&new["spec"], &mutable) {
+        let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        errors.push(FieldError::forbidden("spec", detail));
     }
     let size = |object: &Value, path: &str| {
-        Quantity::parse(at(object, path)["storage"].as_str().unwrap_or("0")).unwrap_or_default()
+        Quantity::parse(value_at(object, path)["storage"].as_str().unwrap_or("0"))
+            .unwrap_or_default()
     };
-    let wanted = size(new, "spec.resources.requests");
+    let requested = size(new, "spec.resources.requests");
     // Less than was asked for last is fine while there is more than that not yet.
-    if wanted < size(old, "spec.resources.requests") && wanted <= size(old, "status.capacity") {
-        let why = "field can not be less than status.capacity";
-        errors.push(FieldError::forbidden("spec.resources.requests.storage", why));
+    if requested < size(old, "spec.resources.requests") && requested <= size(old, "status.capacity")
+    {
+        let detail = "field can not be less than status.capacity";
+        errors.push(FieldError::forbidden("spec.resources.requests.storage", detail));
     }
 }
 
 fn without(spec: &Value, fields: &[&str]) -> Value {
-    let kept =
+    let remaining =
         spec.as_object().into_iter().flatten().filter(|(name, _)| !fields.contains(&name.as_str()));
-    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+    remaining.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Of a pod only a few fields may change.
 fn pod(old: &Value, new: &Value, errors: &mut Errors) {
-    const WHY: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
+    const DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
          `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),\
          `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
     let mut allowed = new["spec"].clone();
@@ -212,8 +214,8 @@ fn pod(old: &Value, new: &Value, errors: &mut Errors) {
         let after = allowed.get_mut(list).and_then(Value::as_array_mut);
         let (Some(before), Some(after)) = (before[list].as_array(), after) else { continue };
         if before.len() != after.len() {
-            let why = "pod updates may not add or remove containers";
-            errors.push(FieldError::forbidden(format!("spec.{list}"), why));
+            let detail = "pod updates may not add or remove containers";
+            errors.push(FieldError::forbidden(format!("spec.{list}"), detail));
             return;
         }
         for (before, after) in before.iter().zip(after) {
@@ -221,7 +223,7 @@ fn pod(old: &Value, new: &Value, errors: &mut Errors) {
         }
     }
     if allowed != *before {
-        errors.push(FieldError::forbidden("spec", WHY));
+        errors.push(FieldError::forbidden("spec", DETAIL));
     }
 }
 
@@ -233,23 +235,23 @@ mod tests {
     use crate::kinds::find;
 
     #[test]
-    fn a_pod_may_change_its_image_and_little_else() {
+    fn pod_update_allows_only_mutable_fields() {
         let pods = find("", "v1", "pods").unwrap();
         let old = json!({"spec": {"nodeName": "a", "containers": [{"name": "c", "image": "x"}]}});
         let mut new = old.clone();
         new["spec"]["containers"][0]["image"] = "y".into();
         new["spec"]["activeDeadlineSeconds"] = 5.into();
-        assert!(changed(pods, &old, &new).is_empty());
+        assert!(immutable_fields(pods, &old, &new).is_empty());
         new["spec"]["nodeName"] = "b".into();
         assert!(
-            changed(pods, &old, &new)[0]
+            immutable_fields(pods, &old, &new)[0]
                 .to_string()
                 .starts_with("spec: Forbidden: pod updates may not")
         );
     }
 
     #[test]
-    fn jobs_and_claims_stay_what_they_are() {
+    fn validates_job_and_claim_updates() {
         let job = |mode: &str, count: i64| json!({"spec": {"completionMode": mode, "completions": count, "parallelism": 3}});
         let claim = |size: &str| {
             json!({"spec": {"resources": {"requests": {"storage": size}}},
@@ -280,19 +282,19 @@ mod tests {
             ),
             ("persistentvolumeclaims", "", claim("2Gi"), claim("3Gi"), ""),
         ] {
-            let found = changed(find(group, "v1", plural).unwrap(), &old, &new);
-            let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-            assert_eq!(found.join("; "), want);
+            let errors = immutable_fields(find(group, "v1", plural).unwrap(), &old, &new);
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            assert_eq!(errors.join("; "), want);
         }
     }
 
     #[test]
-    fn selectors_stay() {
+    fn selector_is_immutable() {
         let deployments = find("apps", "v1", "deployments").unwrap();
         let object = |app: &str| json!({"spec": {"selector": {"matchLabels": {"app": app}}}});
-        let found = changed(deployments, &object("a"), &object("b"));
+        let errors = immutable_fields(deployments, &object("a"), &object("b"));
         assert_eq!(
-            found[0].to_string(),
+            errors[0].to_string(),
             "spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"b\"}}: field is immutable"
         );
     }

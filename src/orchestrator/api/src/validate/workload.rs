@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Errors, NOT_NEGATIVE, affinity, natural, pod::template};
+use super::{Errors, NEGATIVE_ERROR, affinity, non_negative, pod::template};
 use crate::{
     meta::{items, text},
     selector::Selector,
@@ -14,7 +14,7 @@ pub(super) fn workload(kind: &str, object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let numbers =
         ["replicas", "minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"];
-    natural(spec, "spec", &numbers, errors);
+    non_negative(spec, "spec", &numbers, errors);
     selector(kind, spec, errors);
     template(&with_claims(spec), "spec.template", errors);
     let policy = text(spec, "template.spec.restartPolicy");
@@ -23,21 +23,21 @@ pub(super) fn workload(kind: &str, object: &Value, errors: &mut Errors) {
         errors.push(FieldError::unsupported(field, policy, &["Always"]));
     }
     if kind == "StatefulSet" {
-        policies(spec, errors);
+        stateful_set_policies(spec, errors);
     }
     if kind == "DaemonSet" {
-        daemons(&spec["updateStrategy"], errors);
+        daemon_set_strategy(&spec["updateStrategy"], errors);
     }
     if kind == "Deployment" {
         let strategy = &spec["strategy"];
         match text(strategy, "type") {
             "Recreate" if !strategy["rollingUpdate"].is_null() => {
-                let why = "may not be specified when strategy `type` is 'Recreate'";
-                errors.push(FieldError::forbidden("spec.strategy.rollingUpdate", why));
+                let detail = "may not be specified when strategy `type` is 'Recreate'";
+                errors.push(FieldError::forbidden("spec.strategy.rollingUpdate", detail));
             }
             "Recreate" => {}
             "RollingUpdate" => {
-                rolling(&strategy["rollingUpdate"], "spec.strategy.rollingUpdate", errors)
+                rolling_update(&strategy["rollingUpdate"], "spec.strategy.rollingUpdate", errors)
             }
             other => errors.push(FieldError::unsupported(
                 "spec.strategy.type",
@@ -54,57 +54,57 @@ fn with_claims(spec: &Value) -> Value {
     let claims = items(spec, "volumeClaimTemplates").map(|claim| text(claim, "metadata.name"));
     let claims: Vec<Value> = claims.map(|name| json!({ "name": name, "emptyDir": {} })).collect();
     if !claims.is_empty() {
-        let own = items(&template, "spec.volumes")
-            .filter(|one| claims.iter().all(|claim| claim["name"] != one["name"]));
-        let all: Vec<Value> = own.cloned().chain(claims.iter().cloned()).collect();
-        template["spec"]["volumes"] = all.into();
+        let declared = items(&template, "spec.volumes")
+            .filter(|volume| claims.iter().all(|claim| claim["name"] != volume["name"]));
+        let volumes: Vec<Value> = declared.cloned().chain(claims.iter().cloned()).collect();
+        template["spec"]["volumes"] = volumes.into();
     }
     template
 }
 
 /// How a StatefulSet goes about things.
-fn policies(spec: &Value, errors: &mut Errors) {
+fn stateful_set_policies(spec: &Value, errors: &mut Errors) {
     let order = text(spec, "podManagementPolicy");
     if !["OrderedReady", "Parallel"].contains(&order) {
-        let why = "must be 'OrderedReady' or 'Parallel'";
-        errors.push(FieldError::invalid("spec.podManagementPolicy", order, why));
+        let detail = "must be 'OrderedReady' or 'Parallel'";
+        errors.push(FieldError::invalid("spec.podManagementPolicy", order, detail));
     }
     let strategy = &spec["updateStrategy"];
     match text(strategy, "type") {
         "RollingUpdate" => {
-            let at = "spec.updateStrategy.rollingUpdate";
-            natural(&strategy["rollingUpdate"], at, &["partition"], errors);
+            let path = "spec.updateStrategy.rollingUpdate";
+            non_negative(&strategy["rollingUpdate"], path, &["partition"], errors);
         }
         "OnDelete" if strategy["rollingUpdate"].is_null() => {}
         "OnDelete" => {
-            let why = "only allowed for updateStrategy 'RollingUpdate'";
-            let shown = strategy["rollingUpdate"].clone();
-            errors.push(FieldError::invalid("spec.updateStrategy.rollingUpdate", shown, why));
+            let detail = "only allowed for updateStrategy 'RollingUpdate'";
+            let value = strategy["rollingUpdate"].clone();
+            errors.push(FieldError::invalid("spec.updateStrategy.rollingUpdate", value, detail));
         }
         _ => {
-            let why = "must be 'RollingUpdate' or 'OnDelete'";
-            errors.push(FieldError::invalid("spec.updateStrategy", strategy.clone(), why));
+            let detail = "must be 'RollingUpdate' or 'OnDelete'";
+            errors.push(FieldError::invalid("spec.updateStrategy", strategy.clone(), detail));
         }
     }
 }
 
 /// A HorizontalPodAutoscaler's `spec`.
 pub(super) fn autoscaler(spec: &Value, errors: &mut Errors) {
-    let (least, most) =
+    let (min, max) =
         (spec["minReplicas"].as_i64().unwrap_or(1), spec["maxReplicas"].as_i64().unwrap_or(0));
-    if least < 1 {
+    if min < 1 {
         errors.push(FieldError::invalid(
             "spec.minReplicas",
-            least,
+            min,
             "must be greater than or equal to 1",
         ));
     }
-    if most < 1 {
-        errors.push(FieldError::invalid("spec.maxReplicas", most, "must be greater than 0"));
+    if max < 1 {
+        errors.push(FieldError::invalid("spec.maxReplicas", max, "must be greater than 0"));
     }
-    if most < least {
-        let why = "must be greater than or equal to `minReplicas`";
-        errors.push(FieldError::invalid("spec.maxReplicas", most, why));
+    if max < min {
+        let detail = "must be greater than or equal to `minReplicas`";
+        errors.push(FieldError::invalid("spec.maxReplicas", max, detail));
     }
     for field in ["kind", "name"] {
         if text(&spec["scaleTargetRef"], field).is_empty() {
@@ -119,18 +119,19 @@ fn selector(kind: &str, spec: &Value, errors: &mut Errors) {
         affinity::selector(&spec["selector"], "spec.selector", errors);
     }
     let selector = if is_plain {
-        Some(Selector::of_labels(&spec["selector"]))
+        Some(Selector::from_labels(&spec["selector"]))
     } else if spec["selector"].is_null() {
         errors.push(FieldError::required("spec.selector", ""));
-        mismatch(spec, errors);
+        selector_mismatch(spec, errors);
         return;
     } else {
-        let is_empty = |one: &Value| {
-            ["In", "NotIn"].contains(&text(one, "operator"))
-                && items(one, "values").next().is_none()
+        let is_empty = |expression: &Value| {
+            ["In", "NotIn"].contains(&text(expression, "operator"))
+                && items(expression, "values").next().is_none()
         };
         let selector = &spec["selector"];
-        Selector::of_object(selector).filter(|_| !items(selector, "matchExpressions").any(is_empty))
+        Selector::from_label_selector(selector)
+            .filter(|_| !items(selector, "matchExpressions").any(is_empty))
     };
     let Some(selector) = selector else {
         errors.push(FieldError::invalid(
@@ -141,7 +142,7 @@ fn selector(kind: &str, spec: &Value, errors: &mut Errors) {
         return;
     };
     if selector.is_empty() {
-        let why = match kind {
+        let detail = match kind {
             "ReplicationController" => {
                 errors.push(FieldError::required("spec.selector", ""));
                 return;
@@ -150,58 +151,58 @@ fn selector(kind: &str, spec: &Value, errors: &mut Errors) {
             "StatefulSet" => "empty selector is invalid for statefulset",
             _ => "empty selector is invalid for deployment",
         };
-        errors.push(FieldError::invalid("spec.selector", spec["selector"].clone(), why));
+        errors.push(FieldError::invalid("spec.selector", spec["selector"].clone(), detail));
         return;
     }
     if !selector.matches_labels(&spec["template"]["metadata"]["labels"]) {
-        mismatch(spec, errors);
+        selector_mismatch(spec, errors);
     }
 }
 
-fn mismatch(spec: &Value, errors: &mut Errors) {
-    let why = "`selector` does not match template `labels`";
-    let shown = spec["template"]["metadata"]["labels"].clone();
-    errors.push(FieldError::invalid("spec.template.metadata.labels", shown, why));
+fn selector_mismatch(spec: &Value, errors: &mut Errors) {
+    let detail = "`selector` does not match template `labels`";
+    let value = spec["template"]["metadata"]["labels"].clone();
+    errors.push(FieldError::invalid("spec.template.metadata.labels", value, detail));
 }
 
 /// What is wrong with a number, or a part of all in percent.
-fn share(value: &Value, at: &str, errors: &mut Errors) {
+fn int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
     if value.as_i64().is_some_and(|number| number < 0) {
-        errors.push(FieldError::invalid(at, value.clone(), NOT_NEGATIVE));
+        errors.push(FieldError::invalid(path, value.clone(), NEGATIVE_ERROR));
     }
     let Some(text) = value.as_str() else { return };
     let digits = text.strip_suffix('%').filter(|digits| !digits.is_empty());
-    if !digits.is_some_and(|digits| digits.bytes().all(|one| one.is_ascii_digit())) {
-        let why = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or \
+    if !digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit())) {
+        let detail = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or \
                    '93%', regex used for validation is '[0-9]+%')";
-        errors.push(FieldError::invalid(at, text, why));
+        errors.push(FieldError::invalid(path, text, detail));
     }
 }
 
 /// The same of a part that cannot be more than all.
-fn part(value: &Value, at: &str, errors: &mut Errors) {
-    share(value, at, errors);
+fn bounded_int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
+    int_or_percent(value, path, errors);
     let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u32>().ok());
     if percent.is_some_and(|percent| percent > 100) {
-        errors.push(FieldError::invalid(at, value.clone(), "must not be greater than 100%"));
+        errors.push(FieldError::invalid(path, value.clone(), "must not be greater than 100%"));
     }
 }
 
 /// A PodDisruptionBudget's `spec`.
-pub(super) fn budget(spec: &Value, errors: &mut Errors) {
+pub(super) fn disruption_budget(spec: &Value, errors: &mut Errors) {
     if !spec["minAvailable"].is_null() && !spec["maxUnavailable"].is_null() {
-        let why = "minAvailable and maxUnavailable cannot be both set";
-        errors.push(FieldError::invalid("spec", spec.clone(), why));
+        let detail = "minAvailable and maxUnavailable cannot be both set";
+        errors.push(FieldError::invalid("spec", spec.clone(), detail));
     }
-    part(&spec["minAvailable"], "spec.minAvailable", errors);
-    part(&spec["maxUnavailable"], "spec.maxUnavailable", errors);
+    bounded_int_or_percent(&spec["minAvailable"], "spec.minAvailable", errors);
+    bounded_int_or_percent(&spec["maxUnavailable"], "spec.maxUnavailable", errors);
     affinity::selector(&spec["selector"], "spec.selector", errors);
     let policies = ["AlwaysAllow", "IfHealthyBudget"];
     super::one_of(spec, "spec", "unhealthyPodEvictionPolicy", &policies, errors);
 }
 
 /// How a DaemonSet replaces its pods: more on a node before fewer, or the other way.
-fn daemons(strategy: &Value, errors: &mut Errors) {
+fn daemon_set_strategy(strategy: &Value, errors: &mut Errors) {
     match text(strategy, "type") {
         "OnDelete" => return,
         "RollingUpdate" => {}
@@ -211,37 +212,37 @@ fn daemons(strategy: &Value, errors: &mut Errors) {
             return;
         }
     }
-    let (rolling, at) = (&strategy["rollingUpdate"], "spec.updateStrategy.rollingUpdate");
-    shares(rolling, at, errors);
+    let (rolling, path) = (&strategy["rollingUpdate"], "spec.updateStrategy.rollingUpdate");
+    surge_and_unavailable(rolling, path, errors);
     let is_set = |field: &str| rolling[field] != 0 && rolling[field] != "0%";
     match (is_set("maxUnavailable"), is_set("maxSurge")) {
         (true, true) => {
-            let why = "may not be set when `maxUnavailable` is non-zero";
+            let detail = "may not be set when `maxUnavailable` is non-zero";
             let surge = rolling["maxSurge"].clone();
-            errors.push(FieldError::invalid(format!("{at}.maxSurge"), surge, why));
+            errors.push(FieldError::invalid(format!("{path}.maxSurge"), surge, detail));
         }
         (false, false) => {
-            let why = "cannot be 0 when `maxSurge` is 0";
-            errors.push(FieldError::required(format!("{at}.maxUnavailable"), why));
+            let detail = "cannot be 0 when `maxSurge` is 0";
+            errors.push(FieldError::required(format!("{path}.maxUnavailable"), detail));
         }
         _ => {}
     }
 }
 
-fn shares(rolling: &Value, at: &str, errors: &mut Errors) {
-    part(&rolling["maxUnavailable"], &format!("{at}.maxUnavailable"), errors);
-    share(&rolling["maxSurge"], &format!("{at}.maxSurge"), errors);
+fn surge_and_unavailable(rolling: &Value, path: &str, errors: &mut Errors) {
+    bounded_int_or_percent(&rolling["maxUnavailable"], &format!("{path}.maxUnavailable"), errors);
+    int_or_percent(&rolling["maxSurge"], &format!("{path}.maxSurge"), errors);
 }
 
-fn rolling(rolling: &Value, at: &str, errors: &mut Errors) {
-    shares(rolling, at, errors);
+fn rolling_update(rolling: &Value, path: &str, errors: &mut Errors) {
+    surge_and_unavailable(rolling, path, errors);
     let is_zero = |field: &str| rolling[field] == 0 || rolling[field] == "0%";
     if is_zero("maxUnavailable") && is_zero("maxSurge") {
-        let why = "may not be 0 when `maxSurge` is 0";
+        let detail = "may not be 0 when `maxSurge` is 0";
         errors.push(FieldError::invalid(
-            format!("{at}.maxUnavailable"),
+            format!("{path}.maxUnavailable"),
             rolling["maxUnavailable"].clone(),
-            why,
+            detail,
         ));
     }
 }
@@ -250,7 +251,7 @@ fn rolling(rolling: &Value, at: &str, errors: &mut Errors) {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::validate::tests::complaints;
+    use crate::validate::tests::validation_errors;
 
     fn deployment(change: impl Fn(&mut Value)) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "d"}, "spec": {
@@ -258,11 +259,11 @@ mod tests {
             "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "a", "image": "x"}]}},
         }});
         change(&mut object["spec"]);
-        complaints("apps/v1", "Deployment", object)
+        validation_errors("apps/v1", "Deployment", object)
     }
 
     #[test]
-    fn deployments_are_checked_as_kubernetes_does() {
+    fn deployment_errors_match_kubernetes() {
         assert_eq!(deployment(|_| {}), [""; 0]);
         assert_eq!(
             deployment(|spec| spec["template"]["metadata"]["labels"] = json!({"app": "b"})),
@@ -280,23 +281,23 @@ mod tests {
                 "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\"",
             ]
         );
-        let still =
+        let stalled =
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 0}});
-        assert_eq!(deployment(|spec| spec["strategy"] = still.clone()).len(), 1);
+        assert_eq!(deployment(|spec| spec["strategy"] = stalled.clone()).len(), 1);
     }
 
     #[test]
-    fn shares_and_selectors_are_checked() {
-        let rolling = |most: Value| {
+    fn validates_percentages_and_selectors() {
+        let rolling = |max: Value| {
             deployment(|spec| {
                 spec["strategy"] =
-                    json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": most}});
+                    json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": max}});
             })
         };
-        let at = "spec.strategy.rollingUpdate.maxUnavailable";
+        let path = "spec.strategy.rollingUpdate.maxUnavailable";
         assert_eq!(
             rolling(json!("200%")),
-            [format!("{at}: Invalid value: \"200%\": must not be greater than 100%")]
+            [format!("{path}: Invalid value: \"200%\": must not be greater than 100%")]
         );
         let selector = json!({"matchExpressions": [{"key": "app", "operator": "In"}]});
         assert_eq!(
@@ -304,23 +305,23 @@ mod tests {
             "spec.selector.matchExpressions[0].values: Required value: must be specified when `operator` is 'In' or \
              'NotIn'"
         );
-        let budget = |spec: Value| {
+        let disruption_budget = |spec: Value| {
             let object = json!({"metadata": {"name": "b"}, "spec": spec});
-            complaints("policy/v1", "PodDisruptionBudget", object)
+            validation_errors("policy/v1", "PodDisruptionBudget", object)
         };
         assert_eq!(
-            budget(json!({"minAvailable": -1})),
+            disruption_budget(json!({"minAvailable": -1})),
             ["spec.minAvailable: Invalid value: -1: must be greater than or equal to 0"]
         );
         assert_eq!(
-            budget(json!({"maxUnavailable": "150%"})),
+            disruption_budget(json!({"maxUnavailable": "150%"})),
             ["spec.maxUnavailable: Invalid value: \"150%\": must not be greater than 100%"]
         );
-        assert_eq!(budget(json!({"minAvailable": 1, "maxUnavailable": 1})).len(), 1);
+        assert_eq!(disruption_budget(json!({"minAvailable": 1, "maxUnavailable": 1})).len(), 1);
     }
 
     #[test]
-    fn a_stateful_set_mounts_its_claims() {
+    fn stateful_set_can_mount_claim_templates() {
         let mut set = json!({"metadata": {"name": "s"}, "spec": {
             "selector": {"matchLabels": {"app": "a"}},
             "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [
@@ -328,16 +329,16 @@ mod tests {
             ]}},
             "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}],
         }});
-        assert_eq!(complaints("apps/v1", "StatefulSet", set.clone()), [""; 0]);
+        assert_eq!(validation_errors("apps/v1", "StatefulSet", set.clone()), [""; 0]);
         set["spec"]["updateStrategy"] = json!({"rollingUpdate": {"partition": -1}});
         assert_eq!(
-            complaints("apps/v1", "StatefulSet", set.clone()),
+            validation_errors("apps/v1", "StatefulSet", set.clone()),
             [
                 "spec.updateStrategy.rollingUpdate.partition: Invalid value: -1: must be greater than or equal to 0",
             ]
         );
         set["spec"]["updateStrategy"] = json!({});
         set["spec"]["volumeClaimTemplates"] = json!([]);
-        assert_eq!(complaints("apps/v1", "StatefulSet", set).len(), 1);
+        assert_eq!(validation_errors("apps/v1", "StatefulSet", set).len(), 1);
     }
 }

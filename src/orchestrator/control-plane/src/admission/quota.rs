@@ -6,24 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::{RESOURCES, Resource},
-    meta::{inner, items, text},
+    meta::{child_object_mut, items, text},
     quantity::Quantity,
     status::Status,
 };
 use tripod_storage::command::{Compare, TxnOp};
 
 use crate::{
-    object::{Amounts, with_revision},
+    object::{ResourceList, with_revision},
     registry::{Registry, compare, put, without_revision},
     resources::quotas,
-    store::key_of,
+    store::object_key,
 };
 
 /// Amounts by the names that quotas give them.
 type Usage = BTreeMap<String, Quantity>;
 
 /// Kinds that are counted by their plain names too.
-const PLAIN: [&str; 6] = [
+const LEGACY_COUNT_RESOURCES: [&str; 6] = [
     "configmaps",
     "persistentvolumeclaims",
     "replicationcontrollers",
@@ -33,47 +33,50 @@ const PLAIN: [&str; 6] = [
 ];
 
 fn count(number: usize) -> Quantity {
-    Quantity::of_milli(i64::try_from(number).unwrap_or(0).saturating_mul(1000))
+    Quantity::from_milli(i64::try_from(number).unwrap_or(0).saturating_mul(1000))
 }
 
 /// What an object takes.
 fn usage(resource: &Resource, object: &Value) -> Usage {
-    let mut usage = Usage::from([(format!("count/{}", resource.qualified()), count(1))]);
-    if resource.group.is_empty() && PLAIN.contains(&resource.plural) {
+    let mut usage = Usage::from([(format!("count/{}", resource.qualified_name()), count(1))]);
+    if resource.group.is_empty() && LEGACY_COUNT_RESOURCES.contains(&resource.plural) {
         usage.insert(resource.plural.to_owned(), count(1));
     }
     match resource.kind {
         "Pod" if !["Succeeded", "Failed"].contains(&text(object, "status.phase")) => {
-            of_pod(&object["spec"], &mut usage)
+            add_pod_usage(&object["spec"], &mut usage)
         }
         "Service" => {
-            let of_type = text(object, "spec.type");
+            let service_type = text(object, "spec.type");
             let ports =
-                if of_type == "ClusterIP" { 0 } else { items(object, "spec.ports").count() };
+                if service_type == "ClusterIP" { 0 } else { items(object, "spec.ports").count() };
             usage.insert("services.nodeports".to_owned(), count(ports));
             usage.insert(
                 "services.loadbalancers".to_owned(),
-                count(usize::from(of_type == "LoadBalancer")),
+                count(usize::from(service_type == "LoadBalancer")),
             );
         }
         "PersistentVolumeClaim" => {
-            let wanted = Quantity::parse(text(object, "spec.resources.requests.storage"));
-            usage.insert("requests.storage".to_owned(), wanted.unwrap_or_default());
+            let requested = Quantity::parse(text(object, "spec.resources.requests.storage"));
+            usage.insert("requests.storage".to_owned(), requested.unwrap_or_default());
         }
         _ => {}
     }
     usage
 }
 
-fn of_pod(spec: &Value, usage: &mut Usage) {
+fn add_pod_usage(spec: &Value, usage: &mut Usage) {
     usage.insert("pods".to_owned(), count(1));
     for kind in ["requests", "limits"] {
-        let amounts = Amounts::of_pod(spec, kind);
-        let (cpu, memory) = (Quantity::of_milli(amounts.cpu_milli), Quantity::of(amounts.memory));
-        let storage = Quantity::of(amounts.storage);
-        let mut all = vec![("cpu", cpu), ("memory", memory), ("ephemeral-storage", storage)];
-        all.extend(amounts.others.iter().map(|(name, amount)| (&**name, Quantity::of(*amount))));
-        for (name, amount) in all {
+        let amounts = ResourceList::from_pod_spec(spec, kind);
+        let (cpu, memory) =
+            (Quantity::from_milli(amounts.cpu_milli), Quantity::from_units(amounts.memory));
+        let storage = Quantity::from_units(amounts.storage);
+        let mut entries = vec![("cpu", cpu), ("memory", memory), ("ephemeral-storage", storage)];
+        entries.extend(
+            amounts.extended.iter().map(|(name, amount)| (&**name, Quantity::from_units(*amount))),
+        );
+        for (name, amount) in entries {
             usage.insert(format!("{kind}.{name}"), amount);
             if kind == "requests" {
                 usage.insert(name.to_owned(), amount);
@@ -83,24 +86,24 @@ fn of_pod(spec: &Value, usage: &mut Usage) {
 }
 
 /// A quota without scopes is for everything, one with scopes for some pods.
-fn is_for(quota: &Value, resource: &Resource, object: &Value) -> bool {
-    let plain = items(quota, "spec.scopes").filter_map(Value::as_str);
+fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
+    let names = items(quota, "spec.scopes").filter_map(Value::as_str);
     let mut scopes: Vec<(&str, &str, Vec<&str>)> =
-        plain.map(|scope| (scope, "Exists", Vec::new())).collect();
-    for one in items(quota, "spec.scopeSelector.matchExpressions") {
-        let values = items(one, "values").filter_map(Value::as_str).collect();
-        scopes.push((text(one, "scopeName"), text(one, "operator"), values));
+        names.map(|scope| (scope, "Exists", Vec::new())).collect();
+    for expression in items(quota, "spec.scopeSelector.matchExpressions") {
+        let values = items(expression, "values").filter_map(Value::as_str).collect();
+        scopes.push((text(expression, "scopeName"), text(expression, "operator"), values));
     }
-    let fits = |(scope, operator, values): &(&str, &str, Vec<&str>)| {
-        let (class, ends) = (
+    let scope_matches = |(scope, operator, values): &(&str, &str, Vec<&str>)| {
+        let (class, has_deadline) = (
             text(object, "spec.priorityClassName"),
             object["spec"]["activeDeadlineSeconds"].is_i64(),
         );
         match *scope {
             "BestEffort" => text(object, "status.qosClass") == "BestEffort",
             "NotBestEffort" => text(object, "status.qosClass") != "BestEffort",
-            "Terminating" => ends,
-            "NotTerminating" => !ends,
+            "Terminating" => has_deadline,
+            "NotTerminating" => !has_deadline,
             "PriorityClass" => match *operator {
                 "In" => values.contains(&class),
                 "NotIn" => !values.contains(&class),
@@ -110,68 +113,71 @@ fn is_for(quota: &Value, resource: &Resource, object: &Value) -> bool {
             _ => false,
         }
     };
-    scopes.is_empty() || resource.kind == "Pod" && scopes.iter().all(fits)
+    scopes.is_empty() || resource.kind == "Pod" && scopes.iter().all(scope_matches)
 }
 
 /// What all objects of a namespace take of what a quota limits, as its status tells it.
-pub(crate) fn used<'a>(
+pub(crate) fn calculate_usage<'a>(
     quota: &Value,
     objects: impl Iterator<Item = (&'a Resource, Value)>,
 ) -> Value {
     let hard = quota["spec"]["hard"].as_object();
     let mut sums: Usage =
         hard.into_iter().flatten().map(|(name, _)| (name.clone(), Quantity::default())).collect();
-    for (resource, object) in objects.filter(|(resource, object)| is_for(quota, resource, object)) {
+    for (resource, object) in
+        objects.filter(|(resource, object)| matches_scopes(quota, resource, object))
+    {
         for (name, amount) in usage(resource, &object) {
             if let Some(sum) = sums.get_mut(&name) {
-                *sum = sum.plus(amount);
+                *sum = sum.saturating_add(amount);
             }
         }
     }
-    written(&sums)
+    usage_to_json(&sums)
 }
 
-fn written(amounts: &Usage) -> Value {
-    let one =
-        |(name, amount): (&String, &Quantity)| (name.clone(), Value::from(shown(name, *amount)));
-    Value::Object(amounts.iter().map(one).collect())
+fn usage_to_json(amounts: &Usage) -> Value {
+    let entry = |(name, amount): (&String, &Quantity)| {
+        (name.clone(), Value::from(format_quantity(name, *amount)))
+    };
+    Value::Object(amounts.iter().map(entry).collect())
 }
 
-fn shown(name: &str, amount: Quantity) -> String {
-    amount.text(name.ends_with("memory") || name.ends_with("storage"))
+fn format_quantity(name: &str, amount: Quantity) -> String {
+    amount.format(name.ends_with("memory") || name.ends_with("storage"))
 }
 
 /// What a pod must say because a quota limits it.
-fn unsaid(hard: &Usage, pod: &Value) -> Vec<String> {
+fn missing_requirements(hard: &Usage, pod: &Value) -> Vec<String> {
     let mut missing = Vec::new();
     for name in hard.keys() {
-        let (kind, of) = name.split_once('.').unwrap_or(("requests", name));
-        if !["cpu", "memory"].contains(&of) || !["requests", "limits"].contains(&kind) {
+        let (kind, resource_name) = name.split_once('.').unwrap_or(("requests", name));
+        if !["cpu", "memory"].contains(&resource_name) || !["requests", "limits"].contains(&kind) {
             continue;
         }
         let containers = items(pod, "spec.containers").chain(items(pod, "spec.initContainers"));
-        let silent = containers
-            .filter(|one| one["resources"][kind][of].is_null())
-            .map(|one| text(one, "name"));
-        let silent: BTreeSet<&str> = silent.collect();
-        if !silent.is_empty() {
+        let lacking = containers
+            .filter(|container| container["resources"][kind][resource_name].is_null())
+            .map(|container| text(container, "name"));
+        let lacking: BTreeSet<&str> = lacking.collect();
+        if !lacking.is_empty() {
             missing
-                .push(format!("{name} for: {}", silent.into_iter().collect::<Vec<_>>().join(",")));
+                .push(format!("{name} for: {}", lacking.into_iter().collect::<Vec<_>>().join(",")));
         }
     }
     missing
 }
 
-fn list(names: &[&String], amounts: &Usage) -> String {
-    let one = |name: &&String| {
-        format!("{name}={}", shown(name, amounts.get(*name).copied().unwrap_or_default()))
+fn format_usage(names: &[&String], amounts: &Usage) -> String {
+    let entry = |name: &&String| {
+        format!("{name}={}", format_quantity(name, amounts.get(*name).copied().unwrap_or_default()))
     };
-    names.iter().map(one).collect::<Vec<_>>().join(",")
+    names.iter().map(entry).collect::<Vec<_>>().join(",")
 }
 
 impl Registry {
     /// What is written beside a new object so that the quotas of its namespace count it.
-    pub(crate) async fn charge(
+    pub(crate) async fn charge_quotas(
         &self,
         resource: &'static Resource,
         namespace: &str,
@@ -182,14 +188,14 @@ impl Registry {
         if !resource.is_namespaced || resource.kind == "Event" {
             return Ok((compares, writes));
         }
-        for known in self.hub.objects(quotas(), namespace) {
-            let key = key_of(quotas(), namespace, &known.key.name);
+        for cached in self.cache.objects(quotas(), namespace) {
+            let key = object_key(quotas(), namespace, &cached.key.name);
             let Some(kv) = self.read(&key).await? else { continue };
             let quota = without_revision(with_revision(&kv.value, kv.mod_revision));
-            if !is_for(&quota, resource, object) {
+            if !matches_scopes(&quota, resource, object) {
                 continue;
             }
-            if let Some(charged) = self.charged(resource, namespace, (old, object), quota)? {
+            if let Some(charged) = self.charge_quota(resource, namespace, (old, object), quota)? {
                 compares.push(compare(&key, kv.mod_revision));
                 writes.push(put(&key, &charged));
             }
@@ -198,65 +204,75 @@ impl Registry {
     }
 
     /// A quota that has counted an object; `None` if it does not concern it.
-    fn charged(
+    fn charge_quota(
         &self,
         resource: &Resource,
         namespace: &str,
         (old, object): (&Value, &Value),
         mut quota: Value,
     ) -> Result<Option<Value>, Status> {
-        let amounts = |map: &Value| -> Usage {
-            let all = map.as_object().into_iter().flatten();
-            all.filter_map(|(name, value)| Some((name.clone(), Quantity::parse(value.as_str()?)?)))
+        let parse_usage = |map: &Value| -> Usage {
+            let entries = map.as_object().into_iter().flatten();
+            entries
+                .filter_map(|(name, value)| Some((name.clone(), Quantity::parse(value.as_str()?)?)))
                 .collect()
         };
         let (name, hard) =
-            (text(&quota, "metadata.name").to_owned(), amounts(&quota["spec"]["hard"]));
-        let refuse =
-            |why: String| Err(Status::forbidden(resource, text(object, "metadata.name"), &why));
-        let missing = if resource.kind == "Pod" { unsaid(&hard, object) } else { Vec::new() };
+            (text(&quota, "metadata.name").to_owned(), parse_usage(&quota["spec"]["hard"]));
+        let reject = |reason: String| {
+            Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
+        };
+        let missing =
+            if resource.kind == "Pod" { missing_requirements(&hard, object) } else { Vec::new() };
         if !missing.is_empty() {
-            return refuse(format!("failed quota: {name}: must specify {}", missing.join("; ")));
+            return reject(format!("failed quota: {name}: must specify {}", missing.join("; ")));
         }
-        let mut wanted = usage(resource, object);
+        let mut requested = usage(resource, object);
         // Of one that is there already only what it takes besides.
-        let had = if old.is_null() { Usage::default() } else { usage(resource, old) };
-        for (name, amount) in &mut wanted {
-            *amount = amount.beyond(had.get(name).copied().unwrap_or_default());
+        let previous = if old.is_null() { Usage::default() } else { usage(resource, old) };
+        for (name, amount) in &mut requested {
+            *amount = amount.saturating_sub(previous.get(name).copied().unwrap_or_default());
         }
-        wanted.retain(|name, amount| hard.contains_key(name) && *amount != Quantity::default());
-        if wanted.is_empty() {
+        requested.retain(|name, amount| hard.contains_key(name) && *amount != Quantity::default());
+        if requested.is_empty() {
             return Ok(None);
         }
         if quota["status"]["used"].is_null() {
             // Nobody has counted yet.
-            let all = RESOURCES
+            let kinds = RESOURCES
                 .iter()
-                .filter(|one| one.is_namespaced && one.is_stored() && one.kind != "Event");
-            let all = all.filter(|one| std::ptr::eq(one.stored(), *one));
-            let all = all.flat_map(|one| {
-                self.hub
-                    .objects(one, namespace)
+                .filter(|kind| kind.is_namespaced && kind.is_stored() && kind.kind != "Event");
+            let kinds = kinds.filter(|kind| std::ptr::eq(kind.storage_resource(), *kind));
+            let objects = kinds.flat_map(|kind| {
+                self.cache
+                    .objects(kind, namespace)
                     .into_iter()
-                    .map(move |object| (one, object.value()))
+                    .map(move |object| (kind, object.value()))
             });
-            let counted = used(&quota, all);
-            inner(&mut quota, "status").insert("used".to_owned(), counted);
+            let counted = calculate_usage(&quota, objects);
+            child_object_mut(&mut quota, "status").insert("used".to_owned(), counted);
         }
-        let mut has = amounts(&quota["status"]["used"]);
-        let sum = |name: &String| has.get(name).copied().unwrap_or_default().plus(wanted[name]);
-        let over: Vec<&String> = wanted.keys().filter(|name| sum(name) > hard[*name]).collect();
-        if !over.is_empty() {
-            let (wanted, has, hard) = (list(&over, &wanted), list(&over, &has), list(&over, &hard));
-            return refuse(format!(
-                "exceeded quota: {name}, requested: {wanted}, used: {has}, limited: {hard}"
+        let mut current = parse_usage(&quota["status"]["used"]);
+        let sum = |name: &String| {
+            current.get(name).copied().unwrap_or_default().saturating_add(requested[name])
+        };
+        let exceeded: Vec<&String> =
+            requested.keys().filter(|name| sum(name) > hard[*name]).collect();
+        if !exceeded.is_empty() {
+            let (requested, current, hard) = (
+                format_usage(&exceeded, &requested),
+                format_usage(&exceeded, &current),
+                format_usage(&exceeded, &hard),
+            );
+            return reject(format!(
+                "exceeded quota: {name}, requested: {requested}, used: {current}, limited: {hard}"
             ));
         }
-        for (name, amount) in wanted {
-            let sum = has.entry(name).or_default();
-            *sum = sum.plus(amount);
+        for (name, amount) in requested {
+            let sum = current.entry(name).or_default();
+            *sum = sum.saturating_add(amount);
         }
-        quota["status"] = json!({ "hard": quota["spec"]["hard"], "used": written(&has) });
+        quota["status"] = json!({ "hard": quota["spec"]["hard"], "used": usage_to_json(&current) });
         Ok(Some(quota))
     }
 }
@@ -267,7 +283,7 @@ mod tests {
     use crate::resources::{config_maps, pods};
 
     #[test]
-    fn a_quota_counts_what_its_scopes_name() {
+    fn usage_respects_scopes() {
         let pod = |class: &str, cpu: &str| json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu}}}]}, "status": {"qosClass": class}});
         let objects = || {
             [
@@ -280,12 +296,12 @@ mod tests {
         let hard = json!({"requests.cpu": "1", "pods": "5", "configmaps": "2"});
         let quota = json!({"spec": {"hard": hard}});
         assert_eq!(
-            used(&quota, objects()),
+            calculate_usage(&quota, objects()),
             json!({"requests.cpu": "100m", "pods": "2", "configmaps": "1"})
         );
         let quota = json!({"spec": {"hard": hard, "scopes": ["BestEffort"]}});
         assert_eq!(
-            used(&quota, objects()),
+            calculate_usage(&quota, objects()),
             json!({"requests.cpu": "0", "pods": "1", "configmaps": "0"})
         );
     }

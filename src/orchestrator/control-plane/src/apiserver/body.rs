@@ -9,11 +9,11 @@ use tripod_kube_api::{
     kinds::Resource,
     meta::text,
     protobuf,
-    schema::Type,
+    schema::Schema,
     status::{FieldError, Status},
 };
 
-use super::{Body, Exchange, target::Target};
+use super::{Body, RequestContext, target::Target};
 
 /// Longest body of a request, in bytes, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -23,13 +23,13 @@ const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 /// What becomes of fields that are not known, or there twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Validation {
+enum FieldValidation {
     Strict,
     Warn,
     Ignore,
 }
 
-impl Exchange {
+impl RequestContext {
     /// The whole body.
     pub(super) async fn bytes(&mut self) -> Result<Bytes, Status> {
         let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
@@ -43,16 +43,16 @@ impl Exchange {
     }
 
     /// The body as an object of a shape, and warnings about it.
-    pub(super) async fn object(&mut self, shape: &str) -> Result<(Value, Vec<String>), Status> {
+    pub(super) async fn object(&mut self, schema: &str) -> Result<(Value, Vec<String>), Status> {
         let bytes = self.bytes().await?;
-        let (mut object, mut findings) = parse(self.content_type(), &bytes)?;
-        findings.extend(conformed(&mut object, shape)?);
-        let warnings = self.judge(&object, findings)?;
+        let (mut object, mut violations) = parse(self.content_type(), &bytes)?;
+        violations.extend(conform_to_schema(&mut object, schema)?);
+        let warnings = self.enforce_field_validation(&object, violations)?;
         Ok((object, warnings))
     }
 
     /// A parameter that cannot be as it is.
-    pub(super) fn wrong_option(&self, error: &FieldError) -> Status {
+    pub(super) fn invalid_option(&self, error: &FieldError) -> Status {
         let kind = match self.method {
             Method::POST => "CreateOptions",
             Method::PUT => "UpdateOptions",
@@ -68,18 +68,18 @@ impl Exchange {
         match self.query.get("dryRun") {
             "" => Ok(false),
             "All" => Ok(true),
-            other => Err(self.wrong_option(&FieldError::unsupported("dryRun", other, &["All"]))),
+            other => Err(self.invalid_option(&FieldError::unsupported("dryRun", other, &["All"]))),
         }
     }
 
-    fn validation(&self) -> Result<Validation, Status> {
+    fn validation(&self) -> Result<FieldValidation, Status> {
         match self.query.get("fieldValidation") {
-            "Strict" => Ok(Validation::Strict),
-            "" | "Warn" => Ok(Validation::Warn),
-            "Ignore" => Ok(Validation::Ignore),
+            "Strict" => Ok(FieldValidation::Strict),
+            "" | "Warn" => Ok(FieldValidation::Warn),
+            "Ignore" => Ok(FieldValidation::Ignore),
             other => {
                 let supported = ["", "Ignore", "Strict", "Warn"];
-                Err(self.wrong_option(&FieldError::unsupported(
+                Err(self.invalid_option(&FieldError::unsupported(
                     "fieldValidation",
                     other,
                     &supported,
@@ -92,10 +92,10 @@ impl Exchange {
     pub(super) fn conform(
         &self,
         mut object: Value,
-        shape: &str,
+        schema: &str,
     ) -> Result<(Value, Vec<String>), Status> {
-        let unknown = conformed(&mut object, shape)?;
-        let warnings = self.judge(&object, unknown)?;
+        let unknown = conform_to_schema(&mut object, schema)?;
+        let warnings = self.enforce_field_validation(&object, unknown)?;
         Ok((object, warnings))
     }
 
@@ -103,70 +103,73 @@ impl Exchange {
     pub(super) fn conform_patched(
         &self,
         mut object: Value,
-        shape: &str,
+        schema: &str,
         patch: &Bytes,
     ) -> Result<(Value, Vec<String>), Status> {
-        let Some(known) = Type::named(shape) else { return Ok((object, Vec::new())) };
+        let Some(schema_type) = Schema::by_name(schema) else { return Ok((object, Vec::new())) };
         let is_strategic = self.content_type() == "application/strategic-merge-patch+json";
-        let shown = if is_strategic {
-            serde_json::from_slice(patch).map_or_else(|_| String::new(), |patch| go_text(&patch))
+        let context = if is_strategic {
+            serde_json::from_slice(patch)
+                .map_or_else(|_| String::new(), |patch| format_as_go(&patch))
         } else {
             object.to_string()
         };
-        let found = decode::conform(&mut object, known).map_err(|error| {
-            let why = if is_strategic { error.converted() } else { error.to_string() };
-            Status::unfit_patch(&shown, &why)
+        let unknown_fields = decode::normalize(&mut object, schema_type).map_err(|error| {
+            let reason = if is_strategic { error.to_patch_message() } else { error.to_string() };
+            Status::invalid_patch(&context, &reason)
         })?;
         match self.validation()? {
-            Validation::Strict if !found.is_empty() => {
-                let why = format!("strict decoding error: {}", found.join(", "));
-                Err(Status::unfit_patch(&shown, &why))
+            FieldValidation::Strict if !unknown_fields.is_empty() => {
+                let reason = format!("strict decoding error: {}", unknown_fields.join(", "));
+                Err(Status::invalid_patch(&context, &reason))
             }
-            Validation::Ignore => Ok((object, Vec::new())),
-            _ => Ok((object, found)),
+            FieldValidation::Ignore => Ok((object, Vec::new())),
+            _ => Ok((object, unknown_fields)),
         }
     }
 
     /// Findings are an error, warnings or nothing, as the caller wants it.
-    pub(super) fn judge(
+    pub(super) fn enforce_field_validation(
         &self,
         object: &Value,
-        findings: Vec<String>,
+        violations: Vec<String>,
     ) -> Result<Vec<String>, Status> {
         match self.validation()? {
-            _ if findings.is_empty() => Ok(findings),
-            Validation::Warn => Ok(findings),
-            Validation::Ignore => Ok(Vec::new()),
-            Validation::Strict => {
-                let why = format!("strict decoding error: {}", findings.join(", "));
+            _ if violations.is_empty() => Ok(violations),
+            FieldValidation::Warn => Ok(violations),
+            FieldValidation::Ignore => Ok(Vec::new()),
+            FieldValidation::Strict => {
+                let reason = format!("strict decoding error: {}", violations.join(", "));
                 let kind = object["kind"].as_str().unwrap_or("object");
-                Err(Status::bad_request(cannot_be(object, kind, &why)))
+                Err(Status::bad_request(decode_error_message(object, kind, &reason)))
             }
         }
     }
 }
 
 /// Brings an object into its shape; the unknown fields that are dropped.
-fn conformed(object: &mut Value, shape: &str) -> Result<Vec<String>, Status> {
-    let Some(known) = Type::named(shape) else { return Ok(Vec::new()) };
-    let found = decode::conform(object, known);
-    found.map_err(|error| {
-        Status::bad_request(cannot_be(object, known.go_name(), &error.to_string()))
+fn conform_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, Status> {
+    let Some(schema_type) = Schema::by_name(schema) else { return Ok(Vec::new()) };
+    let unknown_fields = decode::normalize(object, schema_type);
+    unknown_fields.map_err(|error| {
+        Status::bad_request(decode_error_message(object, schema_type.go_name(), &error.to_string()))
     })
 }
 
 /// A value as Go prints it: `map[data:map[a:1]]`.
-fn go_text(value: &Value) -> String {
+fn format_as_go(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(go_text).collect();
+            let items: Vec<String> = items.iter().map(format_as_go).collect();
             format!("[{}]", items.join(" "))
         }
         Value::Object(fields) => {
-            let mut fields: Vec<String> =
-                fields.iter().map(|(name, value)| format!("{name}:{}", go_text(value))).collect();
+            let mut fields: Vec<String> = fields
+                .iter()
+                .map(|(name, value)| format!("{name}:{}", format_as_go(value)))
+                .collect();
             fields.sort_unstable();
             format!("map[{}]", fields.join(" "))
         }
@@ -174,15 +177,15 @@ fn go_text(value: &Value) -> String {
     }
 }
 
-fn cannot_be(object: &Value, kind: &str, why: &str) -> String {
+fn decode_error_message(object: &Value, kind: &str, reason: &str) -> String {
     let version = object["apiVersion"].as_str().unwrap_or("v1");
     let version = version.rsplit('/').next().unwrap_or(version);
-    format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}")
+    format!("{kind} in version {version:?} cannot be handled as a {kind}: {reason}")
 }
 
 pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
     match Limited::new(body, BODY_BYTES_MAX).collect().await {
-        Ok(whole) => Ok(whole.to_bytes()),
+        Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(Status::too_large(BODY_BYTES_MAX)),
         Err(error) => Err(Status::bad_request(format!("the body did not arrive: {error}"))),
     }
@@ -190,7 +193,7 @@ pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
 
 /// Reads a body in whatever form it has; with the fields that are there twice.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
-    let wrong = |error: String| {
+    let parse_error = |error: String| {
         Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
     };
     match content_type {
@@ -199,31 +202,33 @@ pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<Stri
                 protobuf::decode(bytes).map_err(|error| Status::bad_request(error.to_string()))?;
             Ok((object, Vec::new()))
         }
-        "" | JSON => decode::json(bytes).map_err(|error| wrong(error.to_string())),
+        "" | JSON => decode::json(bytes).map_err(|error| parse_error(error.to_string())),
         YAML => {
-            let text = std::str::from_utf8(bytes).map_err(|error| wrong(error.to_string()))?;
-            let object = serde_saphyr::from_str(text).map_err(|error| wrong(error.to_string()))?;
+            let text =
+                std::str::from_utf8(bytes).map_err(|error| parse_error(error.to_string()))?;
+            let object =
+                serde_saphyr::from_str(text).map_err(|error| parse_error(error.to_string()))?;
             Ok((object, Vec::new()))
         }
-        PROTOBUF => Err(Status::bad_request(protobuf::Malformed::Magic.to_string())),
+        PROTOBUF => Err(Status::bad_request(protobuf::DecodeError::BadMagic.to_string())),
         _ => Err(Status::unsupported_media(&format!("{JSON}, {YAML}, {PROTOBUF}"))),
     }
 }
 
 /// Reads a configuration to apply: YAML, of which JSON is a part.
 pub(super) fn parse_applied(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
-    let is_json = bytes.iter().find(|one| !one.is_ascii_whitespace()) == Some(&b'{');
-    let (applied, repeated) = parse(if is_json { JSON } else { YAML }, bytes)?;
-    let fits = applied.is_object().then_some((applied, repeated));
-    fits.ok_or_else(|| Status::bad_request("error decoding YAML: the body is no object"))
+    let is_json = bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
+    let (applied, duplicates) = parse(if is_json { JSON } else { YAML }, bytes)?;
+    let parsed = applied.is_object().then_some((applied, duplicates));
+    parsed.ok_or_else(|| Status::bad_request("error decoding YAML: the body is no object"))
 }
 
 /// An object must be where its path says.
-pub(super) fn check_place(target: &Target, object: &Value) -> Result<(), Status> {
+pub(super) fn check_name_and_namespace(target: &Target, object: &Value) -> Result<(), Status> {
     let (name, namespace) = (text(object, "metadata.name"), text(object, "metadata.namespace"));
-    let is_elsewhere = !namespace.is_empty() && namespace != target.namespace;
+    let namespace_differs = !namespace.is_empty() && namespace != target.namespace;
     // What is in none may name one: it is forgotten.
-    if is_elsewhere && !target.namespace.is_empty() {
+    if namespace_differs && !target.namespace.is_empty() {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
@@ -246,9 +251,9 @@ pub(super) fn check_place(target: &Target, object: &Value) -> Result<(), Status>
 /// The object must be of the kind that its path names.
 pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
     let (version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
-    let fits = version.is_none_or(|version| version == resource.api_version())
+    let matches = version.is_none_or(|version| version == resource.api_version())
         && kind.is_none_or(|kind| kind == resource.kind);
-    if fits {
+    if matches {
         return Ok(());
     }
     let group = |version: &str| {
@@ -272,18 +277,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_types_name_the_kind_and_its_version() {
+    fn type_error_names_kind_and_version() {
         let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"y": 5}});
         assert_eq!(
-            conformed(&mut map, "core.v1.ConfigMap").unwrap_err().message,
+            conform_to_schema(&mut map, "core.v1.ConfigMap").unwrap_err().message,
             "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: json: cannot unmarshal number into Go struct \
              field ConfigMap.data of type string"
         );
     }
 
     #[test]
-    fn a_patch_is_shown_as_go_prints_it() {
+    fn formats_patch_like_go() {
         let patch = json!({"spec": {"replicas": "three", "a": [1, null]}});
-        assert_eq!(go_text(&patch), "map[spec:map[a:[1 <nil>] replicas:three]]");
+        assert_eq!(format_as_go(&patch), "map[spec:map[a:[1 <nil>] replicas:three]]");
     }
 }

@@ -9,8 +9,8 @@ use tripod_kube_api::{
 };
 
 use super::{
-    Exchange,
-    answer::{Content, Reply},
+    RequestContext,
+    response::{Content, Reply},
 };
 
 /// The version of Kubernetes' API that is spoken.
@@ -19,33 +19,33 @@ pub(super) const MINOR: u8 = 36;
 const VERBS: [&str; 8] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 /// An OpenAPI v2 document with nothing but its version: kubectl asks for one before it reads a `List`.
-const EMPTY_V2: &[u8] = b"\x0a\x032.0";
+const EMPTY_OPENAPI_V2: &[u8] = b"\x0a\x032.0";
 
 /// Answers a path that names no resource.
-pub(super) fn answer(path: &str, exchange: &Exchange, version: &str) -> Result<Reply, Status> {
-    let accept = exchange.headers.get(ACCEPT).and_then(|value: &HeaderValue| value.to_str().ok());
+pub(super) fn handle(path: &str, ctx: &RequestContext, version: &str) -> Result<Reply, Status> {
+    let accept = ctx.headers.get(ACCEPT).and_then(|value: &HeaderValue| value.to_str().ok());
     let is_aggregated = accept.is_some_and(|accept| {
-        accept.split(',').any(|one| {
-            one.contains("as=APIGroupDiscoveryList")
-                && one.contains("v=v2")
-                && !one.contains("v2beta1")
+        accept.split(',').any(|entry| {
+            entry.contains("as=APIGroupDiscoveryList")
+                && entry.contains("v=v2")
+                && !entry.contains("v2beta1")
         })
     });
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     Ok(match parts.as_slice() {
-        ["api"] if is_aggregated => aggregated(&[""]),
-        ["apis"] if is_aggregated => aggregated(GROUPS.get(1..).unwrap_or_default()),
+        ["api"] if is_aggregated => aggregated_discovery(&[""]),
+        ["apis"] if is_aggregated => aggregated_discovery(GROUPS.get(1..).unwrap_or_default()),
         ["api"] => {
             json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] })
                 .into()
         }
         ["apis"] => {
-            let groups: Vec<Value> = GROUPS.iter().skip(1).map(|group| of_group(group)).collect();
+            let groups: Vec<Value> = GROUPS.iter().skip(1).map(|group| api_group(group)).collect();
             json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }).into()
         }
         ["api", "v1"] => resources("", "v1").into(),
         ["apis", group] if GROUPS.contains(group) && !group.is_empty() => {
-            let mut object = of_group(group);
+            let mut object = api_group(group);
             object["kind"] = "APIGroup".into();
             object["apiVersion"] = "v1".into();
             object.into()
@@ -53,21 +53,21 @@ pub(super) fn answer(path: &str, exchange: &Exchange, version: &str) -> Result<R
         ["apis", group, version] if !group.is_empty() && versions(group).contains(version) => {
             resources(group, version).into()
         }
-        ["version"] => about(version).into(),
-        [name @ ("healthz" | "livez" | "readyz")] if exchange.query.is_true("verbose") => {
+        ["version"] => version_info(version).into(),
+        [name @ ("healthz" | "livez" | "readyz")] if ctx.query.is_true("verbose") => {
             Reply::text(&format!("[+]ping ok\n[+]etcd ok\n{name} check passed\n"))
         }
         ["healthz" | "livez" | "readyz", ..] => Reply::text("ok"),
-        ["openapi", "v2"] => Reply::with(Content::Bytes {
-            of_type: "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
-            bytes: EMPTY_V2.into(),
-            is_packed: false,
+        ["openapi", "v2"] => Reply::new(Content::Bytes {
+            content_type: "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+            bytes: EMPTY_OPENAPI_V2.into(),
+            is_gzipped: false,
         }),
-        ["openapi", "v3"] => documents().into(),
+        ["openapi", "v3"] => openapi_index().into(),
         ["openapi", "v3", rest @ ..] => {
-            let found = openapi::document(&rest.join("/")).ok_or_else(Status::no_such_path)?;
-            let bytes = found.packed.into();
-            Reply::with(Content::Bytes { of_type: "application/json", bytes, is_packed: true })
+            let document = openapi::document(&rest.join("/")).ok_or_else(Status::no_such_path)?;
+            let bytes = document.gzipped.into();
+            Reply::new(Content::Bytes { content_type: "application/json", bytes, is_gzipped: true })
         }
         [""] => {
             let groups = GROUPS.iter().skip(1).map(|group| format!("/apis/{group}"));
@@ -79,7 +79,7 @@ pub(super) fn answer(path: &str, exchange: &Exchange, version: &str) -> Result<R
     })
 }
 
-fn about(version: &str) -> Value {
+fn version_info(version: &str) -> Value {
     json!({
         "major": "1", "minor": MINOR.to_string(), "gitVersion": format!("v1.{MINOR}.0+{version}"),
         "gitCommit": "", "gitTreeState": "clean", "buildDate": "1970-01-01T00:00:00Z",
@@ -87,16 +87,17 @@ fn about(version: &str) -> Value {
     })
 }
 
-fn documents() -> Value {
-    let paths = openapi::DOCUMENTS.iter().map(|one| {
-        let path = one.path();
-        let at = json!({ "serverRelativeURL": format!("/openapi/v3/{path}?hash={}", one.hash) });
-        (path, at)
+fn openapi_index() -> Value {
+    let paths = openapi::DOCUMENTS.iter().map(|document| {
+        let path = document.path();
+        let location =
+            json!({ "serverRelativeURL": format!("/openapi/v3/{path}?hash={}", document.hash) });
+        (path, location)
     });
     json!({ "paths": paths.collect::<serde_json::Map<_, _>>() })
 }
 
-fn of_group(group: &str) -> Value {
+fn api_group(group: &str) -> Value {
     let version =
         |version: &str| json!({ "groupVersion": format!("{group}/{version}"), "version": version });
     let versions: Vec<Value> = versions(group).into_iter().map(version).collect();
@@ -118,26 +119,28 @@ fn categories(resource: &Resource) -> Option<Value> {
 /// The plain form: one list for each version of a group.
 fn resources(group: &str, version: &str) -> Value {
     let mut list = Vec::new();
-    for one in RESOURCES.iter().filter(|one| one.group == group && one.version == version) {
+    for resource in
+        RESOURCES.iter().filter(|resource| resource.group == group && resource.version == version)
+    {
         let mut entry = json!({
-            "name": one.plural, "singularName": one.kind.to_lowercase(), "namespaced": one.is_namespaced,
-            "kind": one.kind, "verbs": verbs(one),
+            "name": resource.plural, "singularName": resource.kind.to_lowercase(), "namespaced": resource.is_namespaced,
+            "kind": resource.kind, "verbs": verbs(resource),
         });
-        if !one.short_names.is_empty() {
-            entry["shortNames"] = json!(one.short_names);
+        if !resource.short_names.is_empty() {
+            entry["shortNames"] = json!(resource.short_names);
         }
-        if let Some(categories) = categories(one) {
+        if let Some(categories) = categories(resource) {
             entry["categories"] = categories;
         }
         list.push(entry);
-        for sub in one.subresources {
-            let (of_group, version, kind) = sub.kind.unwrap_or(("", "", one.kind));
+        for sub in resource.subresources {
+            let (sub_group, version, kind) = sub.kind.unwrap_or(("", "", resource.kind));
             let mut entry = json!({
-                "name": format!("{}/{}", one.plural, sub.name), "singularName": "",
-                "namespaced": one.is_namespaced, "kind": kind, "verbs": sub.verbs,
+                "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
+                "namespaced": resource.is_namespaced, "kind": kind, "verbs": sub.verbs,
             });
             if sub.kind.is_some() {
-                entry["group"] = of_group.into();
+                entry["group"] = sub_group.into();
                 entry["version"] = version.into();
             }
             list.push(entry);
@@ -148,23 +151,23 @@ fn resources(group: &str, version: &str) -> Value {
 }
 
 /// All groups with all their resources in one answer.
-fn aggregated(groups: &[&str]) -> Reply {
-    let kind_of = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
-    let entry = |one: &Resource| {
-        let subresources = one.subresources.iter().map(|sub| {
-            let kind = sub.kind.unwrap_or((one.group, one.version, one.kind));
-            json!({ "subresource": sub.name, "responseKind": kind_of(kind), "verbs": sub.verbs })
+fn aggregated_discovery(groups: &[&str]) -> Reply {
+    let gvk = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
+    let entry = |resource: &Resource| {
+        let subresources = resource.subresources.iter().map(|sub| {
+            let kind = sub.kind.unwrap_or((resource.group, resource.version, resource.kind));
+            json!({ "subresource": sub.name, "responseKind": gvk(kind), "verbs": sub.verbs })
         });
         let mut entry = json!({
-            "resource": one.plural, "responseKind": kind_of((one.group, one.version, one.kind)),
-            "scope": if one.is_namespaced { "Namespaced" } else { "Cluster" },
-            "singularResource": one.kind.to_lowercase(), "verbs": verbs(one),
+            "resource": resource.plural, "responseKind": gvk((resource.group, resource.version, resource.kind)),
+            "scope": if resource.is_namespaced { "Namespaced" } else { "Cluster" },
+            "singularResource": resource.kind.to_lowercase(), "verbs": verbs(resource),
             "subresources": subresources.collect::<Vec<_>>(),
         });
-        if !one.short_names.is_empty() {
-            entry["shortNames"] = json!(one.short_names);
+        if !resource.short_names.is_empty() {
+            entry["shortNames"] = json!(resource.short_names);
         }
-        if let Some(categories) = categories(one) {
+        if let Some(categories) = categories(resource) {
             entry["categories"] = categories;
         }
         entry
@@ -173,8 +176,9 @@ fn aggregated(groups: &[&str]) -> Reply {
         .iter()
         .map(|group| {
             let version = |version: &str| {
-                let resources =
-                    RESOURCES.iter().filter(|one| one.group == *group && one.version == version);
+                let resources = RESOURCES
+                    .iter()
+                    .filter(|resource| resource.group == *group && resource.version == version);
                 let resources: Vec<Value> = resources.map(entry).collect();
                 json!({ "version": version, "resources": resources, "freshness": "Current" })
             };
@@ -185,9 +189,9 @@ fn aggregated(groups: &[&str]) -> Reply {
     let list = json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items,
     });
-    Reply::with(Content::Bytes {
-        of_type: "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+    Reply::new(Content::Bytes {
+        content_type: "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
         bytes: list.to_string().into(),
-        is_packed: false,
+        is_gzipped: false,
     })
 }

@@ -3,44 +3,46 @@
 use hyper::HeaderMap;
 use tripod_kube_api::{kinds::Resource, status::Status};
 
-use super::Api;
+use super::ApiServer;
 use crate::{authn::User, authz::Action, resources::service_accounts};
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
 
-impl Api {
+impl ApiServer {
     /// The user whom a request names in its headers; its sender where it names none.
-    pub(super) fn acting(&self, user: User, headers: &HeaderMap) -> Result<User, Status> {
-        let all = |name: &str| {
+    pub(super) fn impersonate(&self, user: User, headers: &HeaderMap) -> Result<User, Status> {
+        let header_values = |name: &str| {
             let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
             values.map(str::to_owned).collect::<Vec<_>>()
         };
-        let (groups, uid) = (all(GROUP), all(UID).into_iter().next().unwrap_or_default());
-        let Some(name) = all(USER).into_iter().next().filter(|name| !name.is_empty()) else {
-            let is_lost = !groups.is_empty() || !uid.is_empty();
-            let why = "requested groups or uid without impersonating a user";
-            return if is_lost { Err(Status::internal(why)) } else { Ok(user) };
+        let (groups, uid) =
+            (header_values(GROUP), header_values(UID).into_iter().next().unwrap_or_default());
+        let Some(name) = header_values(USER).into_iter().next().filter(|name| !name.is_empty())
+        else {
+            let lacks_user = !groups.is_empty() || !uid.is_empty();
+            let reason = "requested groups or uid without impersonating a user";
+            return if lacks_user { Err(Status::internal(reason)) } else { Ok(user) };
         };
         let account =
             name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
         match account {
             Some((namespace, account)) => {
-                self.may_act(&user, "serviceaccounts", namespace, account)?
+                self.authorize_impersonation(&user, "serviceaccounts", namespace, account)?
             }
-            None => self.may_act(&user, "users", "", &name)?,
+            None => self.authorize_impersonation(&user, "users", "", &name)?,
         }
         for group in &groups {
-            self.may_act(&user, "groups", "", group)?;
+            self.authorize_impersonation(&user, "groups", "", group)?;
         }
         if !uid.is_empty() {
-            self.may_act(&user, "uids", "", &uid)?;
+            self.authorize_impersonation(&user, "uids", "", &uid)?;
         }
-        Ok(User::named(name, groups, uid))
+        Ok(User::new(name, groups, uid))
     }
 
-    fn may_act(
+    fn authorize_impersonation(
         &self,
         user: &User,
         resource: &str,
@@ -57,11 +59,11 @@ impl Api {
             name,
             fields: "",
         };
-        self.shared.authorizer.check(&self.registry.hub, user, &action).map_err(|why| {
+        self.shared.authorizer.check(&self.registry.cache, user, &action).map_err(|reason| {
             // Users and groups are no objects; only their names are in the answer.
-            let place: &Resource = service_accounts();
-            let mut denied = Status::forbidden(place, name, &why);
-            denied.message = format!("{resource} \"{name}\" is forbidden: {why}");
+            let placeholder: &Resource = service_accounts();
+            let mut denied = Status::forbidden(placeholder, name, &reason);
+            denied.message = format!("{resource} \"{name}\" is forbidden: {reason}");
             denied.details["kind"] = resource.into();
             denied
         })

@@ -7,51 +7,52 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::{Resource, find},
-    meta::{inner, items, text},
+    meta::{child_object_mut, items, text},
     status::Status,
     time,
 };
 
-use super::{Api, Exchange, answer::Reply, target::Target};
+use super::{ApiServer, RequestContext, response::Reply, target::Target};
 use crate::{
     authn::User,
-    authority,
-    authority::NODE_SIGNER,
     authz::{Action, node},
+    ca,
+    ca::NODE_SIGNER,
     resources::{nodes, service_accounts, signing_requests},
-    strategy::Part,
+    strategy::Subresource,
 };
 
 /// Life of a token in a secret: ten years, for those who cannot renew it.
-const SECRET_TOKEN_S: i64 = 315_360_000;
+const SECRET_TOKEN_TTL_S: i64 = 315_360_000;
 /// Names the account that a secret is to hold a token of.
-const ACCOUNT: &str = "kubernetes.io/service-account.name";
+const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-impl Api {
+impl ApiServer {
     pub(super) async fn review(
         &self,
         target: &Target,
-        mut exchange: Exchange,
+        mut ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        if exchange.method != Method::POST {
+        if ctx.method != Method::POST {
             return Err(Status::method_not_allowed());
         }
         if target.resource.kind == "Binding" {
-            return self.bind(target, exchange).await;
+            return self.bind(target, ctx).await;
         }
-        let (mut review, _) = exchange.object(&target.resource.shape()).await?;
+        let (mut review, _) = ctx.object(&target.resource.schema_name()).await?;
         review["kind"] = target.resource.kind.into();
         review["apiVersion"] = target.resource.api_version().into();
         let spec = review["spec"].clone();
         review["status"] = match target.resource.kind {
-            "SelfSubjectReview" => json!({ "userInfo": info(&exchange.user) }),
+            "SelfSubjectReview" => json!({ "userInfo": user_info(&ctx.user) }),
             "TokenReview" => {
-                let asked: Vec<&str> =
+                let requested: Vec<&str> =
                     items(&spec, "audiences").filter_map(Value::as_str).collect();
-                match self.shared.authenticator.of_token(text(&spec, "token"), &asked) {
+                match self.shared.authenticator.authenticate_token(text(&spec, "token"), &requested)
+                {
                     Some((user, audiences)) => {
-                        json!({ "authenticated": true, "user": info(&user), "audiences": audiences })
+                        json!({ "authenticated": true, "user": user_info(&user), "audiences": audiences })
                     }
                     None => json!({ "user": {}, "error": "[invalid bearer token]" }),
                 }
@@ -59,42 +60,42 @@ impl Api {
             "SelfSubjectRulesReview" => {
                 let namespace = text(&spec, "namespace");
                 let (resources, paths) =
-                    self.shared.authorizer.rules(&self.registry.hub, &exchange.user, namespace);
+                    self.shared.authorizer.rules(&self.registry.cache, &ctx.user, namespace);
                 json!({ "resourceRules": resources, "nonResourceRules": paths, "incomplete": false })
             }
-            "SelfSubjectAccessReview" => self.access(&exchange.user, &spec),
+            "SelfSubjectAccessReview" => self.review_access(&ctx.user, &spec),
             _ => {
                 let groups =
-                    items(&spec, "groups").filter_map(|one| one.as_str().map(str::to_owned));
+                    items(&spec, "groups").filter_map(|group| group.as_str().map(str::to_owned));
                 let user = User {
                     name: text(&spec, "user").to_owned(),
                     groups: groups.collect(),
                     ..User::default()
                 };
-                self.access(&user, &spec)
+                self.review_access(&user, &spec)
             }
         };
         Ok(Reply::created(review))
     }
 
-    fn access(&self, user: &User, spec: &Value) -> Value {
-        let hub = &self.registry.hub;
-        let about = &spec["resourceAttributes"];
-        let denied = if about.is_object() {
+    fn review_access(&self, user: &User, spec: &Value) -> Value {
+        let cache = &self.registry.cache;
+        let attributes = &spec["resourceAttributes"];
+        let denied = if attributes.is_object() {
             let action = Action {
-                verb: text(about, "verb"),
-                group: text(about, "group"),
-                resource: text(about, "resource"),
-                subresource: text(about, "subresource"),
-                namespace: text(about, "namespace"),
-                name: text(about, "name"),
+                verb: text(attributes, "verb"),
+                group: text(attributes, "group"),
+                resource: text(attributes, "resource"),
+                subresource: text(attributes, "subresource"),
+                namespace: text(attributes, "namespace"),
+                name: text(attributes, "name"),
                 fields: "",
             };
-            self.shared.authorizer.check(hub, user, &action).err()
+            self.shared.authorizer.check(cache, user, &action).err()
         } else {
-            let about = &spec["nonResourceAttributes"];
-            let (verb, path) = (text(about, "verb"), text(about, "path"));
-            (!self.shared.authorizer.allows_path(hub, user, verb, path)).then(String::new)
+            let attributes = &spec["nonResourceAttributes"];
+            let (verb, path) = (text(attributes, "verb"), text(attributes, "path"));
+            (!self.shared.authorizer.allows_path(cache, user, verb, path)).then(String::new)
         };
         match denied {
             None => json!({ "allowed": true }),
@@ -104,13 +105,15 @@ impl Api {
 
     /// Whether somebody may write an object can depend on another one, which he may have made just before: then the cache
     /// has to have it, too.
-    pub(super) async fn know(&self, target: &Target, object: &Value) {
-        const PATIENCE: Duration = Duration::from_secs(3);
+    pub(super) async fn wait_for_dependency(&self, target: &Target, object: &Value) {
+        const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
         let role = &object["roleRef"];
         let (resource, namespace, name) = match target.resource.kind {
             "CertificateSigningRequest" => (Some(signing_requests()), "", target.name.as_str()),
             "Secret" => {
-                let name = object["metadata"]["annotations"][ACCOUNT].as_str().unwrap_or_default();
+                let name = object["metadata"]["annotations"][ACCOUNT_NAME_ANNOTATION]
+                    .as_str()
+                    .unwrap_or_default();
                 (Some(service_accounts()), target.namespace.as_str(), name)
             }
             _ if role.is_null() => return,
@@ -120,51 +123,52 @@ impl Api {
             _ => (find(RBAC, "v1", "roles"), target.namespace.as_str(), text(role, "name")),
         };
         let Some(resource) = resource.filter(|_| !name.is_empty()) else { return };
-        let hub = &self.registry.hub;
-        if hub.object(resource, namespace, name).is_none()
-            && let Ok(found) = self.registry.get(resource, namespace, name).await
-            && let Ok(revision) = text(&found, "metadata.resourceVersion").parse()
+        let cache = &self.registry.cache;
+        if cache.object(resource, namespace, name).is_none()
+            && let Ok(existing) = self.registry.get(resource, namespace, name).await
+            && let Ok(revision) = text(&existing, "metadata.resourceVersion").parse()
         {
-            let _ = tokio::time::timeout(PATIENCE, hub.reach(revision)).await;
+            let _ =
+                tokio::time::timeout(CACHE_SYNC_TIMEOUT, cache.wait_for_revision(revision)).await;
         }
     }
 
     /// What depends on the object that is written, not only on its name.
-    pub(super) fn allow_write(
+    pub(super) fn authorize_write(
         &self,
         user: &User,
         target: &Target,
         object: &Value,
     ) -> Result<(), Status> {
         if target.resource.group == RBAC {
-            return self.allow_grant(user, target, object);
+            return self.check_escalation(user, target, object);
         }
         if target.resource.kind == "CertificateSigningRequest" && !target.subresource.is_empty() {
-            self.allow_signer(user, target)?;
+            self.authorize_signer(user, target)?;
         }
-        let Some(node) = node::name_of(user) else { return Ok(()) };
-        match node::refuse_write(node, target.resource, object) {
-            Some(why) => {
-                Err(Status::forbidden(target.resource, text(object, "metadata.name"), &why))
+        let Some(node) = node::node_name(user) else { return Ok(()) };
+        match node::write_violation(node, target.resource, object) {
+            Some(reason) => {
+                Err(Status::forbidden(target.resource, text(object, "metadata.name"), &reason))
             }
             None => Ok(()),
         }
     }
 
     /// Who approves requests for certificates does so for signers that he is named for; who writes certificates, too.
-    fn allow_signer(&self, user: &User, target: &Target) -> Result<(), Status> {
-        let hub = &self.registry.hub;
+    fn authorize_signer(&self, user: &User, target: &Target) -> Result<(), Status> {
+        let cache = &self.registry.cache;
         // As it is stored: what he sends may name another.
-        let request = hub.object(signing_requests(), "", &target.name);
+        let request = cache.object(signing_requests(), "", &target.name);
         let request = request.ok_or_else(|| Status::not_found(target.resource, &target.name))?;
         let request = request.value();
         let signer = text(&request, "spec.signerName");
-        let (verb, done) = match target.subresource.as_str() {
+        let (verb, operation) = match target.subresource.as_str() {
             "approval" => ("approve", "approve requests with"),
             _ => ("sign", "sign requests with"),
         };
         let domain = signer.split_once('/').map(|(domain, _)| format!("{domain}/*"));
-        let may = |name: &str| {
+        let is_allowed = |name: &str| {
             let action = Action {
                 verb,
                 group: target.resource.group,
@@ -174,24 +178,24 @@ impl Api {
                 name,
                 fields: "",
             };
-            self.shared.authorizer.check(hub, user, &action).is_ok()
+            self.shared.authorizer.check(cache, user, &action).is_ok()
         };
-        if may(signer) || domain.is_some_and(|domain| may(&domain)) {
+        if is_allowed(signer) || domain.is_some_and(|domain| is_allowed(&domain)) {
             return Ok(());
         }
-        let why = format!("user not permitted to {done} signerName {signer:?}");
-        Err(Status::forbidden(target.resource, &target.name, &why))
+        let reason = format!("user not permitted to {operation} signerName {signer:?}");
+        Err(Status::forbidden(target.resource, &target.name, &reason))
     }
 
     /// Nobody gives rights that he does not have, unless he may `escalate` or `bind` them.
-    fn allow_grant(&self, user: &User, target: &Target, object: &Value) -> Result<(), Status> {
-        let (resource, hub) = (target.resource, &self.registry.hub);
+    fn check_escalation(&self, user: &User, target: &Target, object: &Value) -> Result<(), Status> {
+        let (resource, cache) = (target.resource, &self.registry.cache);
         let role = &object["roleRef"];
         let is_binding = role.is_object();
-        let of_cluster =
+        let is_cluster_role =
             text(role, "kind") == "ClusterRole" || !is_binding && !resource.is_namespaced;
         let (verb, plural) = if is_binding {
-            ("bind", if of_cluster { "clusterroles" } else { "roles" })
+            ("bind", if is_cluster_role { "clusterroles" } else { "roles" })
         } else {
             ("escalate", resource.plural)
         };
@@ -206,41 +210,45 @@ impl Api {
             name,
             fields: "",
         };
-        if self.shared.authorizer.check(hub, user, &action).is_ok() {
+        if self.shared.authorizer.check(cache, user, &action).is_ok() {
             return Ok(());
         }
         let rules: Vec<Value> = if is_binding {
             let roles = find(RBAC, "v1", plural).ok_or_else(Status::no_such_path)?;
-            let found = hub.object(roles, if of_cluster { "" } else { namespace }, name);
+            let existing = cache.object(roles, if is_cluster_role { "" } else { namespace }, name);
             // Whoever makes it later may give it any rights.
-            let role = found.ok_or_else(|| Status::not_found(roles, name))?;
+            let role = existing.ok_or_else(|| Status::not_found(roles, name))?;
             items(&role.value(), "rules").cloned().collect()
         } else {
             items(object, "rules").cloned().collect()
         };
         // It gathers whatever rules there are, and will be.
         if !object["aggregationRule"].is_null()
-            && !self.shared.authorizer.beyond(hub, user, "", &everything()).is_empty()
+            && !self
+                .shared
+                .authorizer
+                .uncovered_rules(cache, user, "", &cluster_admin_rules())
+                .is_empty()
         {
-            let why = "must have cluster-admin privileges to use the aggregationRule";
-            return Err(Status::forbidden(resource, name, why));
+            let reason = "must have cluster-admin privileges to use the aggregationRule";
+            return Err(Status::forbidden(resource, name, reason));
         }
-        let beyond = self.shared.authorizer.beyond(hub, user, namespace, &rules);
-        if beyond.is_empty() {
+        let missing = self.shared.authorizer.uncovered_rules(cache, user, namespace, &rules);
+        if missing.is_empty() {
             return Ok(());
         }
-        let rules: Vec<String> = beyond.into_iter().map(rule_text).collect();
-        let why = format!(
+        let rules: Vec<String> = missing.into_iter().map(format_rule).collect();
+        let reason = format!(
             "user {:?} (groups={:?}) is attempting to grant RBAC permissions not currently held:\n{}",
             user.name,
             user.groups,
             rules.join("\n")
         );
-        Err(Status::forbidden(resource, text(object, "metadata.name"), &why))
+        Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
     }
 
     /// Fills in what only the server knows of a request.
-    pub(super) fn completed(
+    pub(super) fn fill_server_fields(
         &self,
         resource: &Resource,
         mut object: Value,
@@ -263,26 +271,29 @@ impl Api {
     fn fill_token(&self, secret: &mut Value) -> Result<(), Status> {
         const UID: &str = "kubernetes.io/service-account.uid";
         let namespace = text(secret, "metadata.namespace").to_owned();
-        let name =
-            secret["metadata"]["annotations"][ACCOUNT].as_str().unwrap_or_default().to_owned();
-        let Some(account) = self.registry.hub.object(service_accounts(), &namespace, &name) else {
+        let name = secret["metadata"]["annotations"][ACCOUNT_NAME_ANNOTATION]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
+        let Some(account) = self.registry.cache.object(service_accounts(), &namespace, &name)
+        else {
             return Ok(());
         };
         // It ends with the secret, so it has to know the name.
         if text(secret, "metadata.name").is_empty() {
-            let name = self.registry.name_for(text(secret, "metadata.generateName"));
+            let name = self.registry.generate_name(text(secret, "metadata.generateName"));
             secret["metadata"]["name"] = name.into();
         }
         let bound = json!({ "kind": "Secret", "name": secret["metadata"]["name"] });
-        let now = self.registry.surroundings.now();
+        let now = self.registry.env.now();
         let (token, _) =
-            self.shared.authenticator.issue(&account.value(), &bound, &[], SECRET_TOKEN_S, now);
+            self.shared.authenticator.issue(&account.value(), &bound, &[], SECRET_TOKEN_TTL_S, now);
         let token = token.map_err(Status::internal)?;
-        let data = inner(secret, "data");
+        let data = child_object_mut(secret, "data");
         for (key, text) in [
             ("token", token.as_str()),
             ("namespace", &namespace),
-            ("ca.crt", &self.registry.authority),
+            ("ca.crt", &self.registry.ca_certificate),
         ] {
             data.insert(key.to_owned(), STANDARD.encode(text).into());
         }
@@ -292,7 +303,7 @@ impl Api {
 }
 
 /// What an administrator may do.
-fn everything() -> [Value; 2] {
+fn cluster_admin_rules() -> [Value; 2] {
     [
         json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }),
         json!({ "nonResourceURLs": ["*"], "verbs": ["*"] }),
@@ -300,7 +311,7 @@ fn everything() -> [Value; 2] {
 }
 
 /// A rule as refusals show it.
-fn rule_text(rule: &Value) -> String {
+fn format_rule(rule: &Value) -> String {
     const FIELDS: [(&str, &str); 5] = [
         ("apiGroups", "APIGroups"),
         ("resources", "Resources"),
@@ -314,20 +325,26 @@ fn rule_text(rule: &Value) -> String {
     format!("{{{}}}", FIELDS.iter().filter_map(part).collect::<Vec<_>>().join(", "))
 }
 
-impl Api {
+impl ApiServer {
     /// Approves at once what nobody has to look at: the certificate of a node that asks for itself, or whose request comes
     /// from somebody who may add nodes.
-    pub(super) async fn approve(&self, user: &User, request: &Value) -> Result<(), Status> {
+    pub(super) async fn auto_approve_node_csr(
+        &self,
+        user: &User,
+        request: &Value,
+    ) -> Result<(), Status> {
         if text(request, "spec.signerName") != NODE_SIGNER {
             return Ok(());
         }
         let decoded = STANDARD.decode(text(request, "spec.request")).unwrap_or_default();
-        let asked = String::from_utf8(decoded).ok().and_then(|text| authority::asked(&text).ok());
-        let asked = asked.map(|(name, _)| name).unwrap_or_default();
-        let Some(node) = asked.strip_prefix(node::NAMES).filter(|node| !node.is_empty()) else {
+        let requested =
+            String::from_utf8(decoded).ok().and_then(|text| ca::csr_subject(&text).ok());
+        let requested = requested.map(|(name, _)| name).unwrap_or_default();
+        let Some(node) = requested.strip_prefix(node::USER_PREFIX).filter(|node| !node.is_empty())
+        else {
             return Ok(());
         };
-        let is_own = asked == user.name;
+        let is_renewal = requested == user.name;
         let action = Action {
             verb: "create",
             group: "certificates.k8s.io",
@@ -337,9 +354,9 @@ impl Api {
             name: "",
             fields: "",
         };
-        let (hub, authorizer) = (&self.registry.hub, &self.shared.authorizer);
+        let (cache, authorizer) = (&self.registry.cache, &self.shared.authorizer);
         // To add a node is not to become one that is there.
-        let change = Action {
+        let update_node = Action {
             verb: "update",
             group: "",
             resource: "nodes",
@@ -348,15 +365,16 @@ impl Api {
             ..action
         };
         let may_replace = || {
-            hub.object(nodes(), "", node).is_none() || authorizer.check(hub, user, &change).is_ok()
+            cache.object(nodes(), "", node).is_none()
+                || authorizer.check(cache, user, &update_node).is_ok()
         };
-        if !is_own && (authorizer.check(hub, user, &action).is_err() || !may_replace()) {
+        if !is_renewal && (authorizer.check(cache, user, &action).is_err() || !may_replace()) {
             return Ok(());
         }
-        let moment = time::format(self.registry.surroundings.now());
+        let timestamp = time::format(self.registry.env.now());
         let approved = json!({
-            "type": "Approved", "status": "True", "reason": "AutoApproved", "lastUpdateTime": moment,
-            "lastTransitionTime": moment, "message": "the node itself asks, or somebody who may add nodes",
+            "type": "Approved", "status": "True", "reason": "AutoApproved", "lastUpdateTime": timestamp,
+            "lastTransitionTime": timestamp, "message": "the node itself asks, or somebody who may add nodes",
         });
         let change = |request: &Value| {
             let mut request = request.clone();
@@ -368,7 +386,7 @@ impl Api {
                 signing_requests(),
                 "",
                 text(request, "metadata.name"),
-                Part::Approval,
+                Subresource::Approval,
                 false,
                 change,
             )
@@ -378,7 +396,7 @@ impl Api {
 }
 
 /// A user as reviews tell him.
-fn info(user: &User) -> Value {
+fn user_info(user: &User) -> Value {
     let mut info = json!({ "username": user.name, "groups": user.groups });
     if !user.uid.is_empty() {
         info["uid"] = user.uid.clone().into();

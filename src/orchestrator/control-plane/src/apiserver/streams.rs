@@ -10,20 +10,20 @@
 //! | `frames` | how agents speak |
 //! | `commands`, `forward` | what joins them: exec and attach; port-forward |
 
-mod commands;
-mod forward;
+mod exec;
 mod frames;
+mod port_forward;
 mod spdy;
 mod websocket;
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use commands::Wanted;
-use forward::Forwarder;
+use exec::StreamOptions;
 use futures::{future::LocalBoxFuture, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{HeaderMap, StatusCode, body::Frame, header::UPGRADE};
+use port_forward::Forwarder;
 use serde_json::{Value, json};
 use tokio::{io::AsyncReadExt as _, sync::mpsc};
 use tripod_kube_api::{
@@ -32,30 +32,30 @@ use tripod_kube_api::{
 };
 
 use super::{
-    Api, Duplex, Exchange,
-    answer::{Content, Reply},
+    ApiServer, Duplex, RequestContext,
+    response::{Content, Reply},
     target::{Query, Target},
 };
 use crate::{
     authz::{Action, node},
     resources::pods,
     sim,
-    tunnels::{Error, Opened},
+    tunnels::{Error, TunnelStream},
 };
 
 /// Bytes of a channel, or word that it is closed.
-type Piece = (u32, Option<Bytes>);
+type Chunk = (u32, Option<Bytes>);
 /// Headers of an answer.
 type Headers = Vec<(&'static str, String)>;
 
 /// Bytes read at once.
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Pieces that wait to be written.
-const PIECES_MAX: usize = 16;
+const QUEUED_CHUNKS_MAX: usize = 16;
 /// Where agents dial.
-pub(super) const AGENTS: &str = "/tripod.io/nodes/";
+pub(super) const AGENT_PATH_PREFIX: &str = "/tripod.io/nodes/";
 /// Protocols of commands, the best first.
-const COMMANDS: [&str; 5] = [
+const EXEC_PROTOCOLS: [&str; 5] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
     "v4.base64.channel.k8s.io",
@@ -63,37 +63,43 @@ const COMMANDS: [&str; 5] = [
     "base64.channel.k8s.io",
 ];
 /// SPDY in a websocket.
-const SPDY_INSIDE: &str = "SPDY/3.1+portforward.k8s.io";
+const SPDY_OVER_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// Protocols of port-forward.
-const FORWARD: [&str; 3] = [SPDY_INSIDE, "v4.channel.k8s.io", "v4.base64.channel.k8s.io"];
+const PORT_FORWARD_PROTOCOLS: [&str; 3] =
+    [SPDY_OVER_WEBSOCKET, "v4.channel.k8s.io", "v4.base64.channel.k8s.io"];
 
 /// How a client goes on after HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Transport {
     Websocket(&'static str),
     Spdy,
 }
 
 /// All entries of a header that is a list.
-fn offered<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
+fn header_list<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).map(str::trim).filter(|one| !one.is_empty()).collect()
+    values
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+        .collect()
 }
 
-impl Way {
+impl Transport {
     /// The way that a client asks for, and the headers that accept it.
-    fn of(
+    fn negotiate(
         headers: &HeaderMap,
         websocket: &[&'static str],
         spdy: &'static str,
     ) -> Result<(Self, Headers), Status> {
-        let asked = offered(headers, UPGRADE.as_str());
-        let asks = |way: &str| asked.iter().any(|one| one.eq_ignore_ascii_case(way));
-        if asks("websocket") {
-            let (protocol, answer) = websocket::accept(headers, websocket)?;
-            return Ok((Self::Websocket(protocol), answer));
+        let requested = header_list(headers, UPGRADE.as_str());
+        let is_requested =
+            |transport: &str| requested.iter().any(|entry| entry.eq_ignore_ascii_case(transport));
+        if is_requested("websocket") {
+            let (protocol, response) = websocket::accept(headers, websocket)?;
+            return Ok((Self::Websocket(protocol), response));
         }
-        if asks("SPDY/3.1") {
+        if is_requested("SPDY/3.1") {
             return Ok((Self::Spdy, spdy::accept(headers, &[spdy])?));
         }
         Err(Status::bad_request("Upgrade request required"))
@@ -101,35 +107,40 @@ impl Way {
 }
 
 /// The container that a query names, or the only one.
-fn container_of(pod: &Value, query: &Query) -> Result<String, Status> {
+fn select_container(pod: &Value, query: &Query) -> Result<String, Status> {
     let name = text(pod, "metadata.name");
-    let of =
-        |list: &str| items(pod, list).map(|one| text(one, "name").to_owned()).collect::<Vec<_>>();
-    let first = of("spec.containers");
-    match (query.get("container"), first.as_slice()) {
-        ("", [only]) => Ok(only.clone()),
-        ("", several) => Err(Status::bad_request(format!(
+    let names_in = |list: &str| {
+        items(pod, list).map(|container| text(container, "name").to_owned()).collect::<Vec<_>>()
+    };
+    let containers = names_in("spec.containers");
+    match (query.get("container"), containers.as_slice()) {
+        ("", [sole]) => Ok(sole.clone()),
+        ("", names) => Err(Status::bad_request(format!(
             "a container name must be specified for pod {name}, choose one of: [{}]",
-            several.join(" ")
+            names.join(" ")
         ))),
-        (asked, _) => {
-            let all =
-                [first.clone(), of("spec.initContainers"), of("spec.ephemeralContainers")].concat();
-            let known = all.into_iter().find(|known| known == asked);
-            known.ok_or_else(|| {
-                Status::bad_request(format!("container {asked} is not valid for pod {name}"))
+        (requested, _) => {
+            let all_names = [
+                containers.clone(),
+                names_in("spec.initContainers"),
+                names_in("spec.ephemeralContainers"),
+            ]
+            .concat();
+            let candidate = all_names.into_iter().find(|candidate| candidate == requested);
+            candidate.ok_or_else(|| {
+                Status::bad_request(format!("container {requested} is not valid for pod {name}"))
             })
         }
     }
 }
 
 /// A container waits for its next run.
-fn waits_again(pod: &Value, container: &str) -> bool {
+fn is_awaiting_restart(pod: &Value, container: &str) -> bool {
     ["status.containerStatuses", "status.initContainerStatuses"].iter().any(|list| {
-        items(pod, list).any(|one| {
-            text(one, "name") == container
-                && one["state"]["waiting"].is_object()
-                && one["lastState"]["terminated"].is_object()
+        items(pod, list).any(|status| {
+            text(status, "name") == container
+                && status["state"]["waiting"].is_object()
+                && status["lastState"]["terminated"].is_object()
         })
     })
 }
@@ -168,15 +179,15 @@ fn log_request(target: &Target, query: &Query) -> Result<Value, Status> {
 }
 
 /// Why a container has no log: an agent knows neither the name of the pod nor what is told of it.
-fn why_no_log(pod: &Value, container: &str, refused: String) -> String {
+fn log_error_message(pod: &Value, container: &str, agent_error: String) -> String {
     let name = text(pod, "metadata.name");
-    if refused.starts_with("previous ") {
+    if agent_error.starts_with("previous ") {
         return format!(
             "previous terminated container \"{container}\" in pod \"{name}\" not found"
         );
     }
-    if !refused.contains("is waiting to start") {
-        return refused;
+    if !agent_error.contains("is waiting to start") {
+        return agent_error;
     }
     let lists = [
         "status.containerStatuses",
@@ -186,45 +197,45 @@ fn why_no_log(pod: &Value, container: &str, refused: String) -> String {
     let status = lists
         .into_iter()
         .flat_map(|list| items(pod, list))
-        .find(|one| text(one, "name") == container);
-    let why = match status.map_or("", |status| text(status, "state.waiting.reason")) {
+        .find(|status| text(status, "name") == container);
+    let reason = match status.map_or("", |status| text(status, "state.waiting.reason")) {
         "ErrImagePull" => "image can't be pulled",
         "ImagePullBackOff" => "trying and failing to pull image",
         "" => "ContainerCreating",
         other => other,
     };
-    format!("container \"{container}\" in pod \"{name}\" is waiting to start: {why}")
+    format!("container \"{container}\" in pod \"{name}\" is waiting to start: {reason}")
 }
 
-impl Api {
+impl ApiServer {
     /// The tunnel of a node, or a stream that its agent was asked for.
-    pub(super) fn agent(&self, path: &str, exchange: Exchange) -> Result<Reply, Status> {
-        let parts = path.strip_prefix(AGENTS).and_then(|rest| rest.split_once('/'));
-        let (name, what) = parts.ok_or_else(Status::no_such_path)?;
-        if node::name_of(&exchange.user) != Some(name) {
-            return Err(Status::forbidden_path(&exchange.user.name, "get", path));
+    pub(super) fn handle_agent(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
+        let parts = path.strip_prefix(AGENT_PATH_PREFIX).and_then(|rest| rest.split_once('/'));
+        let (name, endpoint) = parts.ok_or_else(Status::no_such_path)?;
+        if node::node_name(&ctx.user) != Some(name) {
+            return Err(Status::forbidden_path(&ctx.user.name, "get", path));
         }
-        let stream = what.strip_prefix("streams/");
-        if stream.is_none() && what != "tunnel" {
+        let stream = endpoint.strip_prefix("streams/");
+        if stream.is_none() && endpoint != "tunnel" {
             return Err(Status::no_such_path());
         }
         let (tunnels, name, stream) =
             (Arc::clone(&self.shared.tunnels), name.to_owned(), stream.map(str::to_owned));
-        let accepted =
+        let response_headers =
             vec![("upgrade", "tripod-tunnel".to_owned()), ("connection", "Upgrade".to_owned())];
         // Nobody waits for the end of a tunnel, which has none.
-        upgraded(exchange, accepted, stream.is_none(), |io| {
+        accept_upgrade(ctx, response_headers, stream.is_none(), |io| {
             Box::pin(async move {
                 match stream {
                     Some(id) => tunnels.deliver(&name, &id, io).await,
-                    None => tunnels.keep(&name, io).await,
+                    None => tunnels.serve(&name, io).await,
                 }
             })
         })
     }
 
     /// The pod that a stream is about, on a node.
-    async fn pod_of(&self, target: &Target) -> Result<Value, Status> {
+    async fn get_scheduled_pod(&self, target: &Target) -> Result<Value, Status> {
         let pod = self.registry.get(pods(), &target.namespace, &target.name).await?;
         if text(&pod, "spec.nodeName").is_empty() {
             return Err(Status::bad_request(format!(
@@ -241,101 +252,114 @@ impl Api {
         pod: &Value,
         container: &str,
         mut request: Value,
-    ) -> Result<Opened, Error> {
+    ) -> Result<TunnelStream, Error> {
         request["uid"] = pod["metadata"]["uid"].clone();
         request["container"] = container.into();
-        let id = self.registry.surroundings.uid();
+        let id = self.registry.env.uid();
         self.shared.tunnels.open(text(pod, "spec.nodeName"), &id, request).await
     }
 
-    pub(super) async fn log(&self, target: &Target, exchange: Exchange) -> Result<Reply, Status> {
+    pub(super) async fn log(&self, target: &Target, ctx: RequestContext) -> Result<Reply, Status> {
         let pod = self.registry.get(pods(), &target.namespace, &target.name).await?;
-        let container = container_of(&pod, &exchange.query)?;
-        let mut request = log_request(target, &exchange.query)?;
+        let container = select_container(&pod, &ctx.query)?;
+        let mut request = log_request(target, &ctx.query)?;
         if text(&pod, "spec.nodeName").is_empty() {
             return Ok(Reply::text(""));
         }
-        if waits_again(&pod, &container) {
+        if is_awaiting_restart(&pod, &container) {
             // The run before the next one is the newest that there is.
             request["previous"] = false.into();
         }
         if sim::is_simulated(&pod) {
-            return Ok(Reply::text(&sim::log_of(&pod)));
+            return Ok(Reply::text(&sim::placeholder_log(&pod)));
         }
-        let opened = self.open(&pod, &container, request).await.map_err(|error| match error {
-            Error::Refused(why) => Status::bad_request(why_no_log(&pod, &container, why)),
+        let tunnel = self.open(&pod, &container, request).await.map_err(|error| match error {
+            Error::Rejected(reason) => {
+                Status::bad_request(log_error_message(&pod, &container, reason))
+            }
             unreachable @ Error::Unreachable(_) => Status::internal(unreachable),
         })?;
-        let pieces = stream::unfold(opened, |mut opened| async {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-            match opened.read_buf(&mut piece).await {
+        let chunks = stream::unfold(tunnel, |mut tunnel| async {
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            match tunnel.read_buf(&mut chunk).await {
                 Ok(0) => None,
-                read => Some((read.map(|_| Frame::data(piece.freeze())), opened)),
+                read => Some((read.map(|_| Frame::data(chunk.freeze())), tunnel)),
             }
         });
-        let body = StreamBody::new(pieces).boxed_unsync();
-        Ok(Reply::with(Content::Stream { of_type: "text/plain", body }))
+        let body = StreamBody::new(chunks).boxed_unsync();
+        Ok(Reply::new(Content::Stream { content_type: "text/plain", body }))
     }
 
     pub(super) async fn stream(
         &self,
         target: &Target,
-        exchange: Exchange,
+        ctx: RequestContext,
     ) -> Result<Reply, Status> {
         // A websocket begins with GET, but whoever runs something does more than read.
-        let action = target.action(&exchange.method, &exchange.query);
-        self.allow(&exchange.user, &Action { verb: "create", ..action }, target)?;
-        let pod = self.pod_of(target).await?;
+        let action = target.action(&ctx.method, &ctx.query);
+        self.authorize(&ctx.user, &Action { verb: "create", ..action }, target)?;
+        let pod = self.get_scheduled_pod(target).await?;
         if target.subresource == "portforward" {
-            return self.forward(&pod, exchange);
+            return self.forward(&pod, ctx);
         }
-        let container = container_of(&pod, &exchange.query)?;
+        let container = select_container(&pod, &ctx.query)?;
         if sim::is_simulated(&pod) {
             return Err(Status::bad_request(sim::NO_CONTAINER));
         }
-        let mut wanted = Wanted::of(&exchange.query)?;
-        let (way, accepted) = Way::of(&exchange.headers, &COMMANDS, "v4.channel.k8s.io")?;
-        let command: Vec<&str> = exchange.query.all("command").collect();
+        let mut options = StreamOptions::from_query(&ctx.query)?;
+        let (transport, response_headers) =
+            Transport::negotiate(&ctx.headers, &EXEC_PROTOCOLS, "v4.channel.k8s.io")?;
+        let command: Vec<&str> = ctx.query.all("command").collect();
         if target.subresource == "exec" && command.is_empty() {
             return Err(Status::bad_request("you must specify at least 1 command"));
         }
         let request = json!({
-            "kind": target.subresource, "command": command, "stdin": wanted.stdin, "tty": wanted.tty,
+            "kind": target.subresource, "command": command, "stdin": options.stdin, "tty": options.tty,
         });
-        let opened = match self.open(&pod, &container, request).await {
-            Ok(opened) => opened,
+        let tunnel = match self.open(&pod, &container, request).await {
+            Ok(tunnel) => tunnel,
             Err(error) => {
                 // Clients put their own words before it.
                 let status = StatusCode::INTERNAL_SERVER_ERROR;
                 return Ok(Reply { status, ..Reply::text(&error.to_string()) });
             }
         };
-        wanted.is_old = matches!(way, Way::Websocket(protocol) if !protocol.starts_with('v'));
-        upgraded(exchange, accepted, false, move |io| Box::pin(command_of(io, way, wanted, opened)))
+        options.is_legacy =
+            matches!(transport, Transport::Websocket(protocol) if !protocol.starts_with('v'));
+        accept_upgrade(ctx, response_headers, false, move |io| {
+            Box::pin(serve_exec(io, transport, options, tunnel))
+        })
     }
 
-    fn forward(&self, pod: &Value, exchange: Exchange) -> Result<Reply, Status> {
+    fn forward(&self, pod: &Value, ctx: RequestContext) -> Result<Reply, Status> {
         if sim::is_simulated(pod) {
             return Err(Status::bad_request(sim::NO_CONTAINER));
         }
-        let (way, accepted) = Way::of(&exchange.headers, &FORWARD, "portforward.k8s.io")?;
+        let (transport, response_headers) =
+            Transport::negotiate(&ctx.headers, &PORT_FORWARD_PROTOCOLS, "portforward.k8s.io")?;
         let forwarder = Forwarder {
             tunnels: Arc::clone(&self.shared.tunnels),
-            surroundings: Arc::clone(&self.registry.surroundings),
+            env: Arc::clone(&self.registry.env),
             node: text(pod, "spec.nodeName").to_owned(),
             pod: text(pod, "metadata.name").to_owned(),
             uid: text(pod, "metadata.uid").to_owned(),
         };
-        let ports = match way {
-            Way::Websocket(protocol) if protocol != SPDY_INSIDE => forward::ports(&exchange.query)?,
+        let ports = match transport {
+            Transport::Websocket(protocol) if protocol != SPDY_OVER_WEBSOCKET => {
+                port_forward::parse_ports(&ctx.query)?
+            }
             _ => Vec::new(),
         };
-        upgraded(exchange, accepted, false, move |io| {
+        accept_upgrade(ctx, response_headers, false, move |io| {
             Box::pin(async move {
-                match way {
-                    Way::Spdy => forwarder.over_spdy(io).await,
-                    Way::Websocket(SPDY_INSIDE) => forwarder.over_websocket(io).await,
-                    Way::Websocket(protocol) => forwarder.over_channels(io, protocol, ports).await,
+                match transport {
+                    Transport::Spdy => forwarder.serve_spdy(io).await,
+                    Transport::Websocket(SPDY_OVER_WEBSOCKET) => {
+                        forwarder.serve_spdy_over_websocket(io).await
+                    }
+                    Transport::Websocket(protocol) => {
+                        forwarder.serve_channels(io, protocol, ports).await
+                    }
                 }
             })
         })
@@ -343,32 +367,36 @@ impl Api {
 }
 
 /// Accepts that a connection leaves HTTP.
-fn upgraded(
-    exchange: Exchange,
-    accepted: Headers,
-    is_endless: bool,
-    successor: impl FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()> + 'static,
+fn accept_upgrade(
+    ctx: RequestContext,
+    response_headers: Headers,
+    is_long_running: bool,
+    handler: impl FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()> + 'static,
 ) -> Result<Reply, Status> {
-    let upgrade =
-        exchange.upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
-    upgrade(Box::new(successor));
-    Ok(Reply::with(Content::Upgraded { headers: accepted, is_endless }))
+    let upgrade = ctx.upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
+    upgrade(Box::new(handler));
+    Ok(Reply::new(Content::Upgraded { headers: response_headers, is_long_running }))
 }
 
 /// Joins a client with a command, or with the first process of a container.
-async fn command_of(io: Box<dyn Duplex>, way: Way, wanted: Wanted, opened: Opened) {
-    let (sent, from_client) = mpsc::channel(PIECES_MAX);
-    let (to_client, answers) = mpsc::channel(PIECES_MAX);
-    match way {
-        Way::Websocket(protocol) => {
+async fn serve_exec(
+    io: Box<dyn Duplex>,
+    transport: Transport,
+    options: StreamOptions,
+    tunnel: TunnelStream,
+) {
+    let (inbound, from_client) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let (to_client, outbound) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    match transport {
+        Transport::Websocket(protocol) => {
             // Says that all is ready.
-            let _ = to_client.send((wanted.first(), Some(Bytes::new()))).await;
-            let carrying = websocket::carry(io, protocol, sent, answers);
-            tokio::join!(commands::join(opened, wanted, from_client, to_client), carrying);
+            let _ = to_client.send((options.first_channel(), Some(Bytes::new()))).await;
+            let relay = websocket::relay(io, protocol, inbound, outbound);
+            tokio::join!(exec::proxy(tunnel, options, from_client, to_client), relay);
         }
-        Way::Spdy => {
-            let carrying = spdy::carry(io, wanted.streams(), sent, answers);
-            tokio::join!(commands::join(opened, wanted, from_client, to_client), carrying);
+        Transport::Spdy => {
+            let relay = spdy::relay(io, options.stream_count(), inbound, outbound);
+            tokio::join!(exec::proxy(tunnel, options, from_client, to_client), relay);
         }
     }
 }

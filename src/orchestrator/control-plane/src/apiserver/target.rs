@@ -32,17 +32,17 @@ impl Target {
         }
         let parts: Result<Vec<String>, Status> =
             rest.trim_end_matches('/').split('/').map(decode).collect();
-        Some(parts.and_then(|parts| Self::of(group, version, &parts)))
+        Some(parts.and_then(|parts| Self::from_segments(group, version, &parts)))
     }
 
-    fn of(group: &str, version: &str, parts: &[String]) -> Result<Self, Status> {
+    fn from_segments(group: &str, version: &str, parts: &[String]) -> Result<Self, Status> {
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let (namespace, rest) = match parts.as_slice() {
             // What follows a namespace is one of its resources, unless it belongs to the namespace itself.
-            ["namespaces", namespace, below, rest @ ..]
-                if !["status", "finalize"].contains(below) =>
+            ["namespaces", namespace, segment, rest @ ..]
+                if !["status", "finalize"].contains(segment) =>
             {
-                (*namespace, [&[*below], rest].concat())
+                (*namespace, [&[*segment], rest].concat())
             }
             _ => ("", parts.clone()),
         };
@@ -53,7 +53,7 @@ impl Target {
         }
         let name = rest.get(1).copied().unwrap_or_default();
         let subresource = rest.get(2).copied().unwrap_or_default();
-        let is_known = subresource.is_empty() || resource.has(subresource);
+        let is_known = subresource.is_empty() || resource.has_subresource(subresource);
         if !is_known || resource.is_namespaced && namespace.is_empty() && !name.is_empty() {
             return Err(Status::no_such_path());
         }
@@ -63,17 +63,17 @@ impl Target {
 
     /// What is done to it.
     pub(super) fn action<'a>(&'a self, method: &Method, query: &'a Query) -> Action<'a> {
-        let is_one = !self.name.is_empty();
+        let has_name = !self.name.is_empty();
         let verb = match *method {
             Method::GET | Method::HEAD if query.is_true("watch") && self.subresource.is_empty() => {
                 "watch"
             }
-            Method::GET | Method::HEAD if is_one => "get",
+            Method::GET | Method::HEAD if has_name => "get",
             Method::GET | Method::HEAD => "list",
             Method::POST => "create",
             Method::PUT => "update",
             Method::PATCH => "patch",
-            Method::DELETE if is_one => "delete",
+            Method::DELETE if has_name => "delete",
             Method::DELETE => "deletecollection",
             _ => "",
         };
@@ -111,12 +111,12 @@ impl Query {
 
     /// The first value of a parameter; empty where it is missing.
     pub(super) fn get(&self, key: &str) -> &str {
-        self.0.iter().find(|(known, _)| known == key).map_or("", |(_, value)| value)
+        self.0.iter().find(|(name, _)| name == key).map_or("", |(_, value)| value)
     }
 
     /// All values of a parameter.
     pub(super) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |(known, _)| known == key).map(|(_, value)| value.as_str())
+        self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
     pub(super) fn is_true(&self, key: &str) -> bool {
@@ -130,9 +130,9 @@ impl Query {
         if value.is_empty() {
             return Ok(None);
         }
-        let wrong =
+        let invalid =
             |_| Status::bad_request(format!("strconv.ParseInt: parsing {value:?}: invalid syntax"));
-        value.parse().map(Some).map_err(wrong)
+        value.parse().map(Some).map_err(invalid)
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_understood() {
+    fn parses_paths() {
         for (path, want) in [
             ("/api/v1/pods", "pods   "),
             ("/api/v1/namespaces/a/pods/p/log", "pods a p log"),
@@ -158,7 +158,7 @@ mod tests {
         ] {
             assert_eq!(target(path).as_deref(), Some(want), "{path}");
         }
-        for wrong in [
+        for invalid in [
             "/api/v1",
             "/api/v1/",
             "/api/v1/pods/p",
@@ -167,12 +167,12 @@ mod tests {
             "/api/v1/namespaces/a/nodes",
             "/apis/apps/v1/nothing",
         ] {
-            assert_eq!(target(wrong), None, "{wrong}");
+            assert_eq!(target(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn queries_are_read() {
+    fn parses_queries() {
         let query = Query::parse("watch=1&command=a&command=b%20c&limit=x&labelSelector=a%3Db");
         assert!(query.is_true("watch") && !query.is_true("follow"));
         assert_eq!(query.all("command").collect::<Vec<_>>(), ["a", "b c"]);

@@ -4,30 +4,30 @@ use serde_json::Value;
 use tripod_kube_api::{
     kinds::Resource,
     meta::{items, text},
-    selector::Fields,
+    selector::FieldSelector,
 };
 
 use super::Action;
 use crate::{
-    authn::{NODES, User},
-    cache::Hub,
+    authn::{NODES_GROUP, User},
+    cache::WatchCache,
     object::Object,
     resources::pods,
 };
 
 /// What the names of agents begin with; their node's follows.
-pub const NAMES: &str = "system:node:";
+pub const USER_PREFIX: &str = "system:node:";
 
 /// The node that a user is the agent of.
 #[must_use]
-pub fn name_of(user: &User) -> Option<&str> {
-    user.name.strip_prefix(NAMES).filter(|_| user.is_in(NODES))
+pub fn node_name(user: &User) -> Option<&str> {
+    user.name.strip_prefix(USER_PREFIX).filter(|_| user.is_in_group(NODES_GROUP))
 }
 
 /// Whether the agent of a node may do something.
-pub(super) fn allows(hub: &Hub, node: &str, action: &Action<'_>) -> bool {
+pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> bool {
     let Action { verb, resource, subresource, namespace, name, .. } = *action;
-    let reads = ["get", "list", "watch"].contains(&verb);
+    let is_read = ["get", "list", "watch"].contains(&verb);
     match resource {
         "nodes" if ["", "status"].contains(&subresource) => match verb {
             "create" => true,
@@ -36,22 +36,26 @@ pub(super) fn allows(hub: &Hub, node: &str, action: &Action<'_>) -> bool {
             _ => false,
         },
         "pods" => match (verb, subresource) {
-            ("list" | "watch", "") => Fields::parse(action.fields)
+            ("list" | "watch", "") => FieldSelector::parse(action.fields)
                 .is_ok_and(|fields| fields.exact("spec.nodeName") == Some(node)),
-            ("get", "") => is_here(hub, node, namespace, name),
-            ("delete", "") | ("update" | "patch", "status") => is_here(hub, node, namespace, name),
+            ("get", "") => is_pod_on_node(cache, node, namespace, name),
+            ("delete", "") | ("update" | "patch", "status") => {
+                is_pod_on_node(cache, node, namespace, name)
+            }
             _ => false,
         },
         "leases" => namespace == "kube-node-lease" && (name == node || verb == "create"),
         "events" => ["create", "update", "patch"].contains(&verb),
         "services" | "endpoints" | "endpointslices" | "namespaces" => {
-            reads && subresource.is_empty()
+            is_read && subresource.is_empty()
         }
-        "secrets" | "configmaps" => verb == "get" && is_used(hub, node, namespace, resource, name),
+        "secrets" | "configmaps" => {
+            verb == "get" && is_referenced(cache, node, namespace, resource, name)
+        }
         "serviceaccounts" if subresource == "token" => {
-            verb == "create" && is_account_used(hub, node, namespace, name)
+            verb == "create" && is_account_used(cache, node, namespace, name)
         }
-        "serviceaccounts" => verb == "get" && is_account_used(hub, node, namespace, name),
+        "serviceaccounts" => verb == "get" && is_account_used(cache, node, namespace, name),
         "certificatesigningrequests" if subresource.is_empty() => {
             ["create", "get", "watch", "list"].contains(&verb)
         }
@@ -59,52 +63,58 @@ pub(super) fn allows(hub: &Hub, node: &str, action: &Action<'_>) -> bool {
     }
 }
 
-fn is_here(hub: &Hub, node: &str, namespace: &str, name: &str) -> bool {
-    hub.object(pods(), namespace, name).is_some_and(|pod| *pod.pod().node == *node)
+fn is_pod_on_node(cache: &WatchCache, node: &str, namespace: &str, name: &str) -> bool {
+    cache.object(pods(), namespace, name).is_some_and(|pod| *pod.pod().node == *node)
 }
 
-fn pods_of(hub: &Hub, node: &str, namespace: &str) -> impl Iterator<Item = Value> {
-    let here: Vec<_> = hub.objects(pods(), namespace);
-    let is_here = |pod: &std::sync::Arc<Object>, node: &str| *pod.pod().node == *node;
+fn pods_on_node(cache: &WatchCache, node: &str, namespace: &str) -> impl Iterator<Item = Value> {
+    let namespace_pods: Vec<_> = cache.objects(pods(), namespace);
+    let is_on_node = |pod: &std::sync::Arc<Object>, node: &str| *pod.pod().node == *node;
     let node = node.to_owned();
-    here.into_iter().filter(move |pod| is_here(pod, &node)).map(|pod| pod.value())
+    namespace_pods.into_iter().filter(move |pod| is_on_node(pod, &node)).map(|pod| pod.value())
 }
 
-fn is_account_used(hub: &Hub, node: &str, namespace: &str, name: &str) -> bool {
-    pods_of(hub, node, namespace).any(|pod| text(&pod, "spec.serviceAccountName") == name)
+fn is_account_used(cache: &WatchCache, node: &str, namespace: &str, name: &str) -> bool {
+    pods_on_node(cache, node, namespace).any(|pod| text(&pod, "spec.serviceAccountName") == name)
 }
 
 /// A pod on the node names the Secret or ConfigMap.
-fn is_used(hub: &Hub, node: &str, namespace: &str, resource: &str, name: &str) -> bool {
-    pods_of(hub, node, namespace)
-        .any(|pod| names_of(&pod, resource == "secrets").iter().any(|used| used == name))
+fn is_referenced(
+    cache: &WatchCache,
+    node: &str,
+    namespace: &str,
+    resource: &str,
+    name: &str,
+) -> bool {
+    pods_on_node(cache, node, namespace)
+        .any(|pod| referenced_names(&pod, resource == "secrets").iter().any(|used| used == name))
 }
 
 /// The Secrets or ConfigMaps that a pod uses.
-fn names_of(pod: &Value, secrets: bool) -> Vec<String> {
+fn referenced_names(pod: &Value, secrets: bool) -> Vec<String> {
     let (volume, field, environment, key) = if secrets {
         ("secret", "secretName", "secretRef", "secretKeyRef")
     } else {
         ("configMap", "name", "configMapRef", "configMapKeyRef")
     };
     let mut names: Vec<&str> = Vec::new();
-    for one in items(pod, "spec.volumes") {
-        names.push(text(&one[volume], field));
-        names.extend(items(one, "projected.sources").map(|source| text(&source[volume], "name")));
+    for entry in items(pod, "spec.volumes") {
+        names.push(text(&entry[volume], field));
+        names.extend(items(entry, "projected.sources").map(|source| text(&source[volume], "name")));
     }
     for container in items(pod, "spec.containers").chain(items(pod, "spec.initContainers")) {
-        names.extend(items(container, "envFrom").map(|from| text(&from[environment], "name")));
-        names.extend(items(container, "env").map(|one| text(&one["valueFrom"][key], "name")));
+        names.extend(items(container, "envFrom").map(|source| text(&source[environment], "name")));
+        names.extend(items(container, "env").map(|entry| text(&entry["valueFrom"][key], "name")));
     }
     if secrets {
-        names.extend(items(pod, "spec.imagePullSecrets").map(|one| text(one, "name")));
+        names.extend(items(pod, "spec.imagePullSecrets").map(|entry| text(entry, "name")));
     }
     names.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 /// Why an agent must not write this object, if it must not.
 #[must_use]
-pub fn refuse_write(node: &str, resource: &Resource, object: &Value) -> Option<String> {
+pub fn write_violation(node: &str, resource: &Resource, object: &Value) -> Option<String> {
     let name = text(object, "metadata.name");
     match resource.kind {
         "Node" if name != node => {
@@ -128,17 +138,17 @@ mod tests {
     use crate::resources::{leases, nodes};
 
     #[test]
-    fn what_a_pod_uses_is_found() {
+    fn finds_referenced_secrets_and_config_maps() {
         let pod = json!({"spec": {
             "volumes": [{"secret": {"secretName": "a"}}, {"projected": {"sources": [{"secret": {"name": "b"}}]}}],
             "containers": [{"env": [{"valueFrom": {"secretKeyRef": {"name": "c"}}}], "envFrom": [{"configMapRef": {"name": "m"}}]}],
         }});
-        assert_eq!(names_of(&pod, true), ["a", "b", "c"]);
-        assert_eq!(names_of(&pod, false), ["m"]);
+        assert_eq!(referenced_names(&pod, true), ["a", "b", "c"]);
+        assert_eq!(referenced_names(&pod, false), ["m"]);
     }
 
     #[test]
-    fn an_agent_asks_for_certificates_but_approves_none() {
+    fn node_can_create_but_not_approve_csrs() {
         let action = Action {
             verb: "create",
             group: "certificates.k8s.io",
@@ -148,15 +158,19 @@ mod tests {
             name: "",
             fields: "",
         };
-        assert!(allows(&Hub::default(), "a", &action));
-        assert!(!allows(&Hub::default(), "a", &Action { subresource: "nodeclient", ..action }));
+        assert!(allows(&WatchCache::default(), "a", &action));
+        assert!(!allows(
+            &WatchCache::default(),
+            "a",
+            &Action { subresource: "nodeclient", ..action }
+        ));
     }
 
     #[test]
-    fn an_agent_writes_for_its_own_node() {
+    fn node_can_write_only_its_own_objects() {
         let object = |name: &str| json!({"metadata": {"name": name}});
-        assert!(refuse_write("a", nodes(), &object("b")).is_some());
-        assert!(refuse_write("a", nodes(), &object("a")).is_none());
-        assert!(refuse_write("a", leases(), &object("b")).is_some());
+        assert!(write_violation("a", nodes(), &object("b")).is_some());
+        assert!(write_violation("a", nodes(), &object("a")).is_none());
+        assert!(write_violation("a", leases(), &object("b")).is_some());
     }
 }

@@ -6,7 +6,7 @@ const READ: [&str; 3] = ["get", "list", "watch"];
 const WRITE: [&str; 5] = ["create", "delete", "deletecollection", "patch", "update"];
 
 /// What users work with, by group.
-const WORK: [(&str, &[&str]); 8] = [
+const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
     (
         "",
         &[
@@ -41,7 +41,7 @@ const WORK: [(&str, &[&str]); 8] = [
 ];
 
 /// What they only see. Whoever writes endpoints sends a service's traffic to other namespaces (CVE-2021-25740).
-const SEEN: [(&str, &[&str]); 7] = [
+const READ_ONLY_RESOURCES: [(&str, &[&str]); 7] = [
     (
         "",
         &[
@@ -70,27 +70,28 @@ const SEEN: [(&str, &[&str]); 7] = [
     ("policy", &["poddisruptionbudgets/status"]),
 ];
 
-fn rules(work: &[(&str, &[&str])], verbs: &[&str]) -> Vec<Value> {
+fn rules(groups: &[(&str, &[&str])], verbs: &[&str]) -> Vec<Value> {
     let rule = |(group, resources): &(&str, &[&str])| json!({ "apiGroups": [group], "resources": resources, "verbs": verbs });
-    work.iter().map(rule).collect()
+    groups.iter().map(rule).collect()
 }
 
 /// Roles that have the rules of all with their label, and the next one that has theirs.
-const GATHERING: [(&str, &str); 3] = [("admin", ""), ("edit", "admin"), ("view", "edit")];
+const AGGREGATED_ROLES: [(&str, &str); 3] = [("admin", ""), ("edit", "admin"), ("view", "edit")];
 
 /// The labels of a ClusterRole that every cluster has, and which others it gathers, or null.
 #[must_use]
-pub fn place_of(role: &str) -> (Value, Value) {
-    let label = |of: &str| format!("rbac.authorization.k8s.io/aggregate-to-{of}");
+pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
+    let label = |target: &str| format!("rbac.authorization.k8s.io/aggregate-to-{target}");
     let mut labels = json!({ "kubernetes.io/bootstrapping": "rbac-defaults" });
-    let known = GATHERING.iter().find(|(name, _)| *name == role);
-    let next = known.map(|(_, next)| *next).or(role.strip_prefix("system:aggregate-to-"));
-    if let Some(next) = next.filter(|next| !next.is_empty()) {
-        labels[label(next)] = "true".into();
+    let aggregated = AGGREGATED_ROLES.iter().find(|(name, _)| *name == role);
+    let parent =
+        aggregated.map(|(_, parent)| *parent).or(role.strip_prefix("system:aggregate-to-"));
+    if let Some(parent) = parent.filter(|parent| !parent.is_empty()) {
+        labels[label(parent)] = "true".into();
     }
-    let gathers =
+    let aggregation_rule =
         |_| json!({ "clusterRoleSelectors": [{ "matchLabels": { label(role): "true" } }] });
-    (labels, known.map_or(Value::Null, gathers))
+    (labels, aggregated.map_or(Value::Null, aggregation_rule))
 }
 
 /// Names and rules of the ClusterRoles.
@@ -103,26 +104,28 @@ pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
         "verbs": ["create", "get"],
     });
     let namespaces = json!({ "apiGroups": [""], "resources": ["namespaces", "limitranges", "resourcequotas"], "verbs": READ });
-    let all: Vec<&str> = [READ.as_slice(), &WRITE].concat();
+    let all_verbs: Vec<&str> = [READ.as_slice(), &WRITE].concat();
     let accounts = |resource: &str, verb: &str| json!({ "apiGroups": [""], "resources": [resource], "verbs": [verb] });
     let accounts =
         [accounts("serviceaccounts/token", "create"), accounts("serviceaccounts", "impersonate")];
     let edit = [
-        rules(&WORK, &all),
-        rules(&SEEN, &READ),
-        vec![secrets(&all), streams, namespaces.clone()],
+        rules(&EDITABLE_RESOURCES, &all_verbs),
+        rules(&READ_ONLY_RESOURCES, &READ),
+        vec![secrets(&all_verbs), streams, namespaces.clone()],
         accounts.to_vec(),
     ]
     .concat();
-    let view = [rules(&WORK, &READ), rules(&SEEN, &READ), vec![namespaces]].concat();
+    let view =
+        [rules(&EDITABLE_RESOURCES, &READ), rules(&READ_ONLY_RESOURCES, &READ), vec![namespaces]]
+            .concat();
     let roles = json!({
-        "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": all,
+        "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": all_verbs,
     });
-    let everything = vec![
+    let cluster_admin = vec![
         json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }),
         json!({ "nonResourceURLs": ["*"], "verbs": ["*"] }),
     ];
-    let own = vec![
+    let basic_user = vec![
         json!({
             "apiGroups": ["authorization.k8s.io"], "resources": ["selfsubjectaccessreviews", "selfsubjectrulesreviews"],
             "verbs": ["create"],
@@ -139,7 +142,7 @@ pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
         "verbs": ["get"],
     });
     vec![
-        ("cluster-admin", everything),
+        ("cluster-admin", cluster_admin),
         ("admin", [edit.clone(), vec![roles.clone()]].concat()),
         ("edit", edit.clone()),
         ("view", view.clone()),
@@ -147,7 +150,7 @@ pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
         ("system:aggregate-to-edit", edit),
         ("system:aggregate-to-view", view),
         ("system:auth-delegator", delegator),
-        ("system:basic-user", own),
+        ("system:basic-user", basic_user),
         ("system:discovery", vec![discovery]),
         ("system:public-info-viewer", vec![public]),
     ]
@@ -157,7 +160,7 @@ pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
 #[must_use]
 pub fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 4] {
     [
-        ("cluster-admin", "cluster-admin", crate::authority::MASTERS),
+        ("cluster-admin", "cluster-admin", crate::ca::MASTERS_GROUP),
         ("system:basic-user", "system:basic-user", "system:authenticated"),
         ("system:discovery", "system:discovery", "system:authenticated"),
         ("system:public-info-viewer", "system:public-info-viewer", "system:authenticated"),

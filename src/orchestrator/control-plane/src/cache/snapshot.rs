@@ -9,41 +9,41 @@ use tripod_kube_api::kinds::{RESOURCES, Resource};
 use tripod_storage::Revision;
 
 use crate::{
-    cache::{Change, place_of},
+    cache::{Change, resource_index},
     object::{Key, Object},
     resources,
 };
 
 /// Where an object is: the place of its kind, and its key.
-type Place = (usize, Key);
+type Location = (usize, Key);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct World {
+pub struct Snapshot {
     revision: Revision,
     kinds: Vec<BTreeMap<Key, Arc<Object>>>,
-    by_uid: HashMap<Box<str>, Place>,
+    by_uid: HashMap<Box<str>, Location>,
     /// Objects by the uid of each of their owners.
-    by_owner: HashMap<Box<str>, BTreeSet<Place>>,
+    by_owner: HashMap<Box<str>, BTreeSet<Location>>,
     /// Pods by the node they are bound to.
     by_node: HashMap<Box<str>, BTreeSet<Key>>,
     /// Pods that nobody controls.
-    alone: BTreeSet<Key>,
+    orphans: BTreeSet<Key>,
 }
 
-impl World {
+impl Snapshot {
     /// The state at a revision.
     #[must_use]
     pub fn new(revision: Revision, objects: Vec<Arc<Object>>) -> Self {
-        let mut world = Self {
+        let mut snapshot = Self {
             revision,
             kinds: RESOURCES.iter().map(|_| BTreeMap::new()).collect(),
             ..Self::default()
         };
         for object in objects {
-            world.add(object);
+            snapshot.add(object);
         }
-        world
+        snapshot
     }
 
     /// Everything up to this revision is in it.
@@ -55,50 +55,50 @@ impl World {
     /// Takes in a change.
     pub fn apply(&mut self, change: &Change) {
         self.revision = self.revision.max(change.revision);
-        if let Some(before) = &change.before {
-            self.remove(before);
+        if let Some(old) = &change.old {
+            self.remove(old);
         }
-        if let Some(now) = &change.now {
-            self.add(Arc::clone(now));
+        if let Some(new) = &change.new {
+            self.add(Arc::clone(new));
         }
     }
 
     /// It has seen everything up to here, though nothing changed.
-    pub(crate) fn reached(&mut self, revision: Revision) {
+    pub(crate) fn advance_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
 
     fn add(&mut self, object: Arc<Object>) {
-        let place = place_of(object.resource);
-        self.by_uid.insert(object.uid.clone(), (place, object.key.clone()));
+        let index = resource_index(object.resource);
+        self.by_uid.insert(object.uid.clone(), (index, object.key.clone()));
         for owner in &object.owners {
-            self.by_owner.entry(owner.uid.clone()).or_default().insert((place, object.key.clone()));
+            self.by_owner.entry(owner.uid.clone()).or_default().insert((index, object.key.clone()));
         }
         if object.pod.is_some() && object.controller().is_none() {
-            self.alone.insert(object.key.clone());
+            self.orphans.insert(object.key.clone());
         }
         if let Some(pod) = &object.pod
             && !pod.node.is_empty()
         {
             self.by_node.entry(pod.node.clone()).or_default().insert(object.key.clone());
         }
-        self.kinds[place].insert(object.key.clone(), object);
+        self.kinds[index].insert(object.key.clone(), object);
     }
 
     fn remove(&mut self, object: &Object) {
-        let place = place_of(object.resource);
-        self.kinds[place].remove(&object.key);
+        let index = resource_index(object.resource);
+        self.kinds[index].remove(&object.key);
         self.by_uid.remove(&object.uid);
         for owner in &object.owners {
             if let Some(owned) = self.by_owner.get_mut(&owner.uid) {
-                owned.remove(&(place, object.key.clone()));
+                owned.remove(&(index, object.key.clone()));
                 if owned.is_empty() {
                     self.by_owner.remove(&owner.uid);
                 }
             }
         }
         if object.pod.is_some() {
-            self.alone.remove(&object.key);
+            self.orphans.remove(&object.key);
         }
         if let Some(pod) = &object.pod
             && let Some(pods) = self.by_node.get_mut(&pod.node)
@@ -113,42 +113,44 @@ impl World {
     /// One object.
     #[must_use]
     pub fn get(&self, resource: &Resource, key: &Key) -> Option<&Arc<Object>> {
-        self.kinds.get(place_of(resource))?.get(key)
+        self.kinds.get(resource_index(resource))?.get(key)
     }
 
     /// All objects of all kinds.
-    pub fn everything(&self) -> impl Iterator<Item = &Arc<Object>> {
+    pub fn all_objects(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.kinds.iter().flat_map(BTreeMap::values)
     }
 
     /// All objects of a kind.
     pub fn all(&self, resource: &Resource) -> impl Iterator<Item = &Arc<Object>> {
-        self.kinds.get(place_of(resource)).into_iter().flat_map(BTreeMap::values)
+        self.kinds.get(resource_index(resource)).into_iter().flat_map(BTreeMap::values)
     }
 
     /// Those of one namespace.
-    pub fn of_namespace<'a>(
+    pub fn in_namespace<'a>(
         &'a self,
         resource: &Resource,
         namespace: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let from =
-            self.kinds.get(place_of(resource)).map(|kind| kind.range(Key::new(namespace, "")..));
-        let same = move |(key, _): &(&Key, _)| &*key.namespace == namespace;
-        from.into_iter().flatten().take_while(same).map(|(_, object)| object)
+        let range = self
+            .kinds
+            .get(resource_index(resource))
+            .map(|kind| kind.range(Key::new(namespace, "")..));
+        let in_namespace = move |(key, _): &(&Key, _)| &*key.namespace == namespace;
+        range.into_iter().flatten().take_while(in_namespace).map(|(_, object)| object)
     }
 
     /// The object with a uid.
     #[must_use]
-    pub fn of_uid(&self, uid: &str) -> Option<&Arc<Object>> {
-        let (place, key) = self.by_uid.get(uid)?;
-        self.kinds[*place].get(key)
+    pub fn get_by_uid(&self, uid: &str) -> Option<&Arc<Object>> {
+        let (index, key) = self.by_uid.get(uid)?;
+        self.kinds[*index].get(key)
     }
 
     /// Objects of any kind that name an owner.
     pub fn owned_by<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let places = self.by_owner.get(uid).into_iter().flatten();
-        places.filter_map(|(place, key)| self.kinds[*place].get(key))
+        let locations = self.by_owner.get(uid).into_iter().flatten();
+        locations.filter_map(|(index, key)| self.kinds[*index].get(key))
     }
 
     /// Objects of a kind that an owner controls.
@@ -157,27 +159,27 @@ impl World {
         resource: &Resource,
         uid: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let place = place_of(resource);
-        let is_it = move |object: &&Arc<Object>| {
-            place_of(object.resource) == place
+        let index = resource_index(resource);
+        let is_controlled = move |object: &&Arc<Object>| {
+            resource_index(object.resource) == index
                 && object.controller().is_some_and(|owner| &*owner.uid == uid)
         };
-        self.owned_by(uid).filter(is_it)
+        self.owned_by(uid).filter(is_controlled)
     }
 
     /// Pods of a namespace that nobody controls.
-    pub fn pods_alone<'a>(
+    pub fn orphan_pods<'a>(
         &'a self,
         namespace: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let pods = &self.kinds[place_of(resources::pods())];
-        let from = self.alone.range(Key::new(namespace, "")..);
-        from.take_while(move |key| &*key.namespace == namespace).filter_map(|key| pods.get(key))
+        let pods = &self.kinds[resource_index(resources::pods())];
+        let range = self.orphans.range(Key::new(namespace, "")..);
+        range.take_while(move |key| &*key.namespace == namespace).filter_map(|key| pods.get(key))
     }
 
     /// Pods bound to a node.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let pods = &self.kinds[place_of(resources::pods())];
+        let pods = &self.kinds[resource_index(resources::pods())];
         self.by_node.get(node).into_iter().flatten().filter_map(|key| pods.get(key))
     }
 }

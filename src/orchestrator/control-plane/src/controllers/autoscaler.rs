@@ -3,110 +3,113 @@
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
-    kinds::of_kind,
-    meta::{inner, set_condition, text},
+    kinds::find_by_kind,
+    meta::{child_object_mut, set_condition, text},
     time,
 };
 
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::Key,
-    registry::Happening,
+    registry::Event,
     resources::autoscalers,
-    runtime::controller::{Controller, Now, Plan, Write, own},
+    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-const BY: &str = "horizontal-pod-autoscaler";
+const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Autoscalers;
+pub(super) struct HpaController;
 
-impl Controller for Autoscalers {
+impl Controller for HpaController {
     fn name(&self) -> &'static str {
-        BY
+        COMPONENT
     }
 
-    fn touched(&self, change: &Change, world: &World) -> Vec<Key> {
-        if let Some(key) = own(change, autoscalers()) {
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        if let Some(key) = key_if_kind(change, autoscalers()) {
             return vec![key];
         }
         let object = change.object();
-        if !object.resource.has("scale") {
+        if !object.resource.has_subresource("scale") {
             return Vec::new();
         }
-        let all = world.of_namespace(autoscalers(), &object.key.namespace);
-        let is_for = |value: &Value| {
-            let goal = &value["spec"]["scaleTargetRef"];
-            text(goal, "kind") == object.resource.kind && text(goal, "name") == &*object.key.name
+        let hpas = snapshot.in_namespace(autoscalers(), &object.key.namespace);
+        let targets_object = |value: &Value| {
+            let target_ref = &value["spec"]["scaleTargetRef"];
+            text(target_ref, "kind") == object.resource.kind
+                && text(target_ref, "name") == &*object.key.name
         };
-        all.filter(|one| is_for(&one.value())).map(|one| one.key.clone()).collect()
+        hpas.filter(|hpa| targets_object(&hpa.value())).map(|hpa| hpa.key.clone()).collect()
     }
 
-    fn reconcile(&self, key: &Key, world: &World, now: Now) -> Plan {
-        let Some(object) = world.get(autoscalers(), key).filter(|one| !one.is_terminating) else {
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let Some(object) = snapshot.get(autoscalers(), key).filter(|hpa| !hpa.is_terminating)
+        else {
             return Plan::default();
         };
         let value = object.value();
-        let (spec, goal) = (&value["spec"], &value["spec"]["scaleTargetRef"]);
+        let (spec, target_ref) = (&value["spec"], &value["spec"]["scaleTargetRef"]);
         let mut plan = Plan::default();
         let mut next = value.clone();
-        let moment = time::format(now.seconds);
-        let mut say = |of_type: &str, state: &str, reason: &str, message: &str| {
+        let timestamp = time::format(now.seconds);
+        let mut add_condition = |condition_type: &str, state: &str, reason: &str, message: &str| {
             set_condition(
                 &mut next,
                 json!({
-                    "type": of_type, "status": state, "reason": reason, "message": message, "lastTransitionTime": moment,
+                    "type": condition_type, "status": state, "reason": reason, "message": message, "lastTransitionTime": timestamp,
                 }),
             );
         };
-        let resource =
-            of_kind(text(goal, "apiVersion"), text(goal, "kind")).filter(|one| one.has("scale"));
-        let target =
-            resource.and_then(|one| world.get(one, &Key::new(&key.namespace, text(goal, "name"))));
+        let resource = find_by_kind(text(target_ref, "apiVersion"), text(target_ref, "kind"))
+            .filter(|resource| resource.has_subresource("scale"));
+        let target = resource.and_then(|resource| {
+            snapshot.get(resource, &Key::new(&key.namespace, text(target_ref, "name")))
+        });
         let Some(target) = target else {
-            let why = format!(
+            let message = format!(
                 "the HPA controller was unable to get the target's current scale: {} {:?} not found",
-                text(goal, "kind"),
-                text(goal, "name")
+                text(target_ref, "kind"),
+                text(target_ref, "name")
             );
-            say("AbleToScale", "False", "FailedGetScale", &why);
+            add_condition("AbleToScale", "False", "FailedGetScale", &message);
             if next["status"] != value["status"] {
                 plan.writes.push(Write::status(object, next));
             }
             return plan;
         };
         let mut scaled = target.value();
-        let present = scaled["spec"]["replicas"].as_i64().unwrap_or(1);
-        let (least, most) =
+        let current = scaled["spec"]["replicas"].as_i64().unwrap_or(1);
+        let (min, max) =
             (spec["minReplicas"].as_i64().unwrap_or(1), spec["maxReplicas"].as_i64().unwrap_or(1));
-        let wanted = if present == 0 { 0 } else { present.clamp(least, most.max(least)) };
-        if wanted == present {
-            say(
+        let desired = if current == 0 { 0 } else { current.clamp(min, max.max(min)) };
+        if desired == current {
+            add_condition(
                 "AbleToScale",
                 "True",
                 "SucceededGetScale",
                 "the HPA controller was able to get the target's current scale",
             );
-            let why = "the HPA was unable to compute the replica count: no metrics are served in this cluster";
-            say("ScalingActive", "False", "FailedGetResourceMetric", why);
+            let message = "the HPA was unable to compute the replica count: no metrics are served in this cluster";
+            add_condition("ScalingActive", "False", "FailedGetResourceMetric", message);
         } else {
             let bound =
-                if present > wanted { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
-            say(
+                if current > desired { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
+            add_condition(
                 "AbleToScale",
                 "True",
                 "SucceededRescale",
-                &format!("the HPA controller was able to update the target scale to {wanted}"),
+                &format!("the HPA controller was able to update the target scale to {desired}"),
             );
-            let text = format!("New size: {wanted}; reason: Current number of replicas {bound}");
-            plan.happenings.push(Happening::normal(&value, BY, "SuccessfulRescale", text));
-            scaled["spec"]["replicas"] = wanted.into();
+            let text = format!("New size: {desired}; reason: Current number of replicas {bound}");
+            plan.events.push(Event::normal(&value, COMPONENT, "SuccessfulRescale", text));
+            scaled["spec"]["replicas"] = desired.into();
             plan.writes.push(Write::update(target, scaled));
         }
-        let status = inner(&mut next, "status");
-        status.insert("currentReplicas".to_owned(), present.into());
-        status.insert("desiredReplicas".to_owned(), wanted.into());
+        let status = child_object_mut(&mut next, "status");
+        status.insert("currentReplicas".to_owned(), current.into());
+        status.insert("desiredReplicas".to_owned(), desired.into());
         if next["status"] != value["status"] {
             plan.writes.push(Write::status(object, next));
         }

@@ -5,74 +5,79 @@ use std::{sync::Arc, time::Duration};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     cron::Schedule,
-    meta::{inner, is_true, items, text},
+    meta::{child_object_mut, is_condition_true, items, text},
     status::Status,
     time,
 };
 
-use super::workload::{owner_of, tell_refusal};
+use super::workload::{controller_ref, report_failed_create};
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
-    registry::Happening,
+    registry::Event,
     resources::{cron_jobs, jobs},
-    runtime::controller::{Controller, Now, Plan, Write, own, owners},
+    runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
 };
 
-const BY: &str = "cronjob-controller";
+const COMPONENT: &str = "cronjob-controller";
 /// `kubectl create job --from=cronjob/…` marks what it makes.
-const BY_HAND: &str = "cronjob.kubernetes.io/instantiate";
+const INSTANTIATE_ANNOTATION: &str = "cronjob.kubernetes.io/instantiate";
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct CronJobs;
+pub(super) struct CronJobController;
 
-impl Controller for CronJobs {
+impl Controller for CronJobController {
     fn name(&self) -> &'static str {
-        BY
+        COMPONENT
     }
 
-    fn touched(&self, change: &Change, _world: &World) -> Vec<Key> {
-        let mut keys = owners(change, cron_jobs());
-        keys.extend(own(change, cron_jobs()));
+    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let mut keys = owner_keys(change, cron_jobs());
+        keys.extend(key_if_kind(change, cron_jobs()));
         keys
     }
 
-    fn reconcile(&self, key: &Key, world: &World, now: Now) -> Plan {
-        let Some(object) = world.get(cron_jobs(), key).filter(|one| !one.is_terminating) else {
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let Some(object) =
+            snapshot.get(cron_jobs(), key).filter(|cron_job| !cron_job.is_terminating)
+        else {
             return Plan::default();
         };
         let value = object.value();
         let mut plan = Plan::default();
-        let made: Vec<(&Arc<Object>, Value)> =
-            world.controlled_by(jobs(), &object.uid).map(|job| (job, job.value())).collect();
-        let (ended, active): (Vec<_>, Vec<_>) = made
-            .into_iter()
-            .partition(|(_, job)| is_true(job, "Complete") || is_true(job, "Failed"));
+        let owned: Vec<(&Arc<Object>, Value)> =
+            snapshot.controlled_by(jobs(), &object.uid).map(|job| (job, job.value())).collect();
+        let (finished, active): (Vec<_>, Vec<_>) = owned.into_iter().partition(|(_, job)| {
+            is_condition_true(job, "Complete") || is_condition_true(job, "Failed")
+        });
         // What somebody began by hand goes on beside the others.
-        let is_own = |(_, job): &(_, Value)| job["metadata"]["annotations"][BY_HAND].is_null();
-        let active: Vec<_> = active.into_iter().filter(is_own).collect();
-        forget(&value, &ended, &mut plan);
-        for (job, state) in &ended {
-            if items(&value, "status.active").any(|one| text(one, "uid") == &*job.uid) {
-                let how = if is_true(state, "Complete") { "Complete" } else { "Failed" };
-                let text = format!("Saw completed job: {}, condition: {how}", job.key.name);
-                plan.happenings.push(Happening::normal(&value, BY, "SawCompletedJob", text));
+        let is_scheduled = |(_, job): &(_, Value)| {
+            job["metadata"]["annotations"][INSTANTIATE_ANNOTATION].is_null()
+        };
+        let active: Vec<_> = active.into_iter().filter(is_scheduled).collect();
+        prune_history(&value, &finished, &mut plan);
+        for (job, state) in &finished {
+            if items(&value, "status.active").any(|reference| text(reference, "uid") == &*job.uid) {
+                let outcome =
+                    if is_condition_true(state, "Complete") { "Complete" } else { "Failed" };
+                let text = format!("Saw completed job: {}, condition: {outcome}", job.key.name);
+                plan.events.push(Event::normal(&value, COMPONENT, "SawCompletedJob", text));
             }
         }
         let mut next = value.clone();
-        let refers = |job: &Arc<Object>| json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": *key.namespace, "name": *job.key.name, "uid": *job.uid });
-        let refers: Vec<Value> = active.iter().map(|(job, _)| refers(job)).collect();
-        let status = inner(&mut next, "status");
+        let job_ref = |job: &Arc<Object>| json!({ "apiVersion": "batch/v1", "kind": "Job", "namespace": *key.namespace, "name": *job.key.name, "uid": *job.uid });
+        let active_refs: Vec<Value> = active.iter().map(|(job, _)| job_ref(job)).collect();
+        let status = child_object_mut(&mut next, "status");
         status.remove("active");
-        if !refers.is_empty() {
-            status.insert("active".to_owned(), refers.into());
+        if !active_refs.is_empty() {
+            status.insert("active".to_owned(), active_refs.into());
         }
-        let done = ended.iter().filter(|(_, job)| is_true(job, "Complete"));
-        let done =
-            done.map(|(_, job)| text(job, "status.completionTime")).max().unwrap_or_default();
-        if done > text(&value, "status.lastSuccessfulTime") {
-            status.insert("lastSuccessfulTime".to_owned(), done.into());
+        let succeeded = finished.iter().filter(|(_, job)| is_condition_true(job, "Complete"));
+        let last_success =
+            succeeded.map(|(_, job)| text(job, "status.completionTime")).max().unwrap_or_default();
+        if last_success > text(&value, "status.lastSuccessfulTime") {
+            status.insert("lastSuccessfulTime".to_owned(), last_success.into());
         }
         if value["spec"]["suspend"] != true
             && let Some(schedule) = Schedule::parse(text(&value, "spec.schedule"))
@@ -83,13 +88,15 @@ impl Controller for CronJobs {
                 .unwrap_or(now.seconds);
             // Of those that were missed the latest counts.
             if let Some(due) = schedule.latest(since, now.seconds)
-                && begins(object, &value, &active, due, world, now, &mut plan)
+                && start_job(object, &value, &active, due, snapshot, now, &mut plan)
             {
-                inner(&mut next, "status")
+                child_object_mut(&mut next, "status")
                     .insert("lastScheduleTime".to_owned(), time::format(due).into());
             }
-            if let Some(at) = schedule.after(now.seconds) {
-                plan.look_again(Duration::from_secs(u64::try_from(at - now.seconds).unwrap_or(1)));
+            if let Some(next_run) = schedule.next_after(now.seconds) {
+                plan.requeue_after(Duration::from_secs(
+                    u64::try_from(next_run - now.seconds).unwrap_or(1),
+                ));
             }
         }
         if next["status"] != value["status"] {
@@ -98,26 +105,26 @@ impl Controller for CronJobs {
         plan
     }
 
-    fn refused(&self, key: &Key, world: &World, _now: Now, why: &Status) -> Plan {
-        tell_refusal(cron_jobs(), key, world, BY, why)
+    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+        report_failed_create(cron_jobs(), key, snapshot, COMPONENT, error)
     }
 }
 
 /// Makes the Job of a time; whether that time is done with.
-fn begins(
+fn start_job(
     object: &Arc<Object>,
     value: &Value,
     active: &[(&Arc<Object>, Value)],
     due: i64,
-    world: &World,
+    snapshot: &Snapshot,
     now: Now,
     plan: &mut Plan,
 ) -> bool {
     // The same time has the same name: it is never made twice.
     let name = format!("{}-{}", object.key.name, due / 60);
-    if world.get(jobs(), &Key::new(&object.key.namespace, &name)).is_some() {
+    if snapshot.get(jobs(), &Key::new(&object.key.namespace, &name)).is_some() {
         let text = format!("Created job {name}");
-        plan.happenings.push(Happening::normal(value, BY, "SuccessfulCreate", text));
+        plan.events.push(Event::normal(value, COMPONENT, "SuccessfulCreate", text));
         return true;
     }
     let is_late = value["spec"]["startingDeadlineSeconds"]
@@ -126,7 +133,7 @@ fn begins(
     match text(value, "spec.concurrencyPolicy") {
         _ if is_late => {
             let text = format!("Missed scheduled time to start a job: {}", time::format(due));
-            plan.happenings.push(Happening::warning(value, BY, "MissSchedule", text));
+            plan.events.push(Event::warning(value, COMPONENT, "MissSchedule", text));
             return true;
         }
         // Its turn comes when they are over.
@@ -136,7 +143,7 @@ fn begins(
     }
     let template = &value["spec"]["jobTemplate"];
     let mut job = json!({
-        "metadata": { "name": name, "ownerReferences": [owner_of(object)] }, "spec": template["spec"],
+        "metadata": { "name": name, "ownerReferences": [controller_ref(object)] }, "spec": template["spec"],
     });
     for field in ["labels", "annotations"] {
         if !template["metadata"][field].is_null() {
@@ -152,20 +159,20 @@ fn begins(
     false
 }
 
-fn forget(value: &Value, ended: &[(&Arc<Object>, Value)], plan: &mut Plan) {
-    for (of_type, field, default) in
+fn prune_history(value: &Value, finished: &[(&Arc<Object>, Value)], plan: &mut Plan) {
+    for (condition_type, field, default) in
         [("Complete", "successfulJobsHistoryLimit", 3), ("Failed", "failedJobsHistoryLimit", 1)]
     {
-        let kept = usize::try_from(value["spec"][field].as_i64().unwrap_or(default)).unwrap_or(0);
-        let mut all: Vec<&Arc<Object>> = ended
+        let limit = usize::try_from(value["spec"][field].as_i64().unwrap_or(default)).unwrap_or(0);
+        let mut history: Vec<&Arc<Object>> = finished
             .iter()
-            .filter(|(job, value)| is_true(value, of_type) && !job.is_terminating)
+            .filter(|(job, value)| is_condition_true(value, condition_type) && !job.is_terminating)
             .map(|(job, _)| *job)
             .collect();
-        all.sort_by_cached_key(|job| {
+        history.sort_by_cached_key(|job| {
             (text(&job.value(), "status.startTime").to_owned(), job.key.clone())
         });
-        let surplus = all.len().saturating_sub(kept);
-        plan.writes.extend(all.into_iter().take(surplus).map(|job| Write::delete(job)));
+        let surplus = history.len().saturating_sub(limit);
+        plan.writes.extend(history.into_iter().take(surplus).map(|job| Write::delete(job)));
     }
 }

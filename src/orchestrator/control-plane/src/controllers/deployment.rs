@@ -10,88 +10,89 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 use tripod_kube_api::{
-    meta::{inner, text},
+    meta::{child_object_mut, text},
     selector::Selector,
 };
 
 use super::workload::{
-    HASH, claimed, is_active, is_available, owner_of, share_of, template_hash, without_hash,
+    TEMPLATE_HASH_LABEL, claim_objects, controller_ref, is_active, is_available,
+    resolve_int_or_percent, template_hash, without_hash,
 };
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
-    registry::Happening,
+    registry::Event,
     resources::{deployments, pods, replica_sets},
-    runtime::controller::{Controller, Now, Plan, Write, own, owners},
+    runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
 };
 
-const BY: &str = "deployment-controller";
+const COMPONENT: &str = "deployment-controller";
 /// Counts the templates of a Deployment; kubectl reads it for `rollout history` and `undo`.
 const REVISION: &str = "deployment.kubernetes.io/revision";
-const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-const MAXIMUM: &str = "deployment.kubernetes.io/max-replicas";
+const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Annotations that belong to the Deployment alone.
-const OWN: [&str; 5] = [
+const UNCOPIED_ANNOTATIONS: [&str; 5] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
-    DESIRED,
-    MAXIMUM,
+    DESIRED_REPLICAS,
+    MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Deployments;
+pub(super) struct DeploymentController;
 
 /// A ReplicaSet of a Deployment, with its pods counted.
 #[derive(Clone, Debug)]
-struct Set {
+struct ReplicaSetState {
     object: Arc<Object>,
     value: Value,
-    wanted: i64,
+    desired: i64,
     /// Pods that are neither gone nor going.
-    present: i64,
+    active: i64,
     /// Those and the ones on their way out.
     running: i64,
     ready: i64,
     available: i64,
 }
 
-impl Set {
-    fn of(
+impl ReplicaSetState {
+    fn new(
         object: &Arc<Object>,
-        world: &World,
+        snapshot: &Snapshot,
         min_ready_s: i64,
         now: Now,
         plan: &mut Plan,
     ) -> Self {
         let value = object.value();
-        let (mut present, mut running, mut ready, mut available) = (0, 0, 0, 0);
-        for pod in world.controlled_by(pods(), &object.uid) {
-            running += i64::from(!pod.pod().phase.has_ended());
+        let (mut active, mut running, mut ready, mut available) = (0, 0, 0, 0);
+        for pod in snapshot.controlled_by(pods(), &object.uid) {
+            running += i64::from(!pod.pod().phase.is_terminal());
             if !is_active(pod) {
                 continue;
             }
-            present += 1;
+            active += 1;
             ready += i64::from(pod.pod().is_ready);
             match is_available(pod.pod(), min_ready_s, now) {
                 Ok(()) => available += 1,
-                Err(Some(left)) => plan.look_again(left),
+                Err(Some(remaining)) => plan.requeue_after(remaining),
                 Err(None) => {}
             }
         }
-        let wanted = value["spec"]["replicas"].as_i64().unwrap_or(0);
-        Self { object: Arc::clone(object), value, wanted, present, running, ready, available }
+        let desired = value["spec"]["replicas"].as_i64().unwrap_or(0);
+        Self { object: Arc::clone(object), value, desired, active, running, ready, available }
     }
 
     /// As many pods as there may be of it.
-    fn most(&self) -> i64 {
-        self.wanted.max(self.present)
+    fn max_pods(&self) -> i64 {
+        self.desired.max(self.active)
     }
 
     /// As many as will be available when it has done what is wanted.
-    fn sure(&self) -> i64 {
-        self.wanted.min(self.available)
+    fn min_available(&self) -> i64 {
+        self.desired.min(self.available)
     }
 
     fn revision(&self) -> i64 {
@@ -102,13 +103,13 @@ impl Set {
     }
 
     /// How many pods its Deployment wanted when it was scaled last.
-    fn desired(&self) -> Option<i64> {
-        self.value["metadata"]["annotations"][DESIRED].as_str()?.parse().ok()
+    fn annotated_replicas(&self) -> Option<i64> {
+        self.value["metadata"]["annotations"][DESIRED_REPLICAS].as_str()?.parse().ok()
     }
 
-    fn scaled(&self, to: i64, limits: &Limits) -> Write {
+    fn scale_to(&self, replicas: i64, limits: &RolloutLimits) -> Write {
         let mut value = self.value.clone();
-        value["spec"]["replicas"] = to.into();
+        value["spec"]["replicas"] = replicas.into();
         annotate(&mut value, limits);
         Write::update(&self.object, value)
     }
@@ -116,118 +117,121 @@ impl Set {
 
 /// Numbers that a rollout keeps to.
 #[derive(Clone, Copy, Debug)]
-struct Limits {
-    wanted: i64,
+struct RolloutLimits {
+    desired: i64,
     surge: i64,
     unavailable: i64,
 }
 
-impl Limits {
-    fn of(deployment: &Value) -> Self {
-        let wanted = deployment["spec"]["replicas"].as_i64().unwrap_or(1);
+impl RolloutLimits {
+    fn new(deployment: &Value) -> Self {
+        let desired = deployment["spec"]["replicas"].as_i64().unwrap_or(1);
         let strategy = &deployment["spec"]["strategy"];
         if text(strategy, "type") == "Recreate" {
-            return Self { wanted, surge: 0, unavailable: wanted };
+            return Self { desired, surge: 0, unavailable: desired };
         }
         let rolling = &strategy["rollingUpdate"];
-        let surge = share_of(&rolling["maxSurge"], wanted, true);
-        let unavailable = share_of(&rolling["maxUnavailable"], wanted, false).min(wanted);
+        let surge = resolve_int_or_percent(&rolling["maxSurge"], desired, true);
+        let unavailable =
+            resolve_int_or_percent(&rolling["maxUnavailable"], desired, false).min(desired);
         // Both zero by rounding: one must give.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
-        Self { wanted, surge, unavailable }
+        Self { desired, surge, unavailable }
     }
 }
 
-fn annotate(set: &mut Value, limits: &Limits) {
-    let annotations = inner(&mut set["metadata"], "annotations");
-    annotations.insert(DESIRED.to_owned(), limits.wanted.to_string().into());
-    annotations.insert(MAXIMUM.to_owned(), (limits.wanted + limits.surge).to_string().into());
+fn annotate(set: &mut Value, limits: &RolloutLimits) {
+    let annotations = child_object_mut(&mut set["metadata"], "annotations");
+    annotations.insert(DESIRED_REPLICAS.to_owned(), limits.desired.to_string().into());
+    annotations.insert(MAX_REPLICAS.to_owned(), (limits.desired + limits.surge).to_string().into());
 }
 
-impl Controller for Deployments {
+impl Controller for DeploymentController {
     fn name(&self) -> &'static str {
-        BY
+        COMPONENT
     }
 
-    fn touched(&self, change: &Change, world: &World) -> Vec<Key> {
-        let mut keys = owners(change, deployments());
-        keys.extend(own(change, deployments()));
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        let mut keys = owner_keys(change, deployments());
+        keys.extend(key_if_kind(change, deployments()));
         // Pods belong to a ReplicaSet, and that to a Deployment.
-        for object in [&change.before, &change.now]
-            .into_iter()
-            .flatten()
-            .filter(|object| object.pod.is_some())
+        for object in
+            [&change.old, &change.new].into_iter().flatten().filter(|object| object.pod.is_some())
         {
-            let set = object.controller().and_then(|owner| world.of_uid(&owner.uid));
+            let set = object.controller().and_then(|owner| snapshot.get_by_uid(&owner.uid));
             let owner =
                 set.and_then(|set| set.controller()).filter(|owner| &*owner.kind == "Deployment");
             keys.extend(owner.map(|owner| Key::new(&object.key.namespace, &owner.name)));
         }
         // A set of nobody may be what a Deployment of its namespace lacks.
-        let alone = change.now.as_ref().filter(|now| {
-            now.resource.kind == "ReplicaSet" && now.controller().is_none() && !now.is_terminating
+        let orphan = change.new.as_ref().filter(|set| {
+            set.resource.kind == "ReplicaSet" && set.controller().is_none() && !set.is_terminating
         });
-        if let Some(set) = alone {
-            let all = world.of_namespace(deployments(), &set.key.namespace);
-            keys.extend(all.map(|one| one.key.clone()));
+        if let Some(set) = orphan {
+            let candidates = snapshot.in_namespace(deployments(), &set.key.namespace);
+            keys.extend(candidates.map(|deployment| deployment.key.clone()));
         }
         keys.dedup();
         keys
     }
 
-    fn reconcile(&self, key: &Key, world: &World, now: Now) -> Plan {
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let mut plan = Plan::default();
-        let Some(object) = world.get(deployments(), key) else { return plan };
+        let Some(object) = snapshot.get(deployments(), key) else { return plan };
         let deployment = object.value();
-        let Some(selector) =
-            Selector::of_object(&deployment["spec"]["selector"]).filter(|one| !one.is_empty())
+        let Some(selector) = Selector::from_label_selector(&deployment["spec"]["selector"])
+            .filter(|selector| !selector.is_empty())
         else {
             return plan;
         };
-        let (owned, writes) = claimed(replica_sets(), object, &selector, world);
+        let (owned, writes) = claim_objects(replica_sets(), object, &selector, snapshot);
         if !writes.is_empty() {
             // Whose sets they are decides what is to be done.
             return writes.into();
         }
         let min_ready_s = deployment["spec"]["minReadySeconds"].as_i64().unwrap_or(0);
-        let sets: Vec<Set> =
-            owned.into_iter().map(|set| Set::of(set, world, min_ready_s, now, &mut plan)).collect();
+        let sets: Vec<ReplicaSetState> = owned
+            .into_iter()
+            .map(|set| ReplicaSetState::new(set, snapshot, min_ready_s, now, &mut plan))
+            .collect();
         let template = &deployment["spec"]["template"];
-        let is_new = |set: &Set| without_hash(&set.value["spec"]["template"]) == *template;
+        let is_new =
+            |set: &ReplicaSetState| without_hash(&set.value["spec"]["template"]) == *template;
         // The oldest, if two are alike.
         let newest = sets.iter().filter(|set| is_new(set)).min_by_key(|set| set.object.revision);
         let newest = newest.map(|set| set.object.uid.clone());
-        let (new, old): (Vec<Set>, Vec<Set>) =
+        let (new, old): (Vec<ReplicaSetState>, Vec<ReplicaSetState>) =
             sets.into_iter().partition(|set| newest.as_ref() == Some(&set.object.uid));
         let new = new.into_iter().next();
-        let limits = Limits::of(&deployment);
+        let limits = RolloutLimits::new(&deployment);
         if !object.is_terminating {
             if deployment["spec"]["paused"] == true {
-                scale_as_it_is(&deployment, new.as_ref(), &old, &limits, &mut plan);
+                scale_paused(&deployment, new.as_ref(), &old, &limits, &mut plan);
             } else if let Some(new) = &new {
-                adopt(&deployment, new, &old, &mut plan);
+                sync_annotations(&deployment, new, &old, &mut plan);
                 if plan.writes.is_empty() {
-                    share_out(&deployment, new, &old, &limits, &mut plan);
+                    scale_proportionally(&deployment, new, &old, &limits, &mut plan);
                 }
                 if plan.writes.is_empty() {
-                    roll(&deployment, new, &old, &limits, &mut plan);
+                    rollout_step(&deployment, new, &old, &limits, &mut plan);
                 }
                 if plan.writes.is_empty() {
-                    forget(&deployment, &old, &mut plan);
+                    prune_history(&deployment, &old, &mut plan);
                 }
             } else {
-                let set = founded(object, &deployment, &old, &limits);
+                let set = build_replica_set(object, &deployment, &old, &limits);
                 let name = text(&set, "metadata.name");
-                if world.get(replica_sets(), &Key::new(&key.namespace, name)).is_some() {
+                if snapshot.get(replica_sets(), &Key::new(&key.namespace, name)).is_some() {
                     // Somebody else's: with another count the same template has another name.
                     let mut next = deployment;
                     let count = next["status"]["collisionCount"].as_i64().unwrap_or(0) + 1;
-                    inner(&mut next, "status").insert("collisionCount".to_owned(), count.into());
+                    child_object_mut(&mut next, "status")
+                        .insert("collisionCount".to_owned(), count.into());
                     return vec![Write::status(object, next)].into();
                 }
                 let size = set["spec"]["replicas"].as_i64().unwrap_or(0);
                 if size > 0 {
-                    scaled_up(&deployment, name, 0, size, &mut plan);
+                    record_scaling_event(&deployment, name, 0, size, &mut plan);
                 }
                 let namespace = key.namespace.to_string();
                 plan.writes.push(Write::Create {
@@ -243,35 +247,41 @@ impl Controller for Deployments {
 }
 
 /// The highest revision of these sets.
-fn latest(sets: &[Set]) -> i64 {
-    sets.iter().map(Set::revision).max().unwrap_or(0)
+fn max_revision(sets: &[ReplicaSetState]) -> i64 {
+    sets.iter().map(ReplicaSetState::revision).max().unwrap_or(0)
 }
 
 /// The hash of a Deployment's template, as its ReplicaSet has it.
-fn hash_of(deployment: &Value) -> String {
+fn current_hash(deployment: &Value) -> String {
     let collisions = deployment["status"]["collisionCount"].as_i64().unwrap_or(0);
     template_hash(&deployment["spec"]["template"], collisions)
 }
 
-fn name_of_set(deployment: &Value) -> String {
-    format!("{}-{}", text(deployment, "metadata.name"), hash_of(deployment))
+fn replica_set_name(deployment: &Value) -> String {
+    format!("{}-{}", text(deployment, "metadata.name"), current_hash(deployment))
 }
 
 /// The ReplicaSet of a new template.
-fn founded(object: &Arc<Object>, deployment: &Value, old: &[Set], limits: &Limits) -> Value {
-    let hash = hash_of(deployment);
+fn build_replica_set(
+    object: &Arc<Object>,
+    deployment: &Value,
+    old: &[ReplicaSetState],
+    limits: &RolloutLimits,
+) -> Value {
+    let hash = current_hash(deployment);
     let mut template = deployment["spec"]["template"].clone();
-    inner(inner_of(&mut template, "metadata"), "labels")
-        .insert(HASH.to_owned(), hash.clone().into());
+    child_object_mut(ensure_child(&mut template, "metadata"), "labels")
+        .insert(TEMPLATE_HASH_LABEL.to_owned(), hash.clone().into());
     let mut selector = deployment["spec"]["selector"].clone();
-    inner(&mut selector, "matchLabels").insert(HASH.to_owned(), hash.clone().into());
-    let mut annotations = shared_annotations(deployment);
-    annotations.insert(REVISION.to_owned(), latest(old).saturating_add(1).to_string().into());
-    let size = first_size(deployment, old, limits);
+    child_object_mut(&mut selector, "matchLabels")
+        .insert(TEMPLATE_HASH_LABEL.to_owned(), hash.clone().into());
+    let mut annotations = copied_annotations(deployment);
+    annotations.insert(REVISION.to_owned(), max_revision(old).saturating_add(1).to_string().into());
+    let size = initial_replicas(deployment, old, limits);
     let mut set = json!({
         "metadata": {
-            "name": name_of_set(deployment), "labels": template["metadata"]["labels"],
-            "annotations": annotations, "ownerReferences": [owner_of(object)],
+            "name": replica_set_name(deployment), "labels": template["metadata"]["labels"],
+            "annotations": annotations, "ownerReferences": [controller_ref(object)],
         },
         "spec": { "replicas": size, "selector": selector, "template": template },
     });
@@ -282,178 +292,209 @@ fn founded(object: &Arc<Object>, deployment: &Value, old: &[Set], limits: &Limit
     set
 }
 
-fn inner_of<'a>(value: &'a mut Value, key: &str) -> &'a mut Value {
-    inner(value, key);
+fn ensure_child<'a>(value: &'a mut Value, key: &str) -> &'a mut Value {
+    child_object_mut(value, key);
     &mut value[key]
 }
 
 /// How many pods a new set begins with.
-fn first_size(deployment: &Value, old: &[Set], limits: &Limits) -> i64 {
+fn initial_replicas(deployment: &Value, old: &[ReplicaSetState], limits: &RolloutLimits) -> i64 {
     if text(deployment, "spec.strategy.type") == "Recreate" {
-        return if old.iter().all(|set| set.wanted + set.running == 0) { limits.wanted } else { 0 };
+        return if old.iter().all(|set| set.desired + set.running == 0) {
+            limits.desired
+        } else {
+            0
+        };
     }
-    let present: i64 = old.iter().map(Set::most).sum();
-    (limits.wanted + limits.surge - present).clamp(0, limits.wanted)
+    let active: i64 = old.iter().map(ReplicaSetState::max_pods).sum();
+    (limits.desired + limits.surge - active).clamp(0, limits.desired)
 }
 
-fn scaled_up(deployment: &Value, set: &str, from: i64, to: i64, plan: &mut Plan) {
-    let way = if to > from { "up" } else { "down" };
-    let text = format!("Scaled {way} replica set {set} from {from} to {to}");
-    plan.happenings.push(Happening::normal(deployment, BY, "ScalingReplicaSet", text));
+fn record_scaling_event(deployment: &Value, set: &str, from: i64, to: i64, plan: &mut Plan) {
+    let direction = if to > from { "up" } else { "down" };
+    let text = format!("Scaled {direction} replica set {set} from {from} to {to}");
+    plan.events.push(Event::normal(deployment, COMPONENT, "ScalingReplicaSet", text));
 }
 
 /// What a Deployment says of itself, why it was changed for example, belongs to its newest set, too.
-fn shared_annotations(deployment: &Value) -> Map<String, Value> {
+fn copied_annotations(deployment: &Value) -> Map<String, Value> {
     let mut annotations =
         deployment["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-    annotations.retain(|key, _| !OWN.contains(&key.as_str()));
+    annotations.retain(|key, _| !UNCOPIED_ANNOTATIONS.contains(&key.as_str()));
     annotations
 }
 
 /// A template that comes back becomes the latest revision, and has what its Deployment says of it.
-fn adopt(deployment: &Value, new: &Set, old: &[Set], plan: &mut Plan) {
-    let mut wanted = shared_annotations(deployment);
-    let revision = latest(old).saturating_add(1).max(new.revision());
-    wanted.insert(REVISION.to_owned(), revision.to_string().into());
-    let known = &new.value["metadata"]["annotations"];
-    if wanted.iter().any(|(key, value)| known[key] != *value) {
+fn sync_annotations(
+    deployment: &Value,
+    new: &ReplicaSetState,
+    old: &[ReplicaSetState],
+    plan: &mut Plan,
+) {
+    let mut desired = copied_annotations(deployment);
+    let revision = max_revision(old).saturating_add(1).max(new.revision());
+    desired.insert(REVISION.to_owned(), revision.to_string().into());
+    let existing = &new.value["metadata"]["annotations"];
+    if desired.iter().any(|(key, value)| existing[key] != *value) {
         let mut value = new.value.clone();
-        inner(&mut value["metadata"], "annotations").extend(wanted);
+        child_object_mut(&mut value["metadata"], "annotations").extend(desired);
         plan.writes.push(Write::update(&new.object, value));
     }
 }
 
 /// More pods are wanted in the middle of a rollout: each set gets its share, lest a template that never becomes ready
 /// gets them all.
-fn share_out(deployment: &Value, new: &Set, old: &[Set], limits: &Limits, plan: &mut Plan) {
-    let mut sets: Vec<&Set> =
-        std::iter::once(new).chain(old).filter(|set| set.wanted > 0).collect();
-    let knows_less = |set: &&Set| set.desired().is_some_and(|known| known < limits.wanted);
-    let recreates = text(deployment, "spec.strategy.type") == "Recreate";
-    if recreates || sets.len() < 2 || !sets.iter().any(knows_less) {
+fn scale_proportionally(
+    deployment: &Value,
+    new: &ReplicaSetState,
+    old: &[ReplicaSetState],
+    limits: &RolloutLimits,
+    plan: &mut Plan,
+) {
+    let mut sets: Vec<&ReplicaSetState> =
+        std::iter::once(new).chain(old).filter(|set| set.desired > 0).collect();
+    let predates_scale_up = |set: &&ReplicaSetState| {
+        set.annotated_replicas().is_some_and(|existing| existing < limits.desired)
+    };
+    let is_recreate = text(deployment, "spec.strategy.type") == "Recreate";
+    if is_recreate || sets.len() < 2 || !sets.iter().any(predates_scale_up) {
         return;
     }
-    let total: i64 = sets.iter().map(|set| set.wanted).sum();
-    let allowed = limits.wanted + limits.surge;
-    let others: i64 = old.iter().map(Set::most).sum();
-    let mut left = (allowed - others - new.most()).max(0);
-    sets.sort_by_key(|set| std::cmp::Reverse((set.wanted, set.revision())));
+    let total: i64 = sets.iter().map(|set| set.desired).sum();
+    let allowed = limits.desired + limits.surge;
+    let old_pods: i64 = old.iter().map(ReplicaSetState::max_pods).sum();
+    let mut remaining = (allowed - old_pods - new.max_pods()).max(0);
+    sets.sort_by_key(|set| std::cmp::Reverse((set.desired, set.revision())));
     let mut shares = Vec::new();
     for set in &sets {
         // Rounded to the nearest.
-        let share = (set.wanted * allowed).saturating_add(total / 2) / total - set.wanted;
-        let share = share.clamp(0, left);
-        left -= share;
+        let share = (set.desired * allowed).saturating_add(total / 2) / total - set.desired;
+        let share = share.clamp(0, remaining);
+        remaining -= share;
         shares.push(share);
     }
     // What rounding leaves goes to the largest.
-    shares[0] += left;
+    shares[0] += remaining;
     for (set, share) in sets.into_iter().zip(shares) {
-        let target = set.wanted + share;
+        let target = set.desired + share;
         if share > 0 {
-            scaled_up(deployment, &set.object.key.name, set.wanted, target, plan);
+            record_scaling_event(deployment, &set.object.key.name, set.desired, target, plan);
         }
-        plan.writes.push(set.scaled(target, limits));
+        plan.writes.push(set.scale_to(target, limits));
     }
 }
 
 /// One step from old sets to the new one.
-fn roll(deployment: &Value, new: &Set, old: &[Set], limits: &Limits, plan: &mut Plan) {
-    let recreates = text(deployment, "spec.strategy.type") == "Recreate";
-    let others: i64 = old.iter().map(Set::most).sum();
-    let must_wait = recreates && old.iter().any(|set| set.wanted + set.running > 0);
-    let room = if must_wait { 0 } else { limits.wanted + limits.surge - others };
-    let target = room.clamp(0, limits.wanted);
+fn rollout_step(
+    deployment: &Value,
+    new: &ReplicaSetState,
+    old: &[ReplicaSetState],
+    limits: &RolloutLimits,
+    plan: &mut Plan,
+) {
+    let is_recreate = text(deployment, "spec.strategy.type") == "Recreate";
+    let old_pods: i64 = old.iter().map(ReplicaSetState::max_pods).sum();
+    let must_wait = is_recreate && old.iter().any(|set| set.desired + set.running > 0);
+    let capacity = if must_wait { 0 } else { limits.desired + limits.surge - old_pods };
+    let target = capacity.clamp(0, limits.desired);
     // Never down because others are still there: only because fewer are wanted.
-    let target = target.max(new.wanted.min(limits.wanted));
-    if target != new.wanted {
-        scaled_up(deployment, &new.object.key.name, new.wanted, target, plan);
-        plan.writes.push(new.scaled(target, limits));
+    let target = target.max(new.desired.min(limits.desired));
+    if target != new.desired {
+        record_scaling_event(deployment, &new.object.key.name, new.desired, target, plan);
+        plan.writes.push(new.scale_to(target, limits));
     }
-    shrink(deployment, new, old, limits, recreates, plan);
+    scale_down_old(deployment, new, old, limits, is_recreate, plan);
 }
 
 /// Takes from the old sets what is not needed for the pods that must be available.
-fn shrink(
+fn scale_down_old(
     deployment: &Value,
-    new: &Set,
-    old: &[Set],
-    limits: &Limits,
-    recreates: bool,
+    new: &ReplicaSetState,
+    old: &[ReplicaSetState],
+    limits: &RolloutLimits,
+    is_recreate: bool,
     plan: &mut Plan,
 ) {
-    let needed = limits.wanted - limits.unavailable;
-    let (mut spare, mut useless_max) = (i64::MAX, i64::MAX);
-    if !recreates {
-        spare = new.sure() + old.iter().map(Set::sure).sum::<i64>() - needed;
+    let needed = limits.desired - limits.unavailable;
+    let (mut spare, mut cleanup_max) = (i64::MAX, i64::MAX);
+    if !is_recreate {
+        spare = new.min_available() + old.iter().map(ReplicaSetState::min_available).sum::<i64>()
+            - needed;
         // Old pods that may still become ready are not given up for new ones that are not either.
-        let all = new.wanted + old.iter().map(|set| set.wanted).sum::<i64>();
-        useless_max = all - needed - (new.wanted - new.available).max(0);
-        if useless_max <= 0 {
+        let total = new.desired + old.iter().map(|set| set.desired).sum::<i64>();
+        cleanup_max = total - needed - (new.desired - new.available).max(0);
+        if cleanup_max <= 0 {
             return;
         }
     }
-    let mut old: Vec<&Set> = old.iter().filter(|set| set.wanted > 0).collect();
+    let mut old: Vec<&ReplicaSetState> = old.iter().filter(|set| set.desired > 0).collect();
     old.sort_by_key(|set| set.revision());
     for set in old {
         // Pods that are not available help nobody.
-        let useless = (set.wanted - set.available).clamp(0, useless_max);
-        useless_max -= useless;
-        let useful = (set.wanted - useless).min(spare.max(0));
-        spare = spare.saturating_sub(useful);
-        let target = set.wanted - useless - useful;
-        if target < set.wanted {
-            scaled_up(deployment, &set.object.key.name, set.wanted, target, plan);
-            plan.writes.push(set.scaled(target, limits));
+        let unhealthy = (set.desired - set.available).clamp(0, cleanup_max);
+        cleanup_max -= unhealthy;
+        let healthy = (set.desired - unhealthy).min(spare.max(0));
+        spare = spare.saturating_sub(healthy);
+        let target = set.desired - unhealthy - healthy;
+        if target < set.desired {
+            record_scaling_event(deployment, &set.object.key.name, set.desired, target, plan);
+            plan.writes.push(set.scale_to(target, limits));
         }
     }
 }
 
 /// A paused Deployment still has the number of pods that is wanted, in the proportions that it has.
-fn scale_as_it_is(
+fn scale_paused(
     deployment: &Value,
-    new: Option<&Set>,
-    old: &[Set],
-    limits: &Limits,
+    new: Option<&ReplicaSetState>,
+    old: &[ReplicaSetState],
+    limits: &RolloutLimits,
     plan: &mut Plan,
 ) {
-    let sets: Vec<&Set> = new.into_iter().chain(old).filter(|set| set.wanted > 0).collect();
-    let total: i64 = sets.iter().map(|set| set.wanted).sum();
-    let Some(largest) = sets.iter().max_by_key(|set| set.wanted) else {
+    let sets: Vec<&ReplicaSetState> =
+        new.into_iter().chain(old).filter(|set| set.desired > 0).collect();
+    let total: i64 = sets.iter().map(|set| set.desired).sum();
+    let Some(largest) = sets.iter().max_by_key(|set| set.desired) else {
         // Nothing runs: the newest one grows.
         let newest = new.or(old.iter().max_by_key(|set| set.revision()));
-        if let Some(newest) = newest.filter(|_| limits.wanted > 0) {
-            plan.writes.push(newest.scaled(limits.wanted, limits));
+        if let Some(newest) = newest.filter(|_| limits.desired > 0) {
+            plan.writes.push(newest.scale_to(limits.desired, limits));
         }
         return;
     };
-    let rolls = sets.len() > 1;
-    let allowed = if rolls { limits.wanted + limits.surge } else { limits.wanted };
-    if total == allowed || rolls && (limits.wanted..=allowed).contains(&total) {
+    let is_rolling = sets.len() > 1;
+    let allowed = if is_rolling { limits.desired + limits.surge } else { limits.desired };
+    if total == allowed || is_rolling && (limits.desired..=allowed).contains(&total) {
         return;
     }
-    let mut left = allowed - total;
+    let mut remaining = allowed - total;
     for set in &sets {
-        let part = (allowed - total).saturating_mul(set.wanted) / total;
-        let part = if set.object.uid == largest.object.uid { continue } else { part };
-        left -= part;
-        if part != 0 {
-            plan.writes.push(set.scaled(set.wanted + part, limits));
+        let delta = (allowed - total).saturating_mul(set.desired) / total;
+        let delta = if set.object.uid == largest.object.uid { continue } else { delta };
+        remaining -= delta;
+        if delta != 0 {
+            plan.writes.push(set.scale_to(set.desired + delta, limits));
         }
     }
-    scaled_up(deployment, &largest.object.key.name, largest.wanted, largest.wanted + left, plan);
-    plan.writes.push(largest.scaled((largest.wanted + left).max(0), limits));
+    record_scaling_event(
+        deployment,
+        &largest.object.key.name,
+        largest.desired,
+        largest.desired + remaining,
+        plan,
+    );
+    plan.writes.push(largest.scale_to((largest.desired + remaining).max(0), limits));
 }
 
 /// Deletes old sets beyond the history that is kept, once the new one is complete.
-fn forget(deployment: &Value, old: &[Set], plan: &mut Plan) {
-    let kept = usize::try_from(deployment["spec"]["revisionHistoryLimit"].as_i64().unwrap_or(10))
+fn prune_history(deployment: &Value, old: &[ReplicaSetState], plan: &mut Plan) {
+    let limit = usize::try_from(deployment["spec"]["revisionHistoryLimit"].as_i64().unwrap_or(10))
         .unwrap_or(0);
-    let mut idle: Vec<&Set> = old
+    let mut idle: Vec<&ReplicaSetState> = old
         .iter()
-        .filter(|set| set.wanted == 0 && set.present == 0 && !set.object.is_terminating)
+        .filter(|set| set.desired == 0 && set.active == 0 && !set.object.is_terminating)
         .collect();
     idle.sort_by_key(|set| set.revision());
-    let surplus = idle.len().saturating_sub(kept);
+    let surplus = idle.len().saturating_sub(limit);
     plan.writes.extend(idle.into_iter().take(surplus).map(|set| Write::delete(&set.object)));
 }

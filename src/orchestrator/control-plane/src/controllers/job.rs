@@ -2,14 +2,14 @@
 
 mod index_set;
 mod policies;
-mod tally;
+mod tracking;
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
     meta,
-    meta::{inner, is_true, set_condition, text},
+    meta::{child_object_mut, is_condition_true, set_condition, text},
     selector::Selector,
     status::Status,
     time,
@@ -17,32 +17,35 @@ use tripod_kube_api::{
 
 use self::{
     index_set::IndexSet,
-    policies::{Failures, Verdict, enough, verdict},
-    tally::{DISMISSED, TRACKING, Tally, dismiss, is_tracked, release, track},
+    policies::{FailureAction, IndexFailures, failure_action, match_success_policy},
+    tracking::{
+        EXCESS_LABEL, PodCounts, TRACKING_FINALIZER, is_tracked, mark_excess, remove_finalizer,
+        sync_finalizers,
+    },
 };
 use super::{
     create_budget::{CREATES_MAX, CreateBudget},
-    workload::{claimed, dispensable, is_active, pod_of, tell_refusal},
+    workload::{claim_objects, is_active, pod_from_template, pods_to_delete, report_failed_create},
 };
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object, Phase},
-    registry::Happening,
+    registry::Event,
     resources::{jobs, pods},
-    runtime::controller::{Controller, Now, Plan, Write, own, owners},
+    runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
 };
 
-const BY: &str = "job-controller";
-const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+const COMPONENT: &str = "job-controller";
+const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// First pause after a pod that failed; it doubles.
-const PAUSE_S: i64 = 10;
-const PAUSE_MAX_S: i64 = 600;
+const BACKOFF_MIN_S: i64 = 10;
+const BACKOFF_MAX_S: i64 = 600;
 /// What begins the key of a pod whose Job is gone.
-const STRAY: &str = "/";
+const ORPHAN_KEY_PREFIX: &str = "/";
 /// The condition of a Job that is to fail, until its pods are gone.
-const TARGET: &str = "FailureTarget";
+const FAILURE_TARGET: &str = "FailureTarget";
 /// Why Jobs fail.
-const FAILURES: [&str; 5] = [
+const FAILURE_REASONS: [&str; 5] = [
     "BackoffLimitExceeded",
     "DeadlineExceeded",
     "PodFailurePolicy",
@@ -52,134 +55,143 @@ const FAILURES: [&str; 5] = [
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Jobs;
+pub(super) struct JobController;
 
-impl Controller for Jobs {
+impl Controller for JobController {
     fn name(&self) -> &'static str {
-        BY
+        COMPONENT
     }
 
-    fn touched(&self, change: &Change, world: &World) -> Vec<Key> {
-        let mut keys = owners(change, jobs());
-        keys.extend(own(change, jobs()));
-        let stray =
-            |pod: &Object| Key::new(&pod.key.namespace, &format!("{STRAY}{}", pod.key.name));
-        if own(change, pods()).is_some() && is_stray(change.object(), world) {
-            keys.push(stray(change.object()));
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        let mut keys = owner_keys(change, jobs());
+        keys.extend(key_if_kind(change, jobs()));
+        let orphan_key = |pod: &Object| {
+            Key::new(&pod.key.namespace, &format!("{ORPHAN_KEY_PREFIX}{}", pod.key.name))
+        };
+        if key_if_kind(change, pods()).is_some() && is_orphan(change.object(), snapshot) {
+            keys.push(orphan_key(change.object()));
         }
-        if own(change, jobs()).is_some() && change.now.is_none() {
-            keys.extend(world.owned_by(&change.object().uid).map(|pod| stray(pod)));
+        if key_if_kind(change, jobs()).is_some() && change.new.is_none() {
+            keys.extend(snapshot.owned_by(&change.object().uid).map(|pod| orphan_key(pod)));
         }
         keys
     }
 
-    fn reconcile(&self, key: &Key, world: &World, now: Now) -> Plan {
-        if let Some(name) = key.name.strip_prefix(STRAY) {
-            let pod = world.get(pods(), &Key::new(&key.namespace, name));
-            let pod = pod.filter(|pod| is_stray(pod, world));
-            return pod.map(|pod| release(pod)).into_iter().collect::<Vec<_>>().into();
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        if let Some(name) = key.name.strip_prefix(ORPHAN_KEY_PREFIX) {
+            let pod = snapshot.get(pods(), &Key::new(&key.namespace, name));
+            let pod = pod.filter(|pod| is_orphan(pod, snapshot));
+            return pod.map(|pod| remove_finalizer(pod)).into_iter().collect::<Vec<_>>().into();
         }
-        let Some(object) = world.get(jobs(), key) else { return Plan::default() };
+        let Some(object) = snapshot.get(jobs(), key) else { return Plan::default() };
         let value = object.value();
-        let Some(selector) =
-            Selector::of_object(&value["spec"]["selector"]).filter(|one| !one.is_empty())
+        let Some(selector) = Selector::from_label_selector(&value["spec"]["selector"])
+            .filter(|selector| !selector.is_empty())
         else {
             return Plan::default();
         };
-        let (all, writes) = claimed(pods(), object, &selector, world);
+        let (job_pods, writes) = claim_objects(pods(), object, &selector, snapshot);
         let mut plan = Plan::from(writes);
-        let (dismissed, all): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|pod| pod.label(DISMISSED).is_some());
-        let dismissed = dismissed.into_iter().filter(|pod| !pod.is_terminating);
-        plan.writes.extend(dismissed.map(|pod| Write::delete(pod)));
-        if is_true(&value, "Complete") || is_true(&value, "Failed") {
-            plan.writes.extend(all.iter().filter(|pod| is_tracked(pod)).map(|pod| release(pod)));
-            expire(object, &value, now, &mut plan);
+        let (excess, job_pods): (Vec<_>, Vec<_>) =
+            job_pods.into_iter().partition(|pod| pod.label(EXCESS_LABEL).is_some());
+        let excess = excess.into_iter().filter(|pod| !pod.is_terminating);
+        plan.writes.extend(excess.map(|pod| Write::delete(pod)));
+        if is_condition_true(&value, "Complete") || is_condition_true(&value, "Failed") {
+            plan.writes.extend(
+                job_pods.iter().filter(|pod| is_tracked(pod)).map(|pod| remove_finalizer(pod)),
+            );
+            delete_after_ttl(object, &value, now, &mut plan);
             return plan;
         }
-        plan.writes.extend(track(&value, &all));
-        let tally = Tally::of(&value, &all);
-        let indexes = completed(&value, &all);
+        plan.writes.extend(sync_finalizers(&value, &job_pods));
+        let counts = PodCounts::from_pods(&value, &job_pods);
+        let indexes = completed_indexes(&value, &job_pods);
         // An index counts once, however many of its pods succeeded.
         let is_indexed = text(&value, "spec.completionMode") == "Indexed";
-        let done = if is_indexed { indexes.len() } else { tally.done };
-        let mut failures = Failures::of(&value, all.iter().map(|pod| &***pod));
-        failures.given_up = failures.given_up.difference(&indexes);
-        let so_far = Progress { done, failed: tally.failed, indexes, failures };
-        let is_needed = |pod: &&Arc<Object>| !is_indexed || !so_far.has(pod);
-        let (active, needless): (Vec<_>, Vec<_>) =
-            all.iter().copied().filter(|pod| is_active(pod)).partition(is_needed);
-        plan.writes.extend(needless.into_iter().map(|pod| Write::delete(pod)));
+        let succeeded = if is_indexed { indexes.len() } else { counts.succeeded };
+        let mut failures = IndexFailures::from_pods(&value, job_pods.iter().map(|pod| &***pod));
+        failures.failed_indexes = failures.failed_indexes.difference(&indexes);
+        let progress = Progress { succeeded, failed: counts.failed, indexes, failures };
+        let is_needed = |pod: &&Arc<Object>| !is_indexed || !progress.is_pod_index_finished(pod);
+        let (active, unneeded): (Vec<_>, Vec<_>) =
+            job_pods.iter().copied().filter(|pod| is_active(pod)).partition(is_needed);
+        plan.writes.extend(unneeded.into_iter().map(|pod| Write::delete(pod)));
         let mut next = value.clone();
-        let moment = time::format(now.seconds);
-        let is_paused = value["spec"]["suspend"] == true;
-        let tell = |reason: &'static str, text: &str| {
-            Happening::normal(&value, BY, reason, text.to_owned())
+        let timestamp = time::format(now.seconds);
+        let is_suspended = value["spec"]["suspend"] == true;
+        let normal_event = |reason: &'static str, text: &str| {
+            Event::normal(&value, COMPONENT, reason, text.to_owned())
         };
-        let was_paused = is_true(&value, "Suspended");
-        if !is_paused && was_paused {
-            let mut resumed = condition("Suspended", "JobResumed", "Job resumed", &moment);
+        let was_suspended = is_condition_true(&value, "Suspended");
+        if !is_suspended && was_suspended {
+            let mut resumed = condition("Suspended", "JobResumed", "Job resumed", &timestamp);
             resumed["status"] = "False".into();
             set_condition(&mut next, resumed);
-            plan.happenings.push(tell("Resumed", "Job resumed"));
+            plan.events.push(normal_event("Resumed", "Job resumed"));
         }
         // The time that it may take begins anew with each start.
-        if !is_paused && (was_paused || value["status"]["startTime"].is_null()) {
-            inner(&mut next, "status").insert("startTime".to_owned(), moment.clone().into());
+        if !is_suspended && (was_suspended || value["status"]["startTime"].is_null()) {
+            child_object_mut(&mut next, "status")
+                .insert("startTime".to_owned(), timestamp.clone().into());
         }
         let mut running = active.len();
         if let Some((is_success, reason, message)) =
-            end_of(&value, &next, &so_far, &all, &active, now, &mut plan)
+            final_outcome(&value, &next, &progress, &job_pods, &active, now, &mut plan)
         {
             plan.writes.extend(active.iter().map(|pod| Write::delete(pod)));
             running = 0;
-            let (first, last) =
-                if is_success { ("SuccessCriteriaMet", "Complete") } else { (TARGET, "Failed") };
-            if !is_true(&value, first) {
-                set_condition(&mut next, condition(first, &reason, &message, &moment));
+            let (interim, terminal) = if is_success {
+                ("SuccessCriteriaMet", "Complete")
+            } else {
+                (FAILURE_TARGET, "Failed")
+            };
+            if !is_condition_true(&value, interim) {
+                set_condition(&mut next, condition(interim, &reason, &message, &timestamp));
             }
             // It is over when the last pod has gone or ended, and all are counted.
-            if tally.is_whole() && all.iter().all(|pod| pod.pod().phase.has_ended()) {
-                set_condition(&mut next, condition(last, &reason, &message, &moment));
+            if counts.is_complete() && job_pods.iter().all(|pod| pod.pod().phase.is_terminal()) {
+                set_condition(&mut next, condition(terminal, &reason, &message, &timestamp));
                 if is_success {
-                    inner(&mut next, "status").insert("completionTime".to_owned(), moment.into());
-                    plan.happenings.push(tell("Completed", "Job completed"));
+                    child_object_mut(&mut next, "status")
+                        .insert("completionTime".to_owned(), timestamp.into());
+                    plan.events.push(normal_event("Completed", "Job completed"));
                 } else {
-                    let reason = FAILURES.into_iter().find(|one| *one == reason);
+                    let reason = FAILURE_REASONS.into_iter().find(|entry| *entry == reason);
                     let reason = reason.unwrap_or("Failed");
-                    plan.happenings.push(Happening::warning(&value, BY, reason, message));
+                    plan.events.push(Event::warning(&value, COMPONENT, reason, message));
                 }
             }
-        } else if is_paused {
+        } else if is_suspended {
             plan.writes.extend(active.iter().map(|pod| Write::delete(pod)));
-            if !was_paused {
-                let paused = condition("Suspended", "JobSuspended", "Job suspended", &moment);
-                set_condition(&mut next, paused);
-                plan.happenings.push(tell("Suspended", "Job suspended"));
+            if !was_suspended {
+                let suspended = condition("Suspended", "JobSuspended", "Job suspended", &timestamp);
+                set_condition(&mut next, suspended);
+                plan.events.push(normal_event("Suspended", "Job suspended"));
             }
         } else if !object.is_terminating {
-            start(object, &value, &all, &active, &so_far, now, &mut plan);
+            manage_pods(object, &value, &job_pods, &active, &progress, now, &mut plan);
         }
         let ready = active.iter().filter(|pod| pod.pod().is_ready).count();
-        tally.write(&mut next);
-        let status = inner(&mut next, "status");
-        if is_indexed && done > 0 {
-            status.insert("succeeded".to_owned(), done.into());
+        counts.write_status(&mut next);
+        let status = child_object_mut(&mut next, "status");
+        if is_indexed && succeeded > 0 {
+            status.insert("succeeded".to_owned(), succeeded.into());
         }
         status.remove("active");
         if running > 0 {
             status.insert("active".to_owned(), running.into());
         }
         status.insert("ready".to_owned(), ready.into());
-        let leaving = all.iter().filter(|pod| pod.is_terminating && !pod.pod().phase.has_ended());
-        status.insert("terminating".to_owned(), leaving.count().into());
-        let indexes = so_far.indexes.to_string();
+        let terminating =
+            job_pods.iter().filter(|pod| pod.is_terminating && !pod.pod().phase.is_terminal());
+        status.insert("terminating".to_owned(), terminating.count().into());
+        let indexes = progress.indexes.to_string();
         if !indexes.is_empty() {
             status.insert("completedIndexes".to_owned(), indexes.into());
         }
         if !value["spec"]["backoffLimitPerIndex"].is_null() {
-            let given_up = so_far.failures.given_up.to_string();
-            status.insert("failedIndexes".to_owned(), given_up.into());
+            let failed_indexes = progress.failures.failed_indexes.to_string();
+            status.insert("failedIndexes".to_owned(), failed_indexes.into());
         }
         if next["status"] != value["status"] {
             plan.writes.push(Write::status(object, next));
@@ -187,98 +199,112 @@ impl Controller for Jobs {
         plan
     }
 
-    fn refused(&self, key: &Key, world: &World, _now: Now, why: &Status) -> Plan {
-        tell_refusal(jobs(), key, world, BY, why)
+    fn on_write_rejected(&self, key: &Key, snapshot: &Snapshot, _now: Now, error: &Status) -> Plan {
+        report_failed_create(jobs(), key, snapshot, COMPONENT, error)
     }
 }
 
 /// What a Job has come to.
 struct Progress {
     /// Completions.
-    done: usize,
+    succeeded: usize,
     /// Pods that failed.
     failed: usize,
     /// The indexes that are done, where it has any.
     indexes: IndexSet,
     /// Those that failed.
-    failures: Failures,
+    failures: IndexFailures,
 }
 
 impl Progress {
     /// The index of a pod is done, or given up.
-    fn has(&self, pod: &Object) -> bool {
-        policies::index_of(pod).is_some_and(|index| self.is_over(index))
+    fn is_pod_index_finished(&self, pod: &Object) -> bool {
+        policies::completion_index(pod).is_some_and(|index| self.is_index_finished(index))
     }
 
-    fn is_over(&self, index: usize) -> bool {
-        self.indexes.contains(index) || self.failures.given_up.contains(index)
+    fn is_index_finished(&self, index: usize) -> bool {
+        self.indexes.contains(index) || self.failures.failed_indexes.contains(index)
     }
 }
 
 /// A pod that is kept for a Job which is not there any more, or which it no longer belongs to.
-fn is_stray(pod: &Object, world: &World) -> bool {
-    let has_job = || pod.controller().is_some_and(|owner| world.of_uid(&owner.uid).is_some());
+fn is_orphan(pod: &Object, snapshot: &Snapshot) -> bool {
+    let has_job =
+        || pod.controller().is_some_and(|owner| snapshot.get_by_uid(&owner.uid).is_some());
     is_tracked(pod) && !has_job()
 }
 
 /// Whether a Job has come to its end, and how: success, reason, message. What was once decided stays.
-fn end_of(
+fn final_outcome(
     value: &Value,
     next: &Value,
-    so_far: &Progress,
-    all: &[&Arc<Object>],
+    progress: &Progress,
+    job_pods: &[&Arc<Object>],
     active: &[&Arc<Object>],
     now: Now,
     plan: &mut Plan,
 ) -> Option<(bool, String, String)> {
-    for (of_type, is_success) in [("SuccessCriteriaMet", true), (TARGET, false)] {
-        if let Some(known) = meta::condition(value, of_type).filter(|one| one["status"] == "True") {
-            let field = |name| text(known, name).to_owned();
+    for (condition_type, is_success) in [("SuccessCriteriaMet", true), (FAILURE_TARGET, false)] {
+        if let Some(existing) =
+            meta::condition(value, condition_type).filter(|entry| entry["status"] == "True")
+        {
+            let field = |name| text(existing, name).to_owned();
             return Some((is_success, field("reason"), field("message")));
         }
     }
-    let fails = |pod: &&Arc<Object>| match verdict(value, pod) {
-        Verdict::FailsJob(why) => Some(why),
+    let failure_message = |pod: &&Arc<Object>| match failure_action(value, pod) {
+        FailureAction::FailJob(message) => Some(message),
         _ => None,
     };
-    if let Some(why) = all.iter().find_map(fails) {
-        return Some((false, FAILURES[2].to_owned(), why));
+    if let Some(message) = job_pods.iter().find_map(failure_message) {
+        return Some((false, FAILURE_REASONS[2].to_owned(), message));
     }
-    if let Some(why) = enough(value, &so_far.indexes) {
-        return Some((true, "SuccessPolicy".to_owned(), why));
+    if let Some(message) = match_success_policy(value, &progress.indexes) {
+        return Some((true, "SuccessPolicy".to_owned(), message));
     }
-    let Progress { done, failed, .. } = *so_far;
-    let given_up = so_far.failures.given_up.len();
-    let most =
-        value["spec"]["maxFailedIndexes"].as_u64().and_then(|most| usize::try_from(most).ok());
-    let wanted =
+    let Progress { succeeded, failed, .. } = *progress;
+    let failed_indexes = progress.failures.failed_indexes.len();
+    let max_failed = value["spec"]["maxFailedIndexes"]
+        .as_u64()
+        .and_then(|max_failed| usize::try_from(max_failed).ok());
+    let desired =
         value["spec"]["completions"].as_i64().map(|count| usize::try_from(count).unwrap_or(0));
-    let is_done = match wanted {
-        Some(wanted) => done >= wanted,
-        None => done > 0 && active.is_empty(),
+    let is_done = match desired {
+        Some(desired) => succeeded >= desired,
+        None => succeeded > 0 && active.is_empty(),
     };
-    let left = value["spec"]["activeDeadlineSeconds"].as_i64().and_then(|seconds| {
+    let remaining = value["spec"]["activeDeadlineSeconds"].as_i64().and_then(|seconds| {
         Some(
             time::parse(text(next, "status.startTime"))?
                 .saturating_sub(now.seconds)
                 .saturating_add(seconds),
         )
     });
-    if let Some(left) = left.and_then(|left| u64::try_from(left).ok()).filter(|left| *left > 0) {
-        plan.look_again(Duration::from_secs(left));
+    if let Some(remaining) = remaining
+        .and_then(|remaining| u64::try_from(remaining).ok())
+        .filter(|remaining| *remaining > 0)
+    {
+        plan.requeue_after(Duration::from_secs(remaining));
     }
     let restarts: i64 = active.iter().map(|pod| pod.pod().restarts).sum();
-    let lost = i64::try_from(failed).unwrap_or(0) + restarts;
+    let failure_count = i64::try_from(failed).unwrap_or(0) + restarts;
     let (is_success, reason, message) = if is_done {
         (true, "CompletionsReached", "Reached expected number of succeeded pods")
-    } else if lost > value["spec"]["backoffLimit"].as_i64().unwrap_or(6) {
-        (false, FAILURES[0], "Job has reached the specified backoff limit")
-    } else if most.is_some_and(|most| given_up > most) {
-        (false, FAILURES[4], "Job has exceeded the specified maximal number of failed indexes")
-    } else if given_up > 0 && wanted.is_some_and(|wanted| done + given_up >= wanted) {
-        (false, FAILURES[3], "Job has failed indexes")
-    } else if left.is_some_and(|left| left <= 0) && value["spec"]["suspend"] != true {
-        (false, FAILURES[1], "Job was active longer than specified deadline")
+    } else if failure_count > value["spec"]["backoffLimit"].as_i64().unwrap_or(6) {
+        (false, FAILURE_REASONS[0], "Job has reached the specified backoff limit")
+    } else if max_failed.is_some_and(|max_failed| failed_indexes > max_failed) {
+        (
+            false,
+            FAILURE_REASONS[4],
+            "Job has exceeded the specified maximal number of failed indexes",
+        )
+    } else if failed_indexes > 0
+        && desired.is_some_and(|desired| succeeded + failed_indexes >= desired)
+    {
+        (false, FAILURE_REASONS[3], "Job has failed indexes")
+    } else if remaining.is_some_and(|remaining| remaining <= 0) && value["spec"]["suspend"] != true
+    {
+        (false, FAILURE_REASONS[1], "Job was active longer than specified deadline")
     } else {
         return None;
     };
@@ -286,20 +312,23 @@ fn end_of(
 }
 
 /// The indexes that are done: those that were, and those of pods that are now.
-fn completed(value: &Value, pods: &[&Arc<Object>]) -> IndexSet {
-    let known = spans(value, text(value, "status.completedIndexes"));
-    let done = pods.iter().filter(|pod| pod.pod().phase == Phase::Succeeded);
-    let done = done.filter_map(|pod| policies::index_of(pod));
+fn completed_indexes(value: &Value, pods: &[&Arc<Object>]) -> IndexSet {
+    let existing = parse_indexes(value, text(value, "status.completedIndexes"));
+    let succeeded = pods.iter().filter(|pod| pod.pod().phase == Phase::Succeeded);
+    let succeeded = succeeded.filter_map(|pod| policies::completion_index(pod));
     // There may have been more once.
-    let wanted = value["spec"]["completions"].as_u64().and_then(|all| usize::try_from(all).ok());
-    let is_wanted = |index: &usize| wanted.is_none_or(|wanted| *index < wanted);
-    known.chain(done.filter(is_wanted).map(|index| index..index.saturating_add(1))).collect()
+    let desired =
+        value["spec"]["completions"].as_u64().and_then(|count| usize::try_from(count).ok());
+    let is_in_range = |index: &usize| desired.is_none_or(|desired| *index < desired);
+    existing
+        .chain(succeeded.filter(is_in_range).map(|index| index..index.saturating_add(1)))
+        .collect()
 }
 
 /// Reads indexes written as `0-2,5`, those that a Job has.
-fn spans<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = Range<usize>> + use<'a> {
-    let wanted = job["spec"]["completions"].as_u64().and_then(|all| usize::try_from(all).ok());
-    let end = wanted.unwrap_or(0);
+fn parse_indexes<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = Range<usize>> + use<'a> {
+    let desired = job["spec"]["completions"].as_u64().and_then(|count| usize::try_from(count).ok());
+    let end = desired.unwrap_or(0);
     let span = move |span: &str| -> Option<Range<usize>> {
         let (first, last) = span.split_once('-').unwrap_or((span, span));
         let last: usize = last.parse().ok()?;
@@ -308,82 +337,89 @@ fn spans<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = Range<usize>> +
     text.split(',').filter_map(span)
 }
 
-fn condition(of_type: &str, reason: &str, message: &str, moment: &str) -> Value {
+fn condition(condition_type: &str, reason: &str, message: &str, timestamp: &str) -> Value {
     json!({
-        "type": of_type, "status": "True", "reason": reason, "message": message,
-        "lastProbeTime": moment, "lastTransitionTime": moment,
+        "type": condition_type, "status": "True", "reason": reason, "message": message,
+        "lastProbeTime": timestamp, "lastTransitionTime": timestamp,
     })
 }
 
 /// Makes the pods that are missing, after failures not at once, and dismisses those that are too many.
-fn start(
+fn manage_pods(
     object: &Arc<Object>,
     value: &Value,
-    all: &[&Arc<Object>],
+    job_pods: &[&Arc<Object>],
     active: &[&Arc<Object>],
-    so_far: &Progress,
+    progress: &Progress,
     now: Now,
     plan: &mut Plan,
 ) {
-    let Progress { done, failed, ref failures, .. } = *so_far;
-    let parallel = usize::try_from(value["spec"]["parallelism"].as_i64().unwrap_or(1)).unwrap_or(0);
-    let wanted = match value["spec"]["completions"].as_i64() {
-        Some(all) => {
-            let all = usize::try_from(all).unwrap_or(0);
-            all.saturating_sub(done + failures.given_up.len()).min(parallel)
+    let Progress { succeeded, failed, ref failures, .. } = *progress;
+    let parallelism =
+        usize::try_from(value["spec"]["parallelism"].as_i64().unwrap_or(1)).unwrap_or(0);
+    let desired = match value["spec"]["completions"].as_i64() {
+        Some(completions) => {
+            let completions = usize::try_from(completions).unwrap_or(0);
+            completions.saturating_sub(succeeded + failures.failed_indexes.len()).min(parallelism)
         }
         // The first success is the end: no new ones after it.
-        None if done > 0 => active.len(),
-        None => parallel,
+        None if succeeded > 0 => active.len(),
+        None => parallelism,
     };
     let is_indexed = text(value, "spec.completionMode") == "Indexed";
-    let missing = wanted.saturating_sub(active.len()).min(CREATES_MAX);
+    let missing = desired.saturating_sub(active.len()).min(CREATES_MAX);
     if missing == 0 {
-        let surplus = active.len().saturating_sub(wanted);
-        let mut leaving = active.to_vec();
+        let surplus = active.len().saturating_sub(desired);
+        let mut excess = active.to_vec();
         if is_indexed {
             // The last ones: those before them are needed first.
-            leaving.sort_by_key(|pod| std::cmp::Reverse(policies::index_of(pod)));
-            leaving.truncate(surplus);
+            excess.sort_by_key(|pod| std::cmp::Reverse(policies::completion_index(pod)));
+            excess.truncate(surplus);
         } else {
-            leaving = dispensable(leaving, surplus);
+            excess = pods_to_delete(excess, surplus);
         }
-        plan.writes.extend(leaving.into_iter().map(|pod| dismiss(pod)));
+        plan.writes.extend(excess.into_iter().map(|pod| mark_excess(pod)));
         return;
     }
     // Time that is left of the pause after so many failures.
-    let pause = |failed: usize, of: &dyn Fn(&Object) -> bool| {
-        let ended = all.iter().filter(|pod| pod.pod().phase == Phase::Failed && of(pod));
+    let remaining_backoff = |failed: usize, filter: &dyn Fn(&Object) -> bool| {
+        let failed_pods =
+            job_pods.iter().filter(|pod| pod.pod().phase == Phase::Failed && filter(pod));
         // Those that a policy ignores make it wait, too.
-        let failed = failed.max(ended.clone().count());
-        let ended = ended.map(|pod| pod.seen).max()?;
-        let pause = (PAUSE_S << (failed - 1).min(6)).min(PAUSE_MAX_S);
-        let pause = Duration::from_secs(u64::try_from(pause).unwrap_or(10));
-        let left = pause.saturating_sub(now.own.saturating_sub(ended));
-        (!left.is_zero()).then_some(left)
+        let failed = failed.max(failed_pods.clone().count());
+        let last_failure = failed_pods.map(|pod| pod.observed_at).max()?;
+        let backoff = (BACKOFF_MIN_S << (failed - 1).min(6)).min(BACKOFF_MAX_S);
+        let backoff = Duration::from_secs(u64::try_from(backoff).unwrap_or(10));
+        let remaining = backoff.saturating_sub(now.monotonic.saturating_sub(last_failure));
+        (!remaining.is_zero()).then_some(remaining)
     };
-    let has_own_limits = !value["spec"]["backoffLimitPerIndex"].is_null();
-    if let Some(left) = pause(failed, &|_| true).filter(|_| !has_own_limits) {
-        plan.look_again(left);
+    let has_per_index_limit = !value["spec"]["backoffLimitPerIndex"].is_null();
+    if let Some(remaining) = remaining_backoff(failed, &|_| true).filter(|_| !has_per_index_limit) {
+        plan.requeue_after(remaining);
         return;
     }
-    let counts = |pod: &&&Arc<Object>| pod.pod().phase != Phase::Failed && !pod.is_terminating;
-    let taken: BTreeSet<_> =
-        all.iter().filter(counts).filter_map(|pod| policies::index_of(pod)).collect();
-    let failures_of = |index: usize| failures.counts.get(&index).copied().unwrap_or(0);
-    let last =
-        value["spec"]["completions"].as_i64().map_or(0, |all| usize::try_from(all).unwrap_or(0));
+    let occupies_index =
+        |pod: &&&Arc<Object>| pod.pod().phase != Phase::Failed && !pod.is_terminating;
+    let taken: BTreeSet<_> = job_pods
+        .iter()
+        .filter(occupies_index)
+        .filter_map(|pod| policies::completion_index(pod))
+        .collect();
+    let failure_count = |index: usize| failures.counts.get(&index).copied().unwrap_or(0);
+    let completions = value["spec"]["completions"]
+        .as_i64()
+        .map_or(0, |count| usize::try_from(count).unwrap_or(0));
     let mut free = Vec::new();
-    let indexes = IndexSet::from_iter(is_indexed.then_some(0..last));
-    let pending = indexes.difference(&so_far.indexes).difference(&failures.given_up);
+    let indexes = IndexSet::from_iter(is_indexed.then_some(0..completions));
+    let pending = indexes.difference(&progress.indexes).difference(&failures.failed_indexes);
     for index in pending.iter().filter(|index| !taken.contains(index)) {
         if free.len() == missing {
             break;
         }
-        let failed = usize::try_from(failures_of(index)).unwrap_or(usize::MAX);
-        let is_of = |pod: &Object| policies::index_of(pod) == Some(index);
-        match pause(failed, &is_of).filter(|_| has_own_limits) {
-            Some(left) => plan.look_again(left),
+        let failed = usize::try_from(failure_count(index)).unwrap_or(usize::MAX);
+        let has_index = |pod: &Object| policies::completion_index(pod) == Some(index);
+        match remaining_backoff(failed, &has_index).filter(|_| has_per_index_limit) {
+            Some(remaining) => plan.requeue_after(remaining),
             None => free.push(index),
         }
     }
@@ -393,21 +429,22 @@ fn start(
         if budget.is_exhausted(plan) {
             return;
         }
-        let mut pod = pod_of(&value["spec"]["template"], object);
+        let mut pod = pod_from_template(&value["spec"]["template"], object);
         match pod["metadata"].get_mut("finalizers").and_then(Value::as_array_mut) {
-            Some(finalizers) => finalizers.push(TRACKING.into()),
-            None => pod["metadata"]["finalizers"] = json!([TRACKING]),
+            Some(finalizers) => finalizers.push(TRACKING_FINALIZER.into()),
+            None => pod["metadata"]["finalizers"] = json!([TRACKING_FINALIZER]),
         }
         if is_indexed {
             let Some(index) = free.next() else { return };
-            if has_own_limits {
-                let before = failures_of(index).to_string();
-                inner(&mut pod["metadata"], "annotations")
-                    .insert(policies::FAILURES.to_owned(), before.into());
+            if has_per_index_limit {
+                let prior_failures = failure_count(index).to_string();
+                child_object_mut(&mut pod["metadata"], "annotations")
+                    .insert(policies::FAILURE_COUNT_ANNOTATION.to_owned(), prior_failures.into());
             }
             let index = index.to_string();
             for field in ["labels", "annotations"] {
-                inner(&mut pod["metadata"], field).insert(INDEX.to_owned(), index.clone().into());
+                child_object_mut(&mut pod["metadata"], field)
+                    .insert(COMPLETION_INDEX.to_owned(), index.clone().into());
             }
             let name = format!("{}-{index}", object.key.name);
             pod["metadata"]["generateName"] = format!("{name}-").into();
@@ -427,18 +464,18 @@ fn start(
 }
 
 /// Deletes a Job that was to stay for a while only.
-fn expire(object: &Arc<Object>, value: &Value, now: Now, plan: &mut Plan) {
-    let Some(life) =
+fn delete_after_ttl(object: &Arc<Object>, value: &Value, now: Now, plan: &mut Plan) {
+    let Some(ttl_s) =
         value["spec"]["ttlSecondsAfterFinished"].as_i64().filter(|_| !object.is_terminating)
     else {
         return;
     };
-    let ended = tripod_kube_api::meta::items(value, "status.conditions")
-        .filter(|one| ["Complete", "Failed"].contains(&text(one, "type")))
-        .find_map(|one| time::parse(text(one, "lastTransitionTime")));
-    let left = ended.unwrap_or(now.seconds) + life - now.seconds;
-    match u64::try_from(left) {
-        Ok(left) if left > 0 => plan.look_again(Duration::from_secs(left)),
+    let finished_at = tripod_kube_api::meta::items(value, "status.conditions")
+        .filter(|entry| ["Complete", "Failed"].contains(&text(entry, "type")))
+        .find_map(|entry| time::parse(text(entry, "lastTransitionTime")));
+    let remaining = finished_at.unwrap_or(now.seconds) + ttl_s - now.seconds;
+    match u64::try_from(remaining) {
+        Ok(remaining) if remaining > 0 => plan.requeue_after(Duration::from_secs(remaining)),
         _ => plan.writes.push(Write::delete(object)),
     }
 }

@@ -12,24 +12,25 @@ use tripod_kube_api::{
 };
 
 use super::{
-    daemon_set::DaemonSets, deployment::Deployments, garbage::Garbage, replicas::Replicas,
+    daemon_set::DaemonSetController, deployment::DeploymentController,
+    garbage_collector::GarbageCollector, replica_set::ReplicaSetController,
 };
 use crate::{
     object::{Key, Object},
     resources::{daemon_sets, deployments, nodes, pods, replica_sets},
     runtime::controller::{Controller, Plan, Write},
     scheduler::Scheduler,
-    strategy::Deletion,
-    testing::Memory,
+    strategy::DeleteOptions,
+    testing::TestCluster,
 };
 
+mod deletion;
 mod jobs;
-mod left;
-mod others;
-mod running;
+mod misc;
+mod with_manager;
 
 /// Rounds after which everything has found its place.
-const ROUNDS: usize = 100;
+const ROUNDS_MAX: usize = 100;
 
 fn template(image: usize) -> Value {
     json!({
@@ -39,41 +40,47 @@ fn template(image: usize) -> Value {
 }
 
 /// Pods that are neither gone nor going.
-fn active(memory: &Memory) -> Vec<Arc<Object>> {
-    memory
+fn active(cluster: &TestCluster) -> Vec<Arc<Object>> {
+    cluster
         .pods()
         .into_iter()
-        .filter(|pod| !pod.is_terminating && !pod.pod().phase.has_ended())
+        .filter(|pod| !pod.is_terminating && !pod.pod().phase.is_terminal())
         .collect()
 }
 
-fn ready(memory: &Memory) -> i64 {
-    i64::try_from(active(memory).iter().filter(|pod| pod.pod().is_ready).count()).unwrap()
+fn ready(cluster: &TestCluster) -> i64 {
+    i64::try_from(active(cluster).iter().filter(|pod| pod.pod().is_ready).count()).unwrap()
 }
 
 /// An agent takes the pod, and says whether it is ready.
-fn run(memory: &mut Memory, pod: &Object, is_ready: bool) {
+fn run_pod(cluster: &mut TestCluster, pod: &Object, is_ready: bool) {
     if pod.pod().node.is_empty() {
         let (key, uid, node) = (pod.key.clone(), pod.uid.to_string(), "n".to_owned());
-        memory.write(Write::Bind { key, uid, node }).unwrap();
+        cluster.write(Write::Bind { key, uid, node }).unwrap();
     }
-    memory.set_ready(&pod.key, is_ready);
+    cluster.set_ready(&pod.key, is_ready);
 }
 
 /// All agents do what they should until nothing changes.
-fn finish(memory: &mut Memory) {
-    for _ in 0..ROUNDS {
-        memory.settle();
-        let open: Vec<_> = memory
+fn converge(cluster: &mut TestCluster) {
+    for _ in 0..ROUNDS_MAX {
+        cluster.run_until_idle();
+        let pending: Vec<_> = cluster
             .pods()
             .into_iter()
-            .filter(|pod| pod.is_terminating || !pod.pod().is_ready && !pod.pod().phase.has_ended())
+            .filter(|pod| {
+                pod.is_terminating || !pod.pod().is_ready && !pod.pod().phase.is_terminal()
+            })
             .collect();
-        if open.is_empty() {
+        if pending.is_empty() {
             return;
         }
-        for pod in open {
-            if pod.is_terminating { memory.bury(&pod.key) } else { run(memory, &pod, true) }
+        for pod in pending {
+            if pod.is_terminating {
+                cluster.force_delete_pod(&pod.key)
+            } else {
+                run_pod(cluster, &pod, true)
+            }
         }
     }
     panic!("it finds no rest");
@@ -82,10 +89,10 @@ fn finish(memory: &mut Memory) {
 #[derive(Clone, Debug)]
 enum Step {
     /// The next decision, and how many of its writes are made before the leader is lost.
-    Decide(usize, Option<usize>),
+    Reconcile(usize, Option<usize>),
     Ready(usize),
     Unready(usize),
-    Bury(usize),
+    ForceDelete(usize),
     Image(usize),
     Scale(i64),
     Restart,
@@ -94,11 +101,11 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let any = || 0..1000_usize;
     prop_oneof![
-        30 => any().prop_map(|one| Step::Decide(one, None)),
-        2 => (any(), 0..4_usize).prop_map(|(one, made)| Step::Decide(one, Some(made))),
+        30 => any().prop_map(|choice| Step::Reconcile(choice, None)),
+        2 => (any(), 0..4_usize).prop_map(|(choice, applied)| Step::Reconcile(choice, Some(applied))),
         15 => any().prop_map(Step::Ready),
         2 => any().prop_map(Step::Unready),
-        8 => any().prop_map(Step::Bury),
+        8 => any().prop_map(Step::ForceDelete),
         1 => (0..3_usize).prop_map(Step::Image),
         1 => (0..8_i64).prop_map(Step::Scale),
         1 => Just(Step::Restart),
@@ -106,34 +113,38 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Its set has more pods than it wants.
-fn is_surplus(memory: &Memory, pod: &Object) -> bool {
-    let Some(set) = pod.controller().and_then(|owner| memory.world.of_uid(&owner.uid)) else {
+fn is_surplus(cluster: &TestCluster, pod: &Object) -> bool {
+    let Some(set) = pod.controller().and_then(|owner| cluster.snapshot.get_by_uid(&owner.uid))
+    else {
         return true;
     };
-    let of_set = |one: &&Arc<Object>| one.controller().is_some_and(|owner| owner.uid == set.uid);
-    let present = active(memory).iter().filter(of_set).count();
-    set.value()["spec"]["replicas"].as_u64() < u64::try_from(present).ok()
+    let is_owned = |pod: &&Arc<Object>| pod.controller().is_some_and(|owner| owner.uid == set.uid);
+    let count = active(cluster).iter().filter(is_owned).count();
+    set.value()["spec"]["replicas"].as_u64() < u64::try_from(count).ok()
 }
 
 /// A Deployment under test, with the bounds that hold for it.
 struct Rollout {
-    memory: Memory,
+    cluster: TestCluster,
     key: Key,
     surge: i64,
     unavailable: i64,
     /// Most pods, and fewest ready ones, by any wish that may still be under way.
     bounds: (i64, i64),
     /// Pods that have failed since, which no decision under way could know.
-    lost: i64,
+    failed: i64,
 }
 
 impl Rollout {
     fn new(replicas: i64, surge: i64, unavailable: i64) -> Self {
-        let all: Vec<Box<dyn Controller>> =
-            vec![Box::new(Deployments), Box::new(Replicas::of_sets()), Box::new(Garbage)];
-        let mut memory = Memory::new(all);
+        let controllers: Vec<Box<dyn Controller>> = vec![
+            Box::new(DeploymentController),
+            Box::new(ReplicaSetController::for_replica_sets()),
+            Box::new(GarbageCollector),
+        ];
+        let mut cluster = TestCluster::new(controllers);
         let rolling = json!({ "maxSurge": surge, "maxUnavailable": unavailable });
-        let key = memory.create(
+        let key = cluster.create(
             deployments(),
             "default",
             json!({
@@ -144,92 +155,95 @@ impl Rollout {
                 },
             }),
         );
-        Self { memory, key, surge, unavailable, bounds: (i64::MIN, i64::MAX), lost: 0 }
+        Self { cluster, key, surge, unavailable, bounds: (i64::MIN, i64::MAX), failed: 0 }
     }
 
     fn replicas(&self) -> i64 {
-        self.memory.world.get(deployments(), &self.key).unwrap().value()["spec"]["replicas"]
+        self.cluster.snapshot.get(deployments(), &self.key).unwrap().value()["spec"]["replicas"]
             .as_i64()
             .unwrap()
     }
 
     /// One decision, each write of it judged: none may make too many pods, none may take one that is needed.
-    fn decide(&mut self, chance: usize, made: usize) {
-        let Some((_, plan)) = self.memory.decide(chance) else { return };
-        let wanted = self.replicas();
-        let now = (wanted + self.surge, wanted - self.unavailable);
-        let (most, least) = (self.bounds.0.max(now.0), self.bounds.1.min(now.1));
-        self.bounds = (most, least);
-        for write in plan.writes.into_iter().take(made) {
+    fn reconcile(&mut self, choice: usize, applied: usize) {
+        let Some((_, plan)) = self.cluster.reconcile_next(choice) else { return };
+        let desired = self.replicas();
+        let current = (desired + self.surge, desired - self.unavailable);
+        let (max_pods, min_ready) = (self.bounds.0.max(current.0), self.bounds.1.min(current.1));
+        self.bounds = (max_pods, min_ready);
+        for write in plan.writes.into_iter().take(applied) {
             let is_new_pod =
                 matches!(&write, Write::Create { resource, .. } if resource.kind == "Pod");
-            let before = ready(&self.memory);
-            let _ = self.memory.write(write);
-            let (after, all) = (ready(&self.memory), active(&self.memory).len());
+            let before = ready(&self.cluster);
+            let _ = self.cluster.write(write);
+            let (after, total) = (ready(&self.cluster), active(&self.cluster).len());
             assert!(
-                !is_new_pod || i64::try_from(all).unwrap() <= most,
-                "{all} pods, {most} are allowed"
+                !is_new_pod || i64::try_from(total).unwrap() <= max_pods,
+                "{total} pods, {max_pods} are allowed"
             );
             assert!(
-                after == before || after >= least - self.lost,
-                "{after} are ready, {least} must be"
+                after == before || after >= min_ready - self.failed,
+                "{after} are ready, {min_ready} must be"
             );
         }
         if self.is_up_to_date() {
-            (self.bounds, self.lost) = (now, 0);
+            (self.bounds, self.failed) = (current, 0);
         }
     }
 
     /// Everybody knows what is wanted now, and has done what was wanted before.
     fn is_up_to_date(&self) -> bool {
-        let world = &self.memory.world;
-        let deployment = world.get(deployments(), &self.key).unwrap().value();
+        let snapshot = &self.cluster.snapshot;
+        let deployment = snapshot.get(deployments(), &self.key).unwrap().value();
         let is_done = |set: &Arc<Object>| {
-            let present = active(&self.memory)
+            let count = active(&self.cluster)
                 .iter()
-                .filter(|pod| pod.controller().is_some_and(|one| one.uid == set.uid))
+                .filter(|pod| pod.controller().is_some_and(|owner| owner.uid == set.uid))
                 .count();
-            set.value()["spec"]["replicas"].as_u64() == u64::try_from(present).ok()
+            set.value()["spec"]["replicas"].as_u64() == u64::try_from(count).ok()
         };
         deployment["status"]["observedGeneration"] == deployment["metadata"]["generation"]
-            && world.all(replica_sets()).all(is_done)
+            && snapshot.all(replica_sets()).all(is_done)
     }
 
-    fn take(&mut self, step: Step) {
-        let memory = &mut self.memory;
-        let chosen =
-            |from: Vec<Arc<Object>>, chance: usize| from.get(chance % from.len().max(1)).cloned();
+    fn apply(&mut self, step: Step) {
+        let cluster = &mut self.cluster;
+        let pick = |candidates: Vec<Arc<Object>>, choice: usize| {
+            candidates.get(choice % candidates.len().max(1)).cloned()
+        };
         match step {
-            Step::Decide(chance, None) => self.decide(chance, usize::MAX),
-            Step::Decide(chance, Some(made)) => {
-                self.decide(chance, made);
-                self.memory.restart();
+            Step::Reconcile(choice, None) => self.reconcile(choice, usize::MAX),
+            Step::Reconcile(choice, Some(applied)) => {
+                self.reconcile(choice, applied);
+                self.cluster.restart();
             }
-            Step::Ready(chance) => {
+            Step::Ready(choice) => {
                 // Pods that were given up while they were of no use go, even if they become ready after all.
-                let pod = chosen(active(memory), chance);
-                if let Some(pod) = pod.filter(|pod| !is_surplus(memory, pod)) {
-                    run(memory, &pod, true);
+                let pod = pick(active(cluster), choice);
+                if let Some(pod) = pod.filter(|pod| !is_surplus(cluster, pod)) {
+                    run_pod(cluster, &pod, true);
                 }
             }
-            Step::Unready(chance) => {
-                if let Some(pod) = chosen(active(memory), chance) {
-                    self.lost += i64::from(pod.pod().is_ready);
-                    run(memory, &pod, false);
+            Step::Unready(choice) => {
+                if let Some(pod) = pick(active(cluster), choice) {
+                    self.failed += i64::from(pod.pod().is_ready);
+                    run_pod(cluster, &pod, false);
                 }
             }
-            Step::Bury(chance) => {
-                let going = memory.pods().into_iter().filter(|pod| pod.is_terminating).collect();
-                if let Some(pod) = chosen(going, chance) {
-                    memory.bury(&pod.key);
+            Step::ForceDelete(choice) => {
+                let terminating =
+                    cluster.pods().into_iter().filter(|pod| pod.is_terminating).collect();
+                if let Some(pod) = pick(terminating, choice) {
+                    cluster.force_delete_pod(&pod.key);
                 }
             }
-            Step::Image(image) => memory
-                .edit(deployments(), &self.key, |one| one["spec"]["template"] = template(image)),
-            Step::Scale(to) => {
-                memory.edit(deployments(), &self.key, |one| one["spec"]["replicas"] = to.into())
-            }
-            Step::Restart => memory.restart(),
+            Step::Image(image) => cluster.edit(deployments(), &self.key, |object| {
+                object["spec"]["template"] = template(image)
+            }),
+            Step::Scale(replicas) => cluster.edit(deployments(), &self.key, |object| {
+                object["spec"]["replicas"] = replicas.into()
+            }),
+            Step::Restart => cluster.restart(),
         }
     }
 }
@@ -237,21 +251,21 @@ impl Rollout {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn a_rollout_keeps_its_bounds_and_arrives(
+    fn rollout_respects_limits_and_completes(
         replicas in 0..7_i64, surge in 0..4_i64, unavailable in 0..4_i64, steps in prop::collection::vec(step(), 0..400),
     ) {
         // Both zero is refused by the API.
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
         let mut rollout = Rollout::new(replicas, surge, unavailable);
         for step in steps {
-            rollout.take(step);
+            rollout.apply(step);
         }
-        finish(&mut rollout.memory);
-        let deployment = rollout.memory.world.get(deployments(), &rollout.key).unwrap().value();
+        converge(&mut rollout.cluster);
+        let deployment = rollout.cluster.snapshot.get(deployments(), &rollout.key).unwrap().value();
         let image = &deployment["spec"]["template"]["spec"]["containers"][0]["image"];
-        let all = rollout.memory.pods();
-        prop_assert_eq!(i64::try_from(all.len()).unwrap(), rollout.replicas());
-        prop_assert!(all.iter().all(|pod| pod.value()["spec"]["containers"][0]["image"] == *image));
+        let all_pods = rollout.cluster.pods();
+        prop_assert_eq!(i64::try_from(all_pods.len()).unwrap(), rollout.replicas());
+        prop_assert!(all_pods.iter().all(|pod| pod.value()["spec"]["containers"][0]["image"] == *image));
         let status = &deployment["status"];
         prop_assert_eq!(status["availableReplicas"].as_i64().unwrap_or(0), rollout.replicas(), "{}", status);
         prop_assert_eq!(status["updatedReplicas"].as_i64().unwrap_or(0), rollout.replicas(), "{}", status);
@@ -260,188 +274,200 @@ proptest! {
 }
 
 #[test]
-fn recreating_never_runs_two_templates_at_once() {
+fn recreate_never_runs_two_templates() {
     let mut rollout = Rollout::new(3, 0, 3);
-    let memory = &mut rollout.memory;
-    memory.edit(deployments(), &rollout.key, |one| {
-        one["spec"]["strategy"] = json!({ "type": "Recreate" })
+    let cluster = &mut rollout.cluster;
+    cluster.edit(deployments(), &rollout.key, |object| {
+        object["spec"]["strategy"] = json!({ "type": "Recreate" })
     });
-    finish(memory);
-    memory.edit(deployments(), &rollout.key, |one| one["spec"]["template"] = template(1));
-    for _ in 0..ROUNDS {
-        memory.settle();
-        let images: BTreeSet<String> = memory
+    converge(cluster);
+    cluster.edit(deployments(), &rollout.key, |object| object["spec"]["template"] = template(1));
+    for _ in 0..ROUNDS_MAX {
+        cluster.run_until_idle();
+        let images: BTreeSet<String> = cluster
             .pods()
             .iter()
             .map(|pod| pod.value()["spec"]["containers"][0]["image"].to_string())
             .collect();
         assert!(images.len() <= 1, "{images:?}");
-        let Some(pod) = memory.pods().into_iter().find(|pod| pod.is_terminating) else { break };
-        memory.bury(&pod.key);
+        let Some(pod) = cluster.pods().into_iter().find(|pod| pod.is_terminating) else { break };
+        cluster.force_delete_pod(&pod.key);
     }
-    assert_eq!(active(memory).len(), 3);
+    assert_eq!(active(cluster).len(), 3);
 }
 
-fn delete(memory: &mut Memory, how: &str) {
-    delete_set(memory, deployments(), how);
+fn delete(cluster: &mut TestCluster, policy: &str) {
+    delete_first(cluster, deployments(), policy);
 }
 
 /// Deletes the first object of a kind.
-fn delete_set(memory: &mut Memory, resource: &'static Resource, how: &str) {
-    let object = memory.world.all(resource).next().unwrap().clone();
+fn delete_first(cluster: &mut TestCluster, resource: &'static Resource, policy: &str) {
+    let object = cluster.snapshot.all(resource).next().unwrap().clone();
     let (key, uid) = (object.key.clone(), object.uid.to_string());
-    let how = Deletion { grace_s: None, propagation: Some(how.to_owned()) };
-    memory.write(Write::Delete { resource, key, uid, how }).unwrap();
+    let options = DeleteOptions { grace_s: None, propagation: Some(policy.to_owned()) };
+    cluster.write(Write::Delete { resource, key, uid, options }).unwrap();
 }
 
 #[test]
-fn what_an_owner_leaves_goes_with_it_before_it_or_not_at_all() {
-    let counts = |memory: &Memory| {
+fn honors_deletion_propagation_policies() {
+    let counts = |cluster: &TestCluster| {
         (
-            memory.world.all(deployments()).count(),
-            memory.world.all(replica_sets()).count(),
-            active(memory).len(),
+            cluster.snapshot.all(deployments()).count(),
+            cluster.snapshot.all(replica_sets()).count(),
+            active(cluster).len(),
         )
     };
-    for (how, at_once, in_the_end) in [
+    for (policy, during, after) in [
         ("Background", (0, 0, 0), (0, 0, 0)),
         ("Foreground", (1, 1, 0), (0, 0, 0)),
         ("Orphan", (0, 1, 2), (0, 1, 2)),
     ] {
         let mut rollout = Rollout::new(2, 1, 0);
-        let memory = &mut rollout.memory;
-        finish(memory);
-        delete(memory, how);
-        memory.settle();
-        memory.wait(Duration::from_secs(3));
-        memory.settle();
-        assert_eq!(counts(memory), at_once, "{how}, while pods end");
-        finish(memory);
-        memory.wait(Duration::from_secs(3));
-        memory.settle();
-        assert_eq!(counts(memory), in_the_end, "{how}, afterwards");
+        let cluster = &mut rollout.cluster;
+        converge(cluster);
+        delete(cluster, policy);
+        cluster.run_until_idle();
+        cluster.advance(Duration::from_secs(3));
+        cluster.run_until_idle();
+        assert_eq!(counts(cluster), during, "{policy}, while pods end");
+        converge(cluster);
+        cluster.advance(Duration::from_secs(3));
+        cluster.run_until_idle();
+        assert_eq!(counts(cluster), after, "{policy}, afterwards");
     }
 }
 
 #[test]
-fn a_deployment_takes_the_set_that_another_left_and_makes_way_for_strangers() {
-    let names = |memory: &Memory| -> Vec<String> {
-        memory.world.all(replica_sets()).map(|set| set.key.name.to_string()).collect()
+fn deployment_adopts_orphans_and_resolves_name_collisions() {
+    let names = |cluster: &TestCluster| -> Vec<String> {
+        cluster.snapshot.all(replica_sets()).map(|set| set.key.name.to_string()).collect()
     };
     let status = |rollout: &Rollout| {
-        rollout.memory.world.get(deployments(), &rollout.key).unwrap().value()["status"].take()
+        rollout.cluster.snapshot.get(deployments(), &rollout.key).unwrap().value()["status"].take()
     };
     let mut rollout = Rollout::new(2, 1, 0);
-    finish(&mut rollout.memory);
-    let before = names(&rollout.memory);
-    let again = rollout.memory.world.get(deployments(), &rollout.key).unwrap().value();
-    delete(&mut rollout.memory, "Orphan");
-    finish(&mut rollout.memory);
-    rollout.memory.create(deployments(), "default", again.clone());
-    finish(&mut rollout.memory);
-    assert_eq!(names(&rollout.memory), before, "it is taken in");
+    converge(&mut rollout.cluster);
+    let before = names(&rollout.cluster);
+    let manifest = rollout.cluster.snapshot.get(deployments(), &rollout.key).unwrap().value();
+    delete(&mut rollout.cluster, "Orphan");
+    converge(&mut rollout.cluster);
+    rollout.cluster.create(deployments(), "default", manifest.clone());
+    converge(&mut rollout.cluster);
+    assert_eq!(names(&rollout.cluster), before, "it is taken in");
     assert_eq!(
-        (&status(&rollout)["availableReplicas"], active(&rollout.memory).len()),
+        (&status(&rollout)["availableReplicas"], active(&rollout.cluster).len()),
         (&json!(2), 2)
     );
 
     // Now the set has other labels: it is let go, and its name is no longer free.
-    let left = Key::new("default", &before[0]);
+    let released = Key::new("default", &before[0]);
     rollout
-        .memory
-        .edit(replica_sets(), &left, |set| set["metadata"]["labels"] = json!({ "app": "b" }));
-    finish(&mut rollout.memory);
-    assert!(rollout.memory.world.get(replica_sets(), &left).unwrap().controller().is_none());
-    assert_eq!((names(&rollout.memory).len(), &status(&rollout)["collisionCount"]), (2, &json!(1)));
+        .cluster
+        .edit(replica_sets(), &released, |set| set["metadata"]["labels"] = json!({ "app": "b" }));
+    converge(&mut rollout.cluster);
+    assert!(
+        rollout.cluster.snapshot.get(replica_sets(), &released).unwrap().controller().is_none()
+    );
+    assert_eq!(
+        (names(&rollout.cluster).len(), &status(&rollout)["collisionCount"]),
+        (2, &json!(1))
+    );
     assert_eq!(status(&rollout)["availableReplicas"], 2);
 }
 
 impl Rollout {
     /// What the Deployment says by a condition: status, reason, message.
-    fn says(&self, of_type: &str) -> Option<[String; 3]> {
-        let deployment = self.memory.world.get(deployments(), &self.key).unwrap().value();
-        let found = condition(&deployment, of_type)?;
+    fn condition(&self, condition_type: &str) -> Option<[String; 3]> {
+        let deployment = self.cluster.snapshot.get(deployments(), &self.key).unwrap().value();
+        let found = condition(&deployment, condition_type)?;
         Some(["status", "reason", "message"].map(|field| text(found, field).to_owned()))
     }
 
     /// The first controller's next decision, which is the Deployment's.
-    fn decide_first(&mut self) {
-        let (_, plan) = self.memory.decide(0).unwrap();
-        plan.writes.into_iter().for_each(|write| self.memory.write(write).unwrap());
+    fn reconcile_deployment(&mut self) {
+        let (_, plan) = self.cluster.reconcile_next(0).unwrap();
+        plan.writes.into_iter().for_each(|write| self.cluster.write(write).unwrap());
     }
 }
 
 #[test]
-fn refused_pods_are_told_until_they_are_there() {
+fn reports_replica_failure_until_pods_exist() {
     let mut rollout = Rollout::new(2, 1, 0);
-    finish(&mut rollout.memory);
-    let set = rollout.memory.world.all(replica_sets()).next().unwrap().key.clone();
-    let why = Status::forbidden(pods(), "d-x-1", "exceeded quota: q");
-    let refused = |rollout: &Rollout, why: &Status| {
-        let memory = &rollout.memory;
-        Replicas::of_sets().refused(&set, &memory.world, memory.now, why)
+    converge(&mut rollout.cluster);
+    let set = rollout.cluster.snapshot.all(replica_sets()).next().unwrap().key.clone();
+    let error = Status::forbidden(pods(), "d-x-1", "exceeded quota: q");
+    let reject = |rollout: &Rollout, error: &Status| {
+        let cluster = &rollout.cluster;
+        ReplicaSetController::for_replica_sets().on_write_rejected(
+            &set,
+            &cluster.snapshot,
+            cluster.now,
+            error,
+        )
     };
-    let plan = refused(&rollout, &why);
-    let said = format!("{:?}", plan.happenings);
-    let wanted = r#"Error creating: pods \"d-x-1\" is forbidden: exceeded quota: q"#;
-    assert!(said.contains(wanted) && said.contains("FailedCreate"), "{said}");
-    plan.writes.into_iter().for_each(|write| rollout.memory.write(write).unwrap());
-    assert_eq!(refused(&rollout, &why).writes, [], "it is said once");
-    assert_eq!(refused(&rollout, &Status::timeout("late")), Plan::default());
-    rollout.decide_first();
-    let [status, reason, message] = rollout.says("ReplicaFailure").unwrap();
-    assert_eq!([status.as_str(), &reason, &message], ["True", "FailedCreate", &why.message]);
-    finish(&mut rollout.memory);
-    assert_eq!(rollout.says("ReplicaFailure"), None);
+    let plan = reject(&rollout, &error);
+    let events = format!("{:?}", plan.events);
+    let expected = r#"Error creating: pods \"d-x-1\" is forbidden: exceeded quota: q"#;
+    assert!(events.contains(expected) && events.contains("FailedCreate"), "{events}");
+    plan.writes.into_iter().for_each(|write| rollout.cluster.write(write).unwrap());
+    assert_eq!(reject(&rollout, &error).writes, [], "it is said once");
+    assert_eq!(reject(&rollout, &Status::timeout("late")), Plan::default());
+    rollout.reconcile_deployment();
+    let [status, reason, message] = rollout.condition("ReplicaFailure").unwrap();
+    assert_eq!([status.as_str(), &reason, &message], ["True", "FailedCreate", &error.message]);
+    converge(&mut rollout.cluster);
+    assert_eq!(rollout.condition("ReplicaFailure"), None);
 }
 
 #[test]
-fn a_deployment_says_that_it_is_paused_and_goes_on() {
+fn deployment_reports_pause_and_resume() {
     let mut rollout = Rollout::new(1, 1, 0);
-    rollout.decide_first();
-    let set = rollout.memory.world.all(replica_sets()).next().unwrap().key.name.clone();
-    let made = format!("Created new replica set \"{set}\"");
-    assert_eq!(rollout.says("Progressing").unwrap()[1..], ["NewReplicaSetCreated", &made]);
+    rollout.reconcile_deployment();
+    let set = rollout.cluster.snapshot.all(replica_sets()).next().unwrap().key.name.clone();
+    let expected = format!("Created new replica set \"{set}\"");
+    assert_eq!(rollout.condition("Progressing").unwrap()[1..], ["NewReplicaSetCreated", &expected]);
     let key = rollout.key.clone();
     for (is_paused, reason, message) in [
         (true, "DeploymentPaused", "Deployment is paused"),
         (false, "DeploymentResumed", "Deployment is resumed"),
     ] {
-        finish(&mut rollout.memory);
-        rollout.memory.edit(deployments(), &key, |one| one["spec"]["paused"] = is_paused.into());
-        rollout.decide_first();
-        assert_eq!(rollout.says("Progressing").unwrap(), ["Unknown", reason, message]);
+        converge(&mut rollout.cluster);
+        rollout
+            .cluster
+            .edit(deployments(), &key, |object| object["spec"]["paused"] = is_paused.into());
+        rollout.reconcile_deployment();
+        assert_eq!(rollout.condition("Progressing").unwrap(), ["Unknown", reason, message]);
     }
-    finish(&mut rollout.memory);
-    assert_eq!(rollout.says("Progressing").unwrap()[1], "NewReplicaSetAvailable");
+    converge(&mut rollout.cluster);
+    assert_eq!(rollout.condition("Progressing").unwrap()[1], "NewReplicaSetAvailable");
 }
 
 #[test]
-fn sets_grow_in_proportion_while_a_rollout_stands() {
+fn stalled_rollout_scales_proportionally() {
     // The example of Kubernetes' documentation: from 10 to 15, with 3 more and 2 fewer allowed.
     let mut rollout = Rollout::new(10, 3, 2);
     let key = rollout.key.clone();
-    finish(&mut rollout.memory);
-    rollout.memory.edit(deployments(), &key, |one| one["spec"]["template"] = template(1));
-    let sizes = |memory: &mut Memory| {
-        for _ in 0..ROUNDS {
-            memory.settle();
-            let going = memory.pods().into_iter().filter(|pod| pod.is_terminating);
-            going.for_each(|pod| memory.bury(&pod.key));
+    converge(&mut rollout.cluster);
+    rollout.cluster.edit(deployments(), &key, |object| object["spec"]["template"] = template(1));
+    let sizes = |cluster: &mut TestCluster| {
+        for _ in 0..ROUNDS_MAX {
+            cluster.run_until_idle();
+            let terminating = cluster.pods().into_iter().filter(|pod| pod.is_terminating);
+            terminating.for_each(|pod| cluster.force_delete_pod(&pod.key));
         }
         let sets =
-            memory.world.all(replica_sets()).map(|set| set.value()["spec"]["replicas"].take());
+            cluster.snapshot.all(replica_sets()).map(|set| set.value()["spec"]["replicas"].take());
         let mut sizes: Vec<i64> = sets.filter_map(|size| size.as_i64()).collect();
         sizes.sort_unstable();
         sizes
     };
-    assert_eq!(sizes(&mut rollout.memory), [5, 8]);
-    rollout.memory.edit(deployments(), &key, |one| one["spec"]["replicas"] = 15.into());
-    assert_eq!(sizes(&mut rollout.memory), [7, 11]);
+    assert_eq!(sizes(&mut rollout.cluster), [5, 8]);
+    rollout.cluster.edit(deployments(), &key, |object| object["spec"]["replicas"] = 15.into());
+    assert_eq!(sizes(&mut rollout.cluster), [7, 11]);
 }
 
-fn node(memory: &mut Memory, name: &str, taints: Value) -> Key {
-    memory.create(
+fn node(cluster: &mut TestCluster, name: &str, taints: Value) -> Key {
+    cluster.create(
         nodes(),
         "",
         json!({
@@ -455,44 +481,44 @@ fn node(memory: &mut Memory, name: &str, taints: Value) -> Key {
 }
 
 #[test]
-fn a_daemon_set_has_one_pod_on_every_node_that_comes() {
-    let mut memory = Memory::new(vec![Box::new(DaemonSets), Box::new(Scheduler)]);
-    node(&mut memory, "a", json!([]));
-    memory.create(daemon_sets(), "default", json!({
+fn daemon_set_runs_one_pod_per_eligible_node() {
+    let mut cluster = TestCluster::new(vec![Box::new(DaemonSetController), Box::new(Scheduler)]);
+    node(&mut cluster, "a", json!([]));
+    cluster.create(daemon_sets(), "default", json!({
         "metadata": { "name": "s" }, "spec": { "selector": { "matchLabels": { "app": "a" } }, "template": template(0) },
     }));
-    let places = |memory: &Memory| -> Vec<String> {
-        let mut places: Vec<String> =
-            active(memory).iter().map(|pod| pod.pod().node.to_string()).collect();
-        places.sort();
-        places
+    let node_names = |cluster: &TestCluster| -> Vec<String> {
+        let mut node_names: Vec<String> =
+            active(cluster).iter().map(|pod| pod.pod().node.to_string()).collect();
+        node_names.sort();
+        node_names
     };
-    memory.settle();
-    assert_eq!(places(&memory), ["a"]);
-    node(&mut memory, "b", json!([]));
-    node(&mut memory, "c", json!([{ "key": "dedicated", "effect": "NoSchedule" }]));
-    memory.settle();
-    assert_eq!(places(&memory), ["a", "b"], "not where a taint keeps it away");
+    cluster.run_until_idle();
+    assert_eq!(node_names(&cluster), ["a"]);
+    node(&mut cluster, "b", json!([]));
+    node(&mut cluster, "c", json!([{ "key": "dedicated", "effect": "NoSchedule" }]));
+    cluster.run_until_idle();
+    assert_eq!(node_names(&cluster), ["a", "b"], "not where a taint keeps it away");
     let b = Key::new("", "b");
-    memory.edit(nodes(), &b, |node| node["spec"]["unschedulable"] = true.into());
-    let lost = active(&memory).into_iter().find(|pod| &*pod.pod().node == "b").unwrap();
-    memory.bury(&lost.key);
-    memory.settle();
-    assert_eq!(places(&memory), ["a", "b"], "a cordon is none for it");
-    assert!(memory.world.get(pods(), &lost.key).is_none());
-    let set = memory.world.all(daemon_sets()).next().unwrap().value();
+    cluster.edit(nodes(), &b, |node| node["spec"]["unschedulable"] = true.into());
+    let deleted = active(&cluster).into_iter().find(|pod| &*pod.pod().node == "b").unwrap();
+    cluster.force_delete_pod(&deleted.key);
+    cluster.run_until_idle();
+    assert_eq!(node_names(&cluster), ["a", "b"], "a cordon is none for it");
+    assert!(cluster.snapshot.get(pods(), &deleted.key).is_none());
+    let set = cluster.snapshot.all(daemon_sets()).next().unwrap().value();
     assert_eq!(
         (text(&set, "metadata.name"), &set["status"]["desiredNumberScheduled"]),
         ("s", &json!(2))
     );
     let taint = json!([{ "key": "dedicated", "effect": "NoSchedule" }]);
-    memory.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
-    memory.settle();
-    assert_eq!(places(&memory), ["a", "b"], "who is there stays");
-    let set = memory.world.all(daemon_sets()).next().unwrap().value();
+    cluster.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
+    cluster.run_until_idle();
+    assert_eq!(node_names(&cluster), ["a", "b"], "who is there stays");
+    let set = cluster.snapshot.all(daemon_sets()).next().unwrap().value();
     assert_eq!(set["status"]["numberMisscheduled"], 1);
     let taint = json!([{ "key": "dedicated", "effect": "NoExecute" }]);
-    memory.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
-    memory.settle();
-    assert_eq!(places(&memory), ["b"]);
+    cluster.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
+    cluster.run_until_idle();
+    assert_eq!(node_names(&cluster), ["b"]);
 }

@@ -5,22 +5,22 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use serde_json::{Value, json};
 use tripod_kube_api::{
     kinds::Resource,
-    meta::{fields, inner, items, text},
+    meta::{child_object_mut, items, object_mut, text},
     selector::Selector,
     status::Status,
 };
 
 use crate::{
-    cache::snapshot::World,
-    object::{Key, Object, PodFacts},
-    registry::Happening,
+    cache::snapshot::Snapshot,
+    object::{Key, Object, PodInfo},
+    registry::Event,
     resources::controller_revisions,
     runtime::controller::{Now, Plan, Write},
-    settings::letters,
+    settings::name_suffix,
 };
 
 /// Refers to an object as the one that controls another.
-pub(super) fn owner_of(object: &Object) -> Value {
+pub(super) fn controller_ref(object: &Object) -> Value {
     json!({
         "apiVersion": object.resource.api_version(), "kind": object.resource.kind, "name": &*object.key.name,
         "uid": &*object.uid, "controller": true, "blockOwnerDeletion": true,
@@ -28,9 +28,9 @@ pub(super) fn owner_of(object: &Object) -> Value {
 }
 
 /// A new pod of a template, for whom it is made.
-pub(super) fn pod_of(template: &Value, owner: &Object) -> Value {
+pub(super) fn pod_from_template(template: &Value, owner: &Object) -> Value {
     let mut pod = json!({
-        "metadata": { "generateName": format!("{}-", owner.key.name), "ownerReferences": [owner_of(owner)] },
+        "metadata": { "generateName": format!("{}-", owner.key.name), "ownerReferences": [controller_ref(owner)] },
         "spec": template["spec"],
     });
     for field in ["labels", "annotations", "finalizers"] {
@@ -42,33 +42,38 @@ pub(super) fn pod_of(template: &Value, owner: &Object) -> Value {
 }
 
 /// What the maker of a pod is told if it was refused; `None` for any other failure.
-pub(super) fn not_made(owner: &Value, by: &'static str, why: &Status) -> Option<Happening> {
-    let is_of_pod = ["pods", "Pod"].contains(&text(&why.details, "kind"));
+pub(super) fn failed_create_event(
+    owner: &Value,
+    component: &'static str,
+    error: &Status,
+) -> Option<Event> {
+    let is_pod_error = ["pods", "Pod"].contains(&text(&error.details, "kind"));
     // Where everything is on its way out nothing is missing.
-    let is_over = items(&why.details, "causes").any(|one| one["reason"] == "NamespaceTerminating");
-    if !is_of_pod || is_over || ![403, 422].contains(&why.code) {
+    let is_namespace_terminating =
+        items(&error.details, "causes").any(|cause| cause["reason"] == "NamespaceTerminating");
+    if !is_pod_error || is_namespace_terminating || ![403, 422].contains(&error.code) {
         return None;
     }
     let text = if owner["kind"] == "StatefulSet" {
-        let (pod, set) = (text(&why.details, "name"), text(owner, "metadata.name"));
-        format!("create Pod {pod} in StatefulSet {set} failed error: {why}")
+        let (pod, set) = (text(&error.details, "name"), text(owner, "metadata.name"));
+        format!("create Pod {pod} in StatefulSet {set} failed error: {error}")
     } else {
-        format!("Error creating: {why}")
+        format!("Error creating: {error}")
     };
-    Some(Happening::warning(owner, by, "FailedCreate", text))
+    Some(Event::warning(owner, component, "FailedCreate", text))
 }
 
 /// Tells the object of a refused pod, if it is there and one was.
-pub(super) fn tell_refusal(
+pub(super) fn report_failed_create(
     resource: &Resource,
     key: &Key,
-    world: &World,
-    by: &'static str,
-    why: &Status,
+    snapshot: &Snapshot,
+    component: &'static str,
+    error: &Status,
 ) -> Plan {
-    let object = world.get(resource, key);
-    let happening = object.and_then(|object| not_made(&object.value(), by, why));
-    Plan { happenings: happening.into_iter().collect(), ..Plan::default() }
+    let object = snapshot.get(resource, key);
+    let event = object.and_then(|object| failed_create_event(&object.value(), component, error));
+    Plan { events: event.into_iter().collect(), ..Plan::default() }
 }
 
 /// A name for a template: the same for equal ones, another one after a collision.
@@ -77,68 +82,70 @@ pub fn template_hash(template: &Value, collisions: i64) -> String {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let text = format!("{}{collisions}", without_hash(template));
     let hash = text.as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step);
-    letters(hash, 9)
+    name_suffix(hash, 9)
 }
 
 /// The label that tells the pods of one template from those of another.
-pub(super) const HASH: &str = "pod-template-hash";
+pub(super) const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 
 /// The label that does the same for DaemonSets and StatefulSets.
-pub(super) const REVISION: &str = "controller-revision-hash";
+pub(super) const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
 /// A template as its Deployment has it.
 pub(super) fn without_hash(template: &Value) -> Value {
-    let mut plain = template.clone();
-    if let Some(labels) = plain["metadata"].get_mut("labels") {
-        fields(labels).remove(HASH);
+    let mut stripped = template.clone();
+    if let Some(labels) = stripped["metadata"].get_mut("labels") {
+        object_mut(labels).remove(TEMPLATE_HASH_LABEL);
     }
-    plain
+    stripped
 }
 
 /// The objects that belong to another, and what it takes to make that so: matching ones that nobody controls are taken
 /// in, others that no longer match are let go.
-pub(super) fn claimed<'a>(
+pub(super) fn claim_objects<'a>(
     resource: &Resource,
     owner: &'a Object,
     selector: &Selector,
-    world: &'a World,
+    snapshot: &'a Snapshot,
 ) -> (Vec<&'a Arc<Object>>, Vec<Write>) {
     let (mut claimed, mut writes) = (Vec::new(), Vec::new());
-    for one in world.controlled_by(resource, &owner.uid) {
-        if selector.matches(|key| one.label(key)) {
-            claimed.push(one);
-        } else if !one.is_terminating {
-            let mut free = one.value();
-            if let Some(owners) = inner(&mut free, "metadata")
+    for object in snapshot.controlled_by(resource, &owner.uid) {
+        if selector.matches(|key| object.label(key)) {
+            claimed.push(object);
+        } else if !object.is_terminating {
+            let mut released = object.value();
+            if let Some(owners) = child_object_mut(&mut released, "metadata")
                 .get_mut("ownerReferences")
                 .and_then(Value::as_array_mut)
             {
-                owners.retain(|one| one["uid"] != *owner.uid);
+                owners.retain(|reference| reference["uid"] != *owner.uid);
             }
-            writes.push(Write::update(one, free));
+            writes.push(Write::update(object, released));
         }
     }
     if !owner.is_terminating {
-        let fits = |one: &&Arc<Object>| {
-            selector.matches(|key| one.label(key))
-                && one.controller().is_none()
-                && !one.is_terminating
-                && !one.pod().phase.has_ended()
+        let is_adoptable = |object: &&Arc<Object>| {
+            selector.matches(|key| object.label(key))
+                && object.controller().is_none()
+                && !object.is_terminating
+                && !object.pod().phase.is_terminal()
         };
-        let take = |one: &Arc<Object>| {
-            let mut taken = one.value();
-            let owners =
-                inner(&mut taken, "metadata").entry("ownerReferences").or_insert_with(|| json!([]));
+        let adopt = |object: &Arc<Object>| {
+            let mut adopted = object.value();
+            let owners = child_object_mut(&mut adopted, "metadata")
+                .entry("ownerReferences")
+                .or_insert_with(|| json!([]));
             if let Value::Array(owners) = owners {
-                owners.push(owner_of(owner));
+                owners.push(controller_ref(owner));
             }
-            Write::update(one, taken)
+            Write::update(object, adopted)
         };
         let namespace = &*owner.key.namespace;
         if resource.kind == "Pod" {
-            writes.extend(world.pods_alone(namespace).filter(fits).map(take));
+            writes.extend(snapshot.orphan_pods(namespace).filter(is_adoptable).map(adopt));
         } else {
-            writes.extend(world.of_namespace(resource, namespace).filter(fits).map(take));
+            writes
+                .extend(snapshot.in_namespace(resource, namespace).filter(is_adoptable).map(adopt));
         }
     }
     (claimed, writes)
@@ -146,32 +153,32 @@ pub(super) fn claimed<'a>(
 
 /// It counts: neither ended nor on its way out.
 pub(super) fn is_active(pod: &Object) -> bool {
-    !pod.is_terminating && !pod.pod().phase.has_ended()
+    !pod.is_terminating && !pod.pod().phase.is_terminal()
 }
 
 /// It has been ready for so many seconds; if not yet, in how long it will have been.
 pub(super) fn is_available(
-    pod: &PodFacts,
+    pod: &PodInfo,
     min_ready_s: i64,
     now: Now,
 ) -> Result<(), Option<Duration>> {
     if !pod.is_ready {
         return Err(None);
     }
-    let left = pod.ready_since + min_ready_s - now.seconds;
-    if min_ready_s == 0 || left <= 0 {
+    let remaining = pod.ready_since + min_ready_s - now.seconds;
+    if min_ready_s == 0 || remaining <= 0 {
         Ok(())
     } else {
-        Err(u64::try_from(left).ok().map(Duration::from_secs))
+        Err(u64::try_from(remaining).ok().map(Duration::from_secs))
     }
 }
 
 /// A number, or a part of all.
-pub(super) fn share_of(value: &Value, all: i64, rounds_up: bool) -> i64 {
+pub(super) fn resolve_int_or_percent(value: &Value, total: i64, rounds_up: bool) -> i64 {
     let count = match value {
         Value::String(text) => {
             let percent: i64 = text.trim_end_matches('%').parse().unwrap_or(0);
-            let product = percent.saturating_mul(all);
+            let product = percent.saturating_mul(total);
             if rounds_up { product.saturating_add(99) / 100 } else { product / 100 }
         }
         other => other.as_i64().unwrap_or(0),
@@ -184,36 +191,36 @@ pub(super) fn share_of(value: &Value, all: i64, rounds_up: bool) -> i64 {
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// The pods that can go first: without a node, not running, not ready, cheap, many on a node, young.
-pub(super) fn dispensable(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&Arc<Object>> {
-    let crowd =
+pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&Arc<Object>> {
+    let colocated =
         |pod: &Object| pods.iter().filter(|other| other.pod().node == pod.pod().node).count();
-    let crowds: Vec<(Box<str>, usize)> = pods
+    let pods_per_node: Vec<(Box<str>, usize)> = pods
         .iter()
         .map(|pod| pod.pod().node.clone())
         .collect::<BTreeSet<_>>()
         .into_iter()
         .map(|node| {
-            let one = pods.iter().find(|pod| pod.pod().node == node);
-            (node, one.map_or(0, |pod| crowd(pod)))
+            let first = pods.iter().find(|pod| pod.pod().node == node);
+            (node, first.map_or(0, |pod| colocated(pod)))
         })
         .collect();
-    let crowd_of = |node: &str| {
-        crowds.iter().find(|(known, _)| **known == *node).map_or(0, |(_, count)| *count)
+    let count_on = |node: &str| {
+        pods_per_node.iter().find(|(name, _)| **name == *node).map_or(0, |(_, count)| *count)
     };
     pods.sort_by_cached_key(|pod| {
-        let facts = pod.pod();
+        let info = pod.pod();
         (
-            !facts.node.is_empty(),
-            facts.phase,
-            facts.is_ready,
+            !info.node.is_empty(),
+            info.phase,
+            info.is_ready,
             pod.value()["metadata"]["annotations"][DELETION_COST]
                 .as_str()
                 .and_then(|cost| cost.parse::<i32>().ok())
                 .unwrap_or(0),
-            std::cmp::Reverse(crowd_of(&facts.node)),
-            std::cmp::Reverse(facts.ready_since),
-            std::cmp::Reverse(facts.restarts),
-            std::cmp::Reverse(facts.created),
+            std::cmp::Reverse(count_on(&info.node)),
+            std::cmp::Reverse(info.ready_since),
+            std::cmp::Reverse(info.restarts),
+            std::cmp::Reverse(info.created_at),
             pod.key.clone(),
         )
     });
@@ -222,48 +229,52 @@ pub(super) fn dispensable(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&Arc
 }
 
 /// A revision that nobody controls.
-fn alone<'a>(name: &str, near: &Object, world: &'a World) -> Option<&'a Arc<Object>> {
-    let one = world.get(controller_revisions(), &Key::new(&near.key.namespace, name))?;
-    (one.controller().is_none() && !one.is_terminating).then_some(one)
+fn orphaned_revision<'a>(
+    name: &str,
+    owner: &Object,
+    snapshot: &'a Snapshot,
+) -> Option<&'a Arc<Object>> {
+    let revision = snapshot.get(controller_revisions(), &Key::new(&owner.key.namespace, name))?;
+    (revision.controller().is_none() && !revision.is_terminating).then_some(revision)
 }
 
 /// Keeps the template, so that `kubectl rollout undo` finds it.
-pub(super) fn remember(
+pub(super) fn sync_revision_history(
     object: &Arc<Object>,
     value: &Value,
     hash: &str,
-    world: &World,
+    snapshot: &Snapshot,
     plan: &mut Plan,
 ) {
-    let known: Vec<(i64, &Arc<Object>)> = world
+    let existing: Vec<(i64, &Arc<Object>)> = snapshot
         .controlled_by(controller_revisions(), &object.uid)
-        .map(|one| (one.value()["revision"].as_i64().unwrap_or(0), one))
+        .map(|entry| (entry.value()["revision"].as_i64().unwrap_or(0), entry))
         .collect();
-    let latest = known.iter().map(|(revision, _)| *revision).max().unwrap_or(0);
+    let latest = existing.iter().map(|(revision, _)| *revision).max().unwrap_or(0);
     let name = format!("{}-{hash}", object.key.name);
-    match known.iter().find(|(_, one)| *one.key.name == *name) {
-        Some((revision, one)) if *revision < latest => {
-            let mut newest = one.value();
+    match existing.iter().find(|(_, entry)| *entry.key.name == *name) {
+        Some((revision, entry)) if *revision < latest => {
+            let mut newest = entry.value();
             newest["revision"] = latest.saturating_add(1).into();
-            plan.writes.push(Write::update(one, newest));
+            plan.writes.push(Write::update(entry, newest));
         }
         Some(_) => {}
-        None if alone(&name, object, world).is_some() => {
+        None if orphaned_revision(&name, object, snapshot).is_some() => {
             // Left behind by an owner that went alone.
-            plan.writes.extend(alone(&name, object, world).map(|one| {
-                let mut taken = one.value();
-                taken["metadata"]["ownerReferences"] = json!([owner_of(object)]);
-                Write::update(one, taken)
+            plan.writes.extend(orphaned_revision(&name, object, snapshot).map(|entry| {
+                let mut adopted = entry.value();
+                adopted["metadata"]["ownerReferences"] = json!([controller_ref(object)]);
+                Write::update(entry, adopted)
             }));
         }
         None => {
             let mut template = value["spec"]["template"].clone();
             template["$patch"] = "replace".into();
             let mut labels = template["metadata"]["labels"].clone();
-            labels[REVISION] = hash.into();
+            labels[REVISION_HASH_LABEL] = hash.into();
             let revision = json!({
                 "metadata": {
-                    "name": name, "labels": labels, "ownerReferences": [owner_of(object)],
+                    "name": name, "labels": labels, "ownerReferences": [controller_ref(object)],
                     "annotations": value["metadata"]["annotations"],
                 },
                 "data": { "spec": { "template": template } }, "revision": latest.saturating_add(1),
@@ -276,10 +287,11 @@ pub(super) fn remember(
             });
         }
     }
-    let kept =
+    let limit =
         usize::try_from(value["spec"]["revisionHistoryLimit"].as_i64().unwrap_or(10)).unwrap_or(0);
-    let mut old: Vec<_> = known.into_iter().filter(|(_, one)| *one.key.name != *name).collect();
+    let mut old: Vec<_> =
+        existing.into_iter().filter(|(_, entry)| *entry.key.name != *name).collect();
     old.sort_by_key(|(revision, _)| *revision);
-    let surplus = old.len().saturating_sub(kept);
-    plan.writes.extend(old.into_iter().take(surplus).map(|(_, one)| Write::delete(one)));
+    let surplus = old.len().saturating_sub(limit);
+    plan.writes.extend(old.into_iter().take(surplus).map(|(_, entry)| Write::delete(entry)));
 }

@@ -8,10 +8,10 @@ use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, status::Status};
 
 use crate::{
-    cache::{Change, snapshot::World},
+    cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
-    registry::Happening,
-    strategy::{Deletion, Part},
+    registry::Event,
+    strategy::{DeleteOptions, Subresource},
 };
 
 /// The time at which something is decided.
@@ -20,7 +20,7 @@ pub struct Now {
     /// Seconds since 1970, as objects have them.
     pub seconds: i64,
     /// This member's own time, as [`Object::seen`] has it.
-    pub own: Duration,
+    pub monotonic: Duration,
 }
 
 /// One write, decided on a state; it is made only if the object is still as it was there.
@@ -40,7 +40,7 @@ pub enum Write {
         /// Its kind.
         resource: &'static Resource,
         /// Which part of it changes.
-        part: Part,
+        subresource: Subresource,
         /// The object.
         object: Value,
     },
@@ -53,7 +53,7 @@ pub enum Write {
         /// Its uid: another one of that name stays.
         uid: String,
         /// How.
-        how: Deletion,
+        options: DeleteOptions,
     },
     /// A pod that gets its node.
     Bind {
@@ -74,20 +74,20 @@ impl Write {
             resource: object.resource,
             key: object.key.clone(),
             uid: object.uid.to_string(),
-            how: Deletion { grace_s: None, propagation: Some("Background".to_owned()) },
+            options: DeleteOptions { grace_s: None, propagation: Some("Background".to_owned()) },
         }
     }
 
     /// Changes the status of an object.
     #[must_use]
     pub fn status(object: &Object, value: Value) -> Self {
-        Self::Update { resource: object.resource, part: Part::Status, object: value }
+        Self::Update { resource: object.resource, subresource: Subresource::Status, object: value }
     }
 
     /// Changes everything but the status of an object.
     #[must_use]
     pub fn update(object: &Object, value: Value) -> Self {
-        Self::Update { resource: object.resource, part: Part::Main, object: value }
+        Self::Update { resource: object.resource, subresource: Subresource::Main, object: value }
     }
 }
 
@@ -97,9 +97,9 @@ pub struct Plan {
     /// Writes that may all be made at once.
     pub writes: Vec<Write>,
     /// What people should hear of.
-    pub happenings: Vec<Happening>,
+    pub events: Vec<Event>,
     /// Look again after this time, even if nothing changes.
-    pub again: Option<Duration>,
+    pub requeue_delay: Option<Duration>,
 }
 
 impl From<Vec<Write>> for Plan {
@@ -110,8 +110,8 @@ impl From<Vec<Write>> for Plan {
 
 impl Plan {
     /// Looks again after the shorter of two times.
-    pub fn look_again(&mut self, after: Duration) {
-        self.again = Some(self.again.map_or(after, |known| known.min(after)));
+    pub fn requeue_after(&mut self, delay: Duration) {
+        self.requeue_delay = Some(self.requeue_delay.map_or(delay, |existing| existing.min(delay)));
     }
 }
 
@@ -121,24 +121,30 @@ pub trait Controller {
     fn name(&self) -> &'static str;
 
     /// The objects to look at again after a change; they need not exist.
-    fn touched(&self, change: &Change, world: &World) -> Vec<Key>;
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key>;
 
     /// What is to be done about an object, in this state. Asked again after its writes are seen.
-    fn reconcile(&self, key: &Key, world: &World, now: Now) -> Plan;
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan;
 
     /// What is to be said of an object when a write for it was refused. That write is tried again by itself, later each
     /// time.
-    fn refused(&self, _key: &Key, _world: &World, _now: Now, _why: &Status) -> Plan {
+    fn on_write_rejected(
+        &self,
+        _key: &Key,
+        _snapshot: &Snapshot,
+        _now: Now,
+        _status: &Status,
+    ) -> Plan {
         Plan::default()
     }
 }
 
 /// Makes a controller, anew for each time that this member leads.
-pub type NewController = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
+pub type ControllerFactory = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
 
 /// The key of the changed object, if it is of a kind.
 #[must_use]
-pub fn own(change: &Change, resource: &Resource) -> Option<Key> {
+pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
     let object = change.object();
     (object.resource.kind == resource.kind && object.resource.group == resource.group)
         .then(|| object.key.clone())
@@ -146,9 +152,9 @@ pub fn own(change: &Change, resource: &Resource) -> Option<Key> {
 
 /// The keys of those that control the changed object, before and after, if they are of a kind.
 #[must_use]
-pub fn owners(change: &Change, resource: &Resource) -> Vec<Key> {
+pub fn owner_keys(change: &Change, resource: &Resource) -> Vec<Key> {
     let mut keys = Vec::new();
-    for object in [&change.before, &change.now].into_iter().flatten() {
+    for object in [&change.old, &change.new].into_iter().flatten() {
         if let Some(owner) = object.controller().filter(|owner| *owner.kind == *resource.kind) {
             keys.push(Key::new(&object.key.namespace, &owner.name));
         }

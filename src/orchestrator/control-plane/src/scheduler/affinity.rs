@@ -11,18 +11,18 @@ use tripod_kube_api::{
 };
 
 use super::{
-    filter::{Refusal, Wishes},
-    nodes::{Node, Nodes},
+    filter::{FilterReason, PodConstraints},
+    nodes::{NodeInfo, NodeSet},
 };
 use crate::{
-    cache::snapshot::World,
+    cache::snapshot::Snapshot,
     object::{Object, REQUIRED},
     resources::namespaces,
 };
 
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// What one pod nearby counts for, where its weight is 1; spreading is worth as much as the highest weight.
-const NEARBY: i64 = 200;
+const SCORE_PER_POD: i64 = 200;
 const WEIGHT_MAX: i64 = 100;
 
 /// Pods by the value that a label of their nodes has.
@@ -41,13 +41,13 @@ struct Term {
 
 impl Term {
     /// Reads a term of a pod with these labels.
-    fn of(
+    fn parse(
         term: &Value,
         labels: &dyn Fn(&str) -> Option<String>,
         namespace: &str,
-        world: &World,
+        snapshot: &Snapshot,
     ) -> Self {
-        let mut selector = Selector::of_object(&term["labelSelector"]);
+        let mut selector = Selector::from_label_selector(&term["labelSelector"]);
         for (field, operator) in
             [("matchLabelKeys", Operator::In), ("mismatchLabelKeys", Operator::NotIn)]
         {
@@ -58,226 +58,258 @@ impl Term {
                 }
             }
         }
-        let mut named: BTreeSet<String> =
+        let mut names: BTreeSet<String> =
             items(term, "namespaces").filter_map(Value::as_str).map(str::to_owned).collect();
-        let chosen = &term["namespaceSelector"];
-        if let Some(chosen) = Selector::of_object(chosen) {
-            if chosen.is_empty() {
+        let namespace_selector = &term["namespaceSelector"];
+        if let Some(namespace_selector) = Selector::from_label_selector(namespace_selector) {
+            if namespace_selector.is_empty() {
                 return Self {
                     key: text(term, "topologyKey").to_owned(),
                     selector,
                     namespaces: None,
                 };
             }
-            let all = world.all(namespaces()).filter(|one| chosen.matches(|key| one.label(key)));
-            named.extend(all.map(|one| one.key.name.to_string()));
-        } else if named.is_empty() {
-            named.insert(namespace.to_owned());
+            let selected = snapshot
+                .all(namespaces())
+                .filter(|object| namespace_selector.matches(|key| object.label(key)));
+            names.extend(selected.map(|object| object.key.name.to_string()));
+        } else if names.is_empty() {
+            names.insert(namespace.to_owned());
         }
-        Self { key: text(term, "topologyKey").to_owned(), selector, namespaces: Some(named) }
+        Self { key: text(term, "topologyKey").to_owned(), selector, namespaces: Some(names) }
     }
 
-    fn of_wishes(term: &Value, wishes: &Wishes, world: &World) -> Self {
-        Self::of(
+    fn for_incoming(term: &Value, constraints: &PodConstraints, snapshot: &Snapshot) -> Self {
+        Self::parse(
             term,
-            &|key| wishes.labels[key].as_str().map(str::to_owned),
-            &wishes.namespace,
-            world,
+            &|key| constraints.labels[key].as_str().map(str::to_owned),
+            &constraints.namespace,
+            snapshot,
         )
     }
 
-    fn is_about<'a>(&self, namespace: &str, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.namespaces.as_ref().is_none_or(|all| all.contains(namespace))
+    fn matches<'a>(&self, namespace: &str, label: impl Fn(&str) -> Option<&'a str>) -> bool {
+        self.namespaces.as_ref().is_none_or(|names| names.contains(namespace))
             && self.selector.as_ref().is_some_and(|selector| selector.matches(label))
     }
 
-    fn means(&self, pod: &Object) -> bool {
-        self.is_about(&pod.key.namespace, |key| pod.label(key))
+    fn matches_pod(&self, pod: &Object) -> bool {
+        self.matches(&pod.key.namespace, |key| pod.label(key))
     }
 
-    fn means_wishes(&self, wishes: &Wishes) -> bool {
-        self.is_about(&wishes.namespace, |key| wishes.labels[key].as_str())
+    fn matches_incoming(&self, constraints: &PodConstraints) -> bool {
+        self.matches(&constraints.namespace, |key| constraints.labels[key].as_str())
     }
 
     /// Its pods, by place.
-    fn count(&self, nodes: &Nodes) -> Counts {
+    fn count(&self, nodes: &NodeSet) -> Counts {
         let mut counts = Counts::new();
-        for node in &nodes.all {
+        for node in &nodes.infos {
             let Some(value) = node.object.label(&self.key) else { continue };
-            let here = node.residents.iter().filter(|pod| self.means(pod)).count();
-            *counts.entry(value.to_owned()).or_default() += i64::try_from(here).unwrap_or(i64::MAX);
+            let count = node.pods.iter().filter(|pod| self.matches_pod(pod)).count();
+            *counts.entry(value.to_owned()).or_default() +=
+                i64::try_from(count).unwrap_or(i64::MAX);
         }
         counts
     }
 }
 
 /// How many pods of a rule are where a node is.
-fn here(counts: &Counts, key: &str, node: &Node) -> Option<i64> {
+fn domain_count(counts: &Counts, key: &str, node: &NodeInfo) -> Option<i64> {
     node.object.label(key).map(|value| counts.get(value).copied().unwrap_or(0))
 }
 
 /// No place may have so many more pods than another.
 #[derive(Debug)]
-struct Even {
+struct TopologySpread {
     key: String,
     counts: Counts,
-    skew: i64,
+    max_skew: i64,
     /// The pod counts where it comes to.
-    own: i64,
+    self_match: i64,
     /// Of all places, the fewest.
-    least: i64,
+    min_count: i64,
 }
 
 /// The rules of one pod, ready to be asked for each node.
 #[derive(Debug, Default)]
-pub(super) struct Spread {
-    even: Vec<Even>,
-    near: Vec<(String, Counts)>,
+pub(super) struct TopologyState {
+    spread: Vec<TopologySpread>,
+    affinity: Vec<(String, Counts)>,
     /// There is nobody yet whom this pod could be near, and it would be one of them.
     is_first: bool,
-    far: Vec<(String, Counts)>,
+    anti_affinity: Vec<(String, Counts)>,
     /// Labels of places where a pod is that wants this one away.
-    closed: BTreeSet<(String, String)>,
+    excluded_domains: BTreeSet<(String, String)>,
     /// What is only wished for: each pod there counts so much.
-    wished: Vec<(String, Counts, i64)>,
+    preferred: Vec<(String, Counts, i64)>,
 }
 
-impl Spread {
-    pub(super) fn of(wishes: &Wishes, nodes: &Nodes, world: &World) -> Self {
-        let mut spread = Self::default();
-        for (pod, place) in &nodes.repelling {
+impl TopologyState {
+    pub(super) fn new(constraints: &PodConstraints, nodes: &NodeSet, snapshot: &Snapshot) -> Self {
+        let mut state = Self::default();
+        for (pod, index) in &nodes.pods_with_anti_affinity {
             let labels = |key: &str| pod.label(key).map(str::to_owned);
-            for term in &pod.pod().repels {
-                let term = Term::of(term, &labels, &pod.key.namespace, world);
-                if let Some(value) = nodes.all[*place].object.label(&term.key)
-                    && term.means_wishes(wishes)
+            for term in &pod.pod().anti_affinity_terms {
+                let term = Term::parse(term, &labels, &pod.key.namespace, snapshot);
+                if let Some(value) = nodes.infos[*index].object.label(&term.key)
+                    && term.matches_incoming(constraints)
                 {
-                    spread.closed.insert((term.key, value.to_owned()));
+                    state.excluded_domains.insert((term.key, value.to_owned()));
                 }
             }
         }
-        let counted = |term: &Value| {
-            let term = Term::of_wishes(term, wishes, world);
+        let count_term = |term: &Value| {
+            let term = Term::for_incoming(term, constraints, snapshot);
             let counts = term.count(nodes);
             (term.key, counts)
         };
-        spread.far = items(&wishes.affinity["podAntiAffinity"], REQUIRED).map(counted).collect();
-        spread.near(wishes, nodes, world);
+        state.anti_affinity =
+            items(&constraints.affinity["podAntiAffinity"], REQUIRED).map(count_term).collect();
+        state.add_required_affinity(constraints, nodes, snapshot);
         for (field, sign) in [("podAffinity", 1), ("podAntiAffinity", -1)] {
-            for one in items(&wishes.affinity[field], PREFERRED) {
-                let (key, counts) = counted(&one["podAffinityTerm"]);
-                spread.wished.push((
+            for rule in items(&constraints.affinity[field], PREFERRED) {
+                let (key, counts) = count_term(&rule["podAffinityTerm"]);
+                state.preferred.push((
                     key,
                     counts,
-                    sign * NEARBY * one["weight"].as_i64().unwrap_or(1),
+                    sign * SCORE_PER_POD * rule["weight"].as_i64().unwrap_or(1),
                 ));
             }
         }
-        spread.evenly(wishes, nodes, world);
-        spread
+        state.add_spread_constraints(constraints, nodes, snapshot);
+        state
     }
 
     /// Only pods that all terms are about count for any of them.
-    fn near(&mut self, wishes: &Wishes, nodes: &Nodes, world: &World) {
-        let terms = items(&wishes.affinity["podAffinity"], REQUIRED);
-        let terms: Vec<Term> = terms.map(|term| Term::of_wishes(term, wishes, world)).collect();
+    fn add_required_affinity(
+        &mut self,
+        constraints: &PodConstraints,
+        nodes: &NodeSet,
+        snapshot: &Snapshot,
+    ) {
+        let terms = items(&constraints.affinity["podAffinity"], REQUIRED);
+        let terms: Vec<Term> =
+            terms.map(|term| Term::for_incoming(term, constraints, snapshot)).collect();
         if terms.is_empty() {
             return;
         }
-        let mut near: Vec<(String, Counts)> =
+        let mut affinity: Vec<(String, Counts)> =
             terms.iter().map(|term| (term.key.clone(), Counts::new())).collect();
-        for node in &nodes.all {
-            let here = node
-                .residents
+        for node in &nodes.infos {
+            let count = node
+                .pods
                 .iter()
-                .filter(|pod| terms.iter().all(|term| term.means(pod)))
+                .filter(|pod| terms.iter().all(|term| term.matches_pod(pod)))
                 .count();
-            for (key, counts) in near.iter_mut().filter(|_| here > 0) {
+            for (key, counts) in affinity.iter_mut().filter(|_| count > 0) {
                 if let Some(value) = node.object.label(key) {
                     *counts.entry(value.to_owned()).or_default() +=
-                        i64::try_from(here).unwrap_or(i64::MAX);
+                        i64::try_from(count).unwrap_or(i64::MAX);
                 }
             }
         }
-        self.is_first = near.iter().all(|(_, counts)| counts.is_empty())
-            && terms.iter().all(|term| term.means_wishes(wishes));
-        self.near = near;
+        self.is_first = affinity.iter().all(|(_, counts)| counts.is_empty())
+            && terms.iter().all(|term| term.matches_incoming(constraints));
+        self.affinity = affinity;
     }
 
-    fn evenly(&mut self, wishes: &Wishes, nodes: &Nodes, world: &World) {
-        let is_hard = |one: &&Value| text(one, "whenUnsatisfiable") != "ScheduleAnyway";
-        let all: Vec<&Value> = wishes.spread.as_array().into_iter().flatten().collect();
-        let hard: Vec<&Value> = all.iter().copied().filter(is_hard).collect();
-        let has_all = |node: &&Node| {
-            hard.iter().all(|one| node.object.label(text(one, "topologyKey")).is_some())
+    fn add_spread_constraints(
+        &mut self,
+        constraints: &PodConstraints,
+        nodes: &NodeSet,
+        snapshot: &Snapshot,
+    ) {
+        let is_hard = |rule: &&Value| text(rule, "whenUnsatisfiable") != "ScheduleAnyway";
+        let rules: Vec<&Value> = constraints.spread.as_array().into_iter().flatten().collect();
+        let hard: Vec<&Value> = rules.iter().copied().filter(is_hard).collect();
+        let has_all_keys = |node: &&NodeInfo| {
+            hard.iter().all(|rule| node.object.label(text(rule, "topologyKey")).is_some())
         };
-        for one in &all {
-            let term = Term::of_wishes(one, wishes, world);
-            if !is_hard(one) {
+        for rule in &rules {
+            let term = Term::for_incoming(rule, constraints, snapshot);
+            if !is_hard(rule) {
                 let counts = term.count(nodes);
-                self.wished.push((term.key, counts, -NEARBY * WEIGHT_MAX));
+                self.preferred.push((term.key, counts, -SCORE_PER_POD * WEIGHT_MAX));
                 continue;
             }
             // Nodes that the pod cannot go to for other reasons are no places that lack it.
-            let counts_by_taint = text(one, "nodeTaintsPolicy") == "Honor";
-            let counts_by_wish = text(one, "nodeAffinityPolicy") != "Ignore";
-            let is_place = |node: &&Node| {
-                (!counts_by_wish || wishes.wants(&node.object))
-                    && (!counts_by_taint || wishes.untolerated(node).is_none())
+            let honors_taints = text(rule, "nodeTaintsPolicy") == "Honor";
+            let honors_affinity = text(rule, "nodeAffinityPolicy") != "Ignore";
+            let is_eligible = |node: &&NodeInfo| {
+                (!honors_affinity || constraints.matches_node(&node.object))
+                    && (!honors_taints || constraints.untolerated_taint(node).is_none())
             };
             let mut counts = Counts::new();
-            for node in nodes.all.iter().filter(has_all).filter(is_place) {
+            for node in nodes.infos.iter().filter(has_all_keys).filter(is_eligible) {
                 let Some(value) = node.object.label(&term.key) else { continue };
-                let live = |pod: &&std::sync::Arc<Object>| !pod.is_terminating && term.means(pod);
-                let here = node.residents.iter().filter(live).count();
+                let live =
+                    |pod: &&std::sync::Arc<Object>| !pod.is_terminating && term.matches_pod(pod);
+                let count = node.pods.iter().filter(live).count();
                 *counts.entry(value.to_owned()).or_default() +=
-                    i64::try_from(here).unwrap_or(i64::MAX);
+                    i64::try_from(count).unwrap_or(i64::MAX);
             }
-            let places_min = usize::try_from(one["minDomains"].as_i64().unwrap_or(1)).unwrap_or(1);
-            let least = if counts.len() < places_min {
+            let min_domains =
+                usize::try_from(rule["minDomains"].as_i64().unwrap_or(1)).unwrap_or(1);
+            let min_count = if counts.len() < min_domains {
                 0
             } else {
                 counts.values().min().copied().unwrap_or(0)
             };
-            let (skew, own) =
-                (one["maxSkew"].as_i64().unwrap_or(1), i64::from(term.means_wishes(wishes)));
-            self.even.push(Even { key: term.key, counts, skew, own, least });
+            let (max_skew, self_match) = (
+                rule["maxSkew"].as_i64().unwrap_or(1),
+                i64::from(term.matches_incoming(constraints)),
+            );
+            self.spread.push(TopologySpread {
+                key: term.key,
+                counts,
+                max_skew,
+                self_match,
+                min_count,
+            });
         }
     }
 
-    pub(super) fn refusal(&self, node: &Node) -> Option<Vec<Refusal>> {
-        let uneven = self.even.iter().find_map(|rule| match here(&rule.counts, &rule.key, node) {
-            None => Some(Refusal::Placeless),
-            Some(here) => (here + rule.own - rule.least > rule.skew).then_some(Refusal::Uneven),
-        });
-        let is_near = || {
-            let mut found = self.near.iter().map(|(key, counts)| here(counts, key, node));
+    pub(super) fn filter(&self, node: &NodeInfo) -> Option<Vec<FilterReason>> {
+        let spread_failure =
+            self.spread.iter().find_map(|rule| match domain_count(&rule.counts, &rule.key, node) {
+                None => Some(FilterReason::MissingTopologyLabel),
+                Some(count) => (count + rule.self_match - rule.min_count > rule.max_skew)
+                    .then_some(FilterReason::TopologySpread),
+            });
+        let affinity_holds = || {
+            let mut matches =
+                self.affinity.iter().map(|(key, counts)| domain_count(counts, key, node));
             if self.is_first {
-                found.all(|here| here.is_some())
+                matches.all(|count| count.is_some())
             } else {
-                found.all(|here| here.is_some_and(|here| here > 0))
+                matches.all(|count| count.is_some_and(|count| count > 0))
             }
         };
-        let is_far =
-            || self.far.iter().all(|(key, counts)| here(counts, key, node).unwrap_or(0) == 0);
-        let is_closed =
-            || self.closed.iter().any(|(key, value)| node.object.label(key) == Some(value));
-        let refused = if uneven.is_some() {
-            uneven
-        } else if !is_near() {
-            Some(Refusal::TooFar)
-        } else if !is_far() {
-            Some(Refusal::TooNear)
-        } else {
-            is_closed().then_some(Refusal::Repelled)
+        let anti_affinity_holds = || {
+            self.anti_affinity
+                .iter()
+                .all(|(key, counts)| domain_count(counts, key, node).unwrap_or(0) == 0)
         };
-        refused.map(|one| vec![one])
+        let is_excluded = || {
+            self.excluded_domains.iter().any(|(key, value)| node.object.label(key) == Some(value))
+        };
+        let failure = if spread_failure.is_some() {
+            spread_failure
+        } else if !affinity_holds() {
+            Some(FilterReason::PodAffinity)
+        } else if !anti_affinity_holds() {
+            Some(FilterReason::PodAntiAffinity)
+        } else {
+            is_excluded().then_some(FilterReason::ExistingAntiAffinity)
+        };
+        failure.map(|reason| vec![reason])
     }
 
-    pub(super) fn score(&self, node: &Node) -> i64 {
-        self.wished
+    pub(super) fn score(&self, node: &NodeInfo) -> i64 {
+        self.preferred
             .iter()
-            .map(|(key, counts, each)| here(counts, key, node).unwrap_or(0) * each)
+            .map(|(key, counts, weight)| domain_count(counts, key, node).unwrap_or(0) * weight)
             .sum()
     }
 }

@@ -5,11 +5,11 @@ use std::fmt;
 use serde_json::Value;
 use tripod_kube_api::{
     meta::{items, text},
-    selector::{Selector, expression_of},
+    selector::{Selector, parse_expression},
 };
 
-use super::nodes::{Node, Taint};
-use crate::object::{Amounts, HostPort, Object};
+use super::nodes::{NodeInfo, Taint};
+use crate::object::{HostPort, Object, ResourceList};
 
 /// What a pod tolerates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,11 +22,11 @@ struct Toleration {
 
 /// What a pod wants of its node.
 #[derive(Clone, Debug, Default)]
-pub struct Wishes {
+pub struct PodConstraints {
     /// Equal for pods that fit the same nodes.
-    pub class: String,
+    pub equivalence_class: String,
     /// What it requests.
-    pub requests: Amounts,
+    pub requests: ResourceList,
     /// Ports of the node that it takes.
     pub ports: Box<[HostPort]>,
     /// The uid of who controls it; empty for nobody.
@@ -39,7 +39,7 @@ pub struct Wishes {
     pub namespace: String,
     /// `spec.affinity` and `spec.topologySpreadConstraints`.
     pub affinity: Value,
-    /// See [`Wishes::affinity`].
+    /// See [`PodConstraints::affinity`].
     pub spread: Value,
     selector: Selector,
     tolerations: Vec<Toleration>,
@@ -47,89 +47,93 @@ pub struct Wishes {
 
 /// Why a node does not take a pod. Texts as Kubernetes has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FilterReason {
     /// It takes no new pods.
     Cordoned,
     /// It has a taint that the pod does not tolerate.
     Tainted,
     /// Its labels or its name are others.
-    Unwanted,
+    NodeAffinity,
     /// Another pod has the port.
-    PortTaken,
+    PortConflict,
     /// It has as many pods as it takes.
-    Full,
+    TooManyPods,
     /// There is not enough of something left.
     Insufficient(String),
     /// The whole node has not enough of something.
-    Beyond(String),
+    ExceedsAllocatable(String),
     /// Pods that it must be near are elsewhere.
-    TooFar,
+    PodAffinity,
     /// Pods that it must be far from are there.
-    TooNear,
+    PodAntiAffinity,
     /// A pod there wants it away.
-    Repelled,
+    ExistingAntiAffinity,
     /// Too many of its kind are there.
-    Uneven,
+    TopologySpread,
     /// It has no label that says which place it is, and pods are to be spread over places.
-    Placeless,
+    MissingTopologyLabel,
 }
 
-impl Refusal {
+impl FilterReason {
     /// It would be otherwise without some of the pods that are there.
-    pub(super) fn is_by_pods(&self) -> bool {
+    pub(super) fn is_resolvable_by_preemption(&self) -> bool {
         matches!(
             self,
-            Self::Full
+            Self::TooManyPods
                 | Self::Insufficient(_)
-                | Self::PortTaken
-                | Self::TooNear
-                | Self::Repelled
-                | Self::Uneven
+                | Self::PortConflict
+                | Self::PodAntiAffinity
+                | Self::ExistingAntiAffinity
+                | Self::TopologySpread
         )
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cordoned => f.write_str("node(s) were unschedulable"),
             Self::Tainted => f.write_str("node(s) had untolerated taint(s)"),
-            Self::Unwanted => f.write_str("node(s) didn't match Pod's node affinity/selector"),
-            Self::PortTaken => {
+            Self::NodeAffinity => f.write_str("node(s) didn't match Pod's node affinity/selector"),
+            Self::PortConflict => {
                 f.write_str("node(s) didn't have free ports for the requested pod ports")
             }
-            Self::Full => f.write_str("Too many pods"),
-            Self::Insufficient(what) | Self::Beyond(what) => write!(f, "Insufficient {what}"),
-            Self::TooFar => f.write_str("node(s) didn't match pod affinity rules"),
-            Self::TooNear => f.write_str("node(s) didn't match pod anti-affinity rules"),
-            Self::Repelled => {
+            Self::TooManyPods => f.write_str("Too many pods"),
+            Self::Insufficient(resource) | Self::ExceedsAllocatable(resource) => {
+                write!(f, "Insufficient {resource}")
+            }
+            Self::PodAffinity => f.write_str("node(s) didn't match pod affinity rules"),
+            Self::PodAntiAffinity => f.write_str("node(s) didn't match pod anti-affinity rules"),
+            Self::ExistingAntiAffinity => {
                 f.write_str("node(s) didn't satisfy existing pods anti-affinity rules")
             }
-            Self::Uneven => f.write_str("node(s) didn't match pod topology spread constraints"),
-            Self::Placeless => f.write_str(
+            Self::TopologySpread => {
+                f.write_str("node(s) didn't match pod topology spread constraints")
+            }
+            Self::MissingTopologyLabel => f.write_str(
                 "node(s) didn't match pod topology spread constraints (missing required label)",
             ),
         }
     }
 }
 
-impl Wishes {
+impl PodConstraints {
     /// Reads them from a pod.
     #[must_use]
-    pub fn of(pod: &Value, object: &Object) -> Self {
+    pub fn from_pod(pod: &Value, object: &Object) -> Self {
         let spec = &pod["spec"];
-        let toleration = |one: &Value| Toleration {
-            key: text(one, "key").to_owned(),
-            value: text(one, "value").to_owned(),
-            effect: text(one, "effect").to_owned(),
-            any_value: text(one, "operator") == "Exists",
+        let toleration = |entry: &Value| Toleration {
+            key: text(entry, "key").to_owned(),
+            value: text(entry, "value").to_owned(),
+            effect: text(entry, "effect").to_owned(),
+            any_value: text(entry, "operator") == "Exists",
         };
-        let facts = object.pod();
+        let info = object.pod();
         let labels = &pod["metadata"]["labels"];
-        let class = format!(
+        let equivalence_class = format!(
             "{:?}{:?}{}{}{}{}{}{}",
-            facts.requests,
-            facts.host_ports,
+            info.requests,
+            info.host_ports,
             spec["nodeSelector"],
             spec["tolerations"],
             spec["affinity"],
@@ -139,16 +143,16 @@ impl Wishes {
             labels,
         );
         Self {
-            class,
-            requests: facts.requests.clone(),
-            ports: facts.host_ports.clone(),
+            equivalence_class,
+            requests: info.requests.clone(),
+            ports: info.host_ports.clone(),
             owner: object.controller().map_or_else(String::new, |owner| owner.uid.to_string()),
             uid: object.uid.to_string(),
             labels: labels.clone(),
             namespace: object.key.namespace.to_string(),
             affinity: spec["affinity"].clone(),
             spread: spec["topologySpreadConstraints"].clone(),
-            selector: Selector::of_labels(&spec["nodeSelector"]),
+            selector: Selector::from_labels(&spec["nodeSelector"]),
             tolerations: items(spec, "tolerations").map(toleration).collect(),
         }
     }
@@ -156,16 +160,17 @@ impl Wishes {
     /// Whether it can live with a taint.
     #[must_use]
     pub fn tolerates(&self, taint: &Taint) -> bool {
-        self.tolerations.iter().any(|one| {
-            (one.effect.is_empty() || one.effect == taint.effect)
-                && (one.key.is_empty() && one.any_value || one.key == taint.key)
-                && (one.any_value || one.value == taint.value)
+        self.tolerations.iter().any(|toleration| {
+            (toleration.effect.is_empty() || toleration.effect == taint.effect)
+                && (toleration.key.is_empty() && toleration.any_value
+                    || toleration.key == taint.key)
+                && (toleration.any_value || toleration.value == taint.value)
         })
     }
 
     /// The first taint of a node that keeps it away.
     #[must_use]
-    pub fn untolerated<'a>(&self, node: &'a Node) -> Option<&'a Taint> {
+    pub fn untolerated_taint<'a>(&self, node: &'a NodeInfo) -> Option<&'a Taint> {
         node.taints
             .iter()
             .find(|taint| taint.effect != "PreferNoSchedule" && !self.tolerates(taint))
@@ -173,82 +178,88 @@ impl Wishes {
 
     /// Whether the node's labels and name are what it wants.
     #[must_use]
-    pub fn wants(&self, node: &Object) -> bool {
+    pub fn matches_node(&self, node: &Object) -> bool {
         let required =
             &self.affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         let mut terms = items(required, "nodeSelectorTerms");
         self.selector.matches(|key| node.label(key))
-            && (required.is_null() || terms.any(|term| fits(term, node)))
+            && (required.is_null() || terms.any(|term| term_matches(term, node)))
     }
 }
 
 /// One term of a node affinity: all its expressions hold.
-pub(super) fn fits(term: &Value, node: &Object) -> bool {
-    let holds = |one: &Value, value: &dyn Fn(&str) -> Option<String>| {
-        expression_of(one).is_some_and(|one| one.allows(value(&one.key).as_deref()))
+pub(super) fn term_matches(term: &Value, node: &Object) -> bool {
+    let holds = |expression: &Value, value: &dyn Fn(&str) -> Option<String>| {
+        parse_expression(expression)
+            .is_some_and(|expression| expression.allows(value(&expression.key).as_deref()))
     };
     let label = |key: &str| node.label(key).map(str::to_owned);
     let field = |key: &str| (key == "metadata.name").then(|| node.key.name.to_string());
     let is_empty =
         items(term, "matchExpressions").chain(items(term, "matchFields")).next().is_none();
     !is_empty
-        && items(term, "matchExpressions").all(|one| holds(one, &label))
-        && items(term, "matchFields").all(|one| holds(one, &field))
+        && items(term, "matchExpressions").all(|expression| holds(expression, &label))
+        && items(term, "matchFields").all(|expression| holds(expression, &field))
 }
 
-fn shortage(name: &str, wanted: i64, used: i64, has: i64) -> Option<Refusal> {
-    if wanted <= 0 || wanted <= has - used {
+fn check_resource(name: &str, requested: i64, used: i64, allocatable: i64) -> Option<FilterReason> {
+    if requested <= 0 || requested <= allocatable - used {
         return None;
     }
-    Some(if wanted > has {
-        Refusal::Beyond(name.to_owned())
+    Some(if requested > allocatable {
+        FilterReason::ExceedsAllocatable(name.to_owned())
     } else {
-        Refusal::Insufficient(name.to_owned())
+        FilterReason::Insufficient(name.to_owned())
     })
 }
 
 /// Why a node cannot take a pod, if it cannot: all shortages, or the first of the other reasons.
 #[must_use]
-pub fn refusal(wishes: &Wishes, node: &Node) -> Option<Vec<Refusal>> {
+pub fn filter_node(constraints: &PodConstraints, node: &NodeInfo) -> Option<Vec<FilterReason>> {
     const CORDON: &str = "node.kubernetes.io/unschedulable";
-    let one = |refusal| Some(vec![refusal]);
+    let fail = |reason| Some(vec![reason]);
     let cordon =
         || Taint { key: CORDON.to_owned(), value: String::new(), effect: "NoSchedule".to_owned() };
-    if node.is_cordoned && !wishes.tolerates(&cordon()) {
-        return one(Refusal::Cordoned);
+    if node.is_cordoned && !constraints.tolerates(&cordon()) {
+        return fail(FilterReason::Cordoned);
     }
-    if wishes.untolerated(node).is_some() {
-        return one(Refusal::Tainted);
+    if constraints.untolerated_taint(node).is_some() {
+        return fail(FilterReason::Tainted);
     }
-    if !wishes.wants(&node.object) {
-        return one(Refusal::Unwanted);
+    if !constraints.matches_node(&node.object) {
+        return fail(FilterReason::NodeAffinity);
     }
-    let clashes = |(protocol, address, port): &HostPort| {
-        let any = |address: &str| address.is_empty() || address == "0.0.0.0";
-        let same = |other: &HostPort| {
+    let has_conflict = |(protocol, address, port): &HostPort| {
+        let is_wildcard = |address: &str| address.is_empty() || address == "0.0.0.0";
+        let conflicts = |other: &HostPort| {
             other.2 == *port
                 && other.0 == *protocol
-                && (any(address) || any(&other.1) || other.1 == *address)
+                && (is_wildcard(address) || is_wildcard(&other.1) || other.1 == *address)
         };
-        node.ports.iter().any(same)
+        node.ports.iter().any(conflicts)
     };
-    if wishes.ports.iter().any(clashes) {
-        return one(Refusal::PortTaken);
+    if constraints.ports.iter().any(has_conflict) {
+        return fail(FilterReason::PortConflict);
     }
-    let mut short = Vec::new();
-    if i64::try_from(node.residents.len()).is_ok_and(|pods| pods >= node.pods_max) {
-        short.push(Refusal::Full);
+    let mut reasons = Vec::new();
+    if i64::try_from(node.pods.len()).is_ok_and(|pods| pods >= node.pods_max) {
+        reasons.push(FilterReason::TooManyPods);
     }
-    let (wanted, used, has) = (&wishes.requests, &node.used, &node.allocatable);
-    for (name, wanted, used, has) in [
-        ("cpu", wanted.cpu_milli, used.cpu_milli, has.cpu_milli),
-        ("memory", wanted.memory, used.memory, has.memory),
-        ("ephemeral-storage", wanted.storage, used.storage, has.storage),
+    let (requested, used, allocatable) = (&constraints.requests, &node.used, &node.allocatable);
+    for (name, requested, used, allocatable) in [
+        ("cpu", requested.cpu_milli, used.cpu_milli, allocatable.cpu_milli),
+        ("memory", requested.memory, used.memory, allocatable.memory),
+        ("ephemeral-storage", requested.storage, used.storage, allocatable.storage),
     ] {
-        short.extend(shortage(name, wanted, used, has));
+        reasons.extend(check_resource(name, requested, used, allocatable));
     }
-    for (name, amount) in &wanted.others {
-        short.extend(shortage(name, *amount, used.other(name), has.other(name)));
+    for (name, amount) in &requested.extended {
+        reasons.extend(check_resource(
+            name,
+            *amount,
+            used.extended_amount(name),
+            allocatable.extended_amount(name),
+        ));
     }
-    (!short.is_empty()).then_some(short)
+    (!reasons.is_empty()).then_some(reasons)
 }

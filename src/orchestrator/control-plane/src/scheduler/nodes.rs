@@ -4,18 +4,18 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
 use tripod_kube_api::{
-    meta::{is_true, items, text},
+    meta::{is_condition_true, items, text},
     quantity::Quantity,
 };
 
 use super::{
     affinity,
-    filter::{Refusal, Wishes, refusal},
+    filter::{FilterReason, PodConstraints, filter_node},
     score::{Siblings, score},
 };
 use crate::{
-    cache::snapshot::World,
-    object::{Amounts, HostPort, Object},
+    cache::snapshot::Snapshot,
+    object::{HostPort, Object, ResourceList},
     resources,
 };
 
@@ -35,13 +35,13 @@ pub struct Taint {
 
 /// One node.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeInfo {
     /// Its name.
     pub name: String,
     /// The object, for its labels.
     pub object: Arc<Object>,
     /// What pods may have of it.
-    pub allocatable: Amounts,
+    pub allocatable: ResourceList,
     /// How many pods it takes.
     pub pods_max: i64,
     /// What keeps pods away.
@@ -49,19 +49,19 @@ pub struct Node {
     /// It takes no new pods.
     pub is_cordoned: bool,
     /// What its pods request.
-    pub used: Amounts,
+    pub used: ResourceList,
     /// Them.
-    pub residents: Vec<Arc<Object>>,
+    pub pods: Vec<Arc<Object>>,
     /// Ports that they take: protocol, address, port.
     pub ports: Vec<HostPort>,
     /// Pods by the uid of their owner, so that they spread.
-    pub siblings: BTreeMap<Box<str>, i64>,
+    pub pods_by_owner: BTreeMap<Box<str>, i64>,
 }
 
-impl Node {
+impl NodeInfo {
     /// The object as a node, without its pods.
     #[must_use]
-    pub fn of(object: &Arc<Object>) -> Self {
+    pub fn new(object: &Arc<Object>) -> Self {
         let value = object.value();
         let taint = |taint: &Value| Taint {
             key: text(taint, "key").to_owned(),
@@ -70,7 +70,7 @@ impl Node {
         };
         let mut taints: Vec<Taint> = items(&value, "spec.taints").map(taint).collect();
         // The lifecycle controller says it with a taint a moment later.
-        if !is_true(&value, "Ready")
+        if !is_condition_true(&value, "Ready")
             && !taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
         {
             let (key, effect) =
@@ -81,24 +81,24 @@ impl Node {
         Self {
             name: object.key.name.to_string(),
             object: Arc::clone(object),
-            allocatable: Amounts::of(&value["status"]["allocatable"]),
+            allocatable: ResourceList::from_value(&value["status"]["allocatable"]),
             pods_max: pods_max.map_or(PODS_DEFAULT, Quantity::value),
             taints,
             is_cordoned: value["spec"]["unschedulable"] == true,
-            used: Amounts::default(),
-            residents: Vec::new(),
+            used: ResourceList::default(),
+            pods: Vec::new(),
             ports: Vec::new(),
-            siblings: BTreeMap::new(),
+            pods_by_owner: BTreeMap::new(),
         }
     }
 
     /// The node as it would be alone.
     pub(super) fn without_pods(&self) -> Self {
         Self {
-            used: Amounts::default(),
-            residents: Vec::new(),
+            used: ResourceList::default(),
+            pods: Vec::new(),
             ports: Vec::new(),
-            siblings: BTreeMap::new(),
+            pods_by_owner: BTreeMap::new(),
             name: self.name.clone(),
             object: Arc::clone(&self.object),
             allocatable: self.allocatable.clone(),
@@ -109,45 +109,47 @@ impl Node {
     }
 
     /// Counts a pod.
-    pub(super) fn add(&mut self, pod: &Arc<Object>) {
-        let facts = pod.pod();
-        self.used = self.used.with(&facts.requests, i64::saturating_add);
-        self.ports.extend_from_slice(&facts.host_ports);
+    pub(super) fn add_pod(&mut self, pod: &Arc<Object>) {
+        let info = pod.pod();
+        self.used = self.used.combine(&info.requests, i64::saturating_add);
+        self.ports.extend_from_slice(&info.host_ports);
         if let Some(owner) = pod.controller() {
-            *self.siblings.entry(owner.uid.clone()).or_default() += 1;
+            *self.pods_by_owner.entry(owner.uid.clone()).or_default() += 1;
         }
-        self.residents.push(Arc::clone(pod));
+        self.pods.push(Arc::clone(pod));
     }
 }
 
 /// All nodes of a cluster, with what their pods take.
 #[derive(Debug, Default)]
-pub struct Nodes {
+pub struct NodeSet {
     /// The nodes.
-    pub all: Vec<Node>,
+    pub infos: Vec<NodeInfo>,
     /// Pods that want others away from them, with the place of their node.
-    pub(super) repelling: Vec<(Arc<Object>, usize)>,
+    pub(super) pods_with_anti_affinity: Vec<(Arc<Object>, usize)>,
 }
 
-impl Nodes {
+impl NodeSet {
     /// The nodes of a state.
     #[must_use]
-    pub fn of(world: &World) -> Self {
+    pub fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut nodes = Self::default();
-        for object in world.all(resources::nodes()).filter(|node| !node.is_terminating) {
-            nodes.all.push(Node::of(object));
-            let place = nodes.all.len() - 1;
-            for pod in world.pods_on(&object.key.name).filter(|pod| !pod.pod().phase.has_ended()) {
-                nodes.add(pod, place);
+        for object in snapshot.all(resources::nodes()).filter(|node| !node.is_terminating) {
+            nodes.infos.push(NodeInfo::new(object));
+            let index = nodes.infos.len() - 1;
+            for pod in
+                snapshot.pods_on(&object.key.name).filter(|pod| !pod.pod().phase.is_terminal())
+            {
+                nodes.add_pod(pod, index);
             }
         }
         nodes
     }
 
-    pub(super) fn add(&mut self, pod: &Arc<Object>, place: usize) {
-        self.all[place].add(pod);
-        if !pod.pod().repels.is_empty() {
-            self.repelling.push((Arc::clone(pod), place));
+    pub(super) fn add_pod(&mut self, pod: &Arc<Object>, index: usize) {
+        self.infos[index].add_pod(pod);
+        if !pod.pod().anti_affinity_terms.is_empty() {
+            self.pods_with_anti_affinity.push((Arc::clone(pod), index));
         }
     }
 
@@ -155,74 +157,79 @@ impl Nodes {
     ///
     /// # Errors
     /// Why there is none, node by node.
-    pub(super) fn place(
+    pub(super) fn schedule(
         &mut self,
         pod: &Arc<Object>,
-        wishes: &Wishes,
-        spread: &affinity::Spread,
-    ) -> Result<&str, Refusals> {
-        let mut refused: Vec<Vec<Refusal>> = Vec::new();
-        let siblings = Siblings::of(wishes, &self.all);
+        constraints: &PodConstraints,
+        topology: &affinity::TopologyState,
+    ) -> Result<&str, FitError> {
+        let mut failures: Vec<Vec<FilterReason>> = Vec::new();
+        let siblings = Siblings::new(constraints, &self.infos);
         let mut best: Option<(i64, usize)> = None;
-        for (place, node) in self.all.iter().enumerate() {
-            if let Some(why) = refusal(wishes, node).or_else(|| spread.refusal(node)) {
-                refused.push(why);
+        for (index, node) in self.infos.iter().enumerate() {
+            if let Some(reason) = filter_node(constraints, node).or_else(|| topology.filter(node)) {
+                failures.push(reason);
                 continue;
             }
-            let score = score(wishes, node, &siblings) + spread.score(node);
-            if best.is_none_or(|(known, _)| score > known) {
-                best = Some((score, place));
+            let score = score(constraints, node, &siblings) + topology.score(node);
+            if best.is_none_or(|(best_score, _)| score > best_score) {
+                best = Some((score, index));
             }
         }
-        let Some((_, place)) = best else { return Err(Refusals(refused)) };
-        self.add(pod, place);
-        Ok(&self.all[place].name)
+        let Some((_, index)) = best else { return Err(FitError(failures)) };
+        self.add_pod(pod, index);
+        Ok(&self.infos[index].name)
     }
 }
 
 /// Why no node takes a pod, node by node. In Kubernetes' words: how many for which reason.
 #[derive(Debug)]
-pub(super) struct Refusals(Vec<Vec<Refusal>>);
+pub(super) struct FitError(Vec<Vec<FilterReason>>);
 
-impl std::fmt::Display for Refusals {
+impl std::fmt::Display for FitError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.0.is_empty() {
             return f.write_str("no nodes available to schedule pods");
         }
-        write!(f, "0/{} nodes are available: {}.", self.0.len(), listed(self.0.iter().flatten()))
+        write!(
+            f,
+            "0/{} nodes are available: {}.",
+            self.0.len(),
+            summarize_reasons(self.0.iter().flatten())
+        )
     }
 }
 
-impl Refusals {
+impl FitError {
     /// Whether others could make room, said of a pod for which nobody did.
-    pub(super) fn without_room(&self, may_preempt: bool) -> String {
-        let all = self.0.len();
-        if all == 0 {
+    pub(super) fn with_preemption_failure(&self, may_preempt: bool) -> String {
+        let total = self.0.len();
+        if total == 0 {
             return self.to_string();
         }
         if !may_preempt {
             return format!("{self} preemption: not eligible due to preemptionPolicy=Never.");
         }
-        let helps = |node: &Vec<Refusal>| {
-            if node.iter().all(Refusal::is_by_pods) {
+        let preemption_reason = |node: &Vec<FilterReason>| {
+            if node.iter().all(FilterReason::is_resolvable_by_preemption) {
                 "No preemption victims found for incoming pod"
             } else {
                 "Preemption is not helpful for scheduling"
             }
         };
-        let helps = listed(self.0.iter().map(helps));
-        format!("{self} preemption: 0/{all} nodes are available: {helps}.")
+        let summary = summarize_reasons(self.0.iter().map(preemption_reason));
+        format!("{self} preemption: 0/{total} nodes are available: {summary}.")
     }
 }
 
 /// Equal reasons counted, in order.
-fn listed(reasons: impl Iterator<Item = impl ToString>) -> String {
+fn summarize_reasons(reasons: impl Iterator<Item = impl ToString>) -> String {
     let mut counts = BTreeMap::<String, usize>::new();
     for reason in reasons {
         *counts.entry(reason.to_string()).or_default() += 1;
     }
     let mut reasons: Vec<String> =
-        counts.into_iter().map(|(why, count)| format!("{count} {why}")).collect();
+        counts.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
     reasons.sort();
     reasons.join(", ")
 }

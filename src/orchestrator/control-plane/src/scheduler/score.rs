@@ -5,17 +5,21 @@ use std::collections::BTreeMap;
 use tripod_kube_api::meta::items;
 
 use super::{
-    filter::{Wishes, fits},
-    nodes::Node,
+    filter::{PodConstraints, term_matches},
+    nodes::NodeInfo,
 };
-use crate::object::ZONE;
+use crate::object::ZONE_LABEL;
 
 /// The highest score of one kind.
-const FULL: i64 = 100;
+const SCORE_MAX: i64 = 100;
 
-/// How much of something is left, of [`FULL`].
-fn room(wanted: i64, used: i64, has: i64) -> i64 {
-    if has <= 0 { 0 } else { ((has - used - wanted).max(0).saturating_mul(FULL)) / has }
+/// How much of something is left, of [`SCORE_MAX`].
+fn least_allocated(requested: i64, used: i64, allocatable: i64) -> i64 {
+    if allocatable <= 0 {
+        0
+    } else {
+        ((allocatable - used - requested).max(0).saturating_mul(SCORE_MAX)) / allocatable
+    }
 }
 
 /// Pods of the same owner, so that they spread over nodes and zones.
@@ -25,47 +29,51 @@ pub(super) struct Siblings<'a> {
 }
 
 impl<'a> Siblings<'a> {
-    pub(super) fn of(wishes: &'a Wishes, all: &'a [Node]) -> Self {
-        let mut siblings = Self { owner: &wishes.owner, zones: BTreeMap::new() };
-        for node in all.iter().filter(|_| !wishes.owner.is_empty()) {
-            if let (count @ 1.., Some(zone)) = (siblings.on(node), node.object.label(ZONE)) {
+    pub(super) fn new(constraints: &'a PodConstraints, nodes: &'a [NodeInfo]) -> Self {
+        let mut siblings = Self { owner: &constraints.owner, zones: BTreeMap::new() };
+        for node in nodes.iter().filter(|_| !constraints.owner.is_empty()) {
+            if let (count @ 1.., Some(zone)) =
+                (siblings.count_on(node), node.object.label(ZONE_LABEL))
+            {
                 *siblings.zones.entry(zone).or_default() += count;
             }
         }
         siblings
     }
 
-    fn on(&self, node: &Node) -> i64 {
-        node.siblings.get(self.owner).copied().unwrap_or(0)
+    fn count_on(&self, node: &NodeInfo) -> i64 {
+        node.pods_by_owner.get(self.owner).copied().unwrap_or(0)
     }
 
     /// Their number, those on the same node several times.
-    fn near(&self, node: &Node) -> i64 {
-        let zone = node.object.label(ZONE).and_then(|zone| self.zones.get(zone));
-        self.on(node) * 4 + zone.copied().unwrap_or(0)
+    fn colocation_penalty(&self, node: &NodeInfo) -> i64 {
+        let zone = node.object.label(ZONE_LABEL).and_then(|zone| self.zones.get(zone));
+        self.count_on(node) * 4 + zone.copied().unwrap_or(0)
     }
 }
 
 /// The more, the better; equal ones differ by a number that only pod and node decide.
-pub(super) fn score(wishes: &Wishes, node: &Node, siblings: &Siblings<'_>) -> i64 {
-    let (wanted, used, has) = (&wishes.requests, &node.used, &node.allocatable);
-    let cpu = room(wanted.cpu_milli, used.cpu_milli, has.cpu_milli);
-    let memory = room(wanted.memory, used.memory, has.memory);
-    let balance = FULL - (cpu - memory).abs();
-    let avoided = node
+pub(super) fn score(constraints: &PodConstraints, node: &NodeInfo, siblings: &Siblings<'_>) -> i64 {
+    let (requested, used, allocatable) = (&constraints.requests, &node.used, &node.allocatable);
+    let cpu = least_allocated(requested.cpu_milli, used.cpu_milli, allocatable.cpu_milli);
+    let memory = least_allocated(requested.memory, used.memory, allocatable.memory);
+    let balance = SCORE_MAX - (cpu - memory).abs();
+    let taint_penalty = node
         .taints
         .iter()
-        .filter(|taint| taint.effect == "PreferNoSchedule" && !wishes.tolerates(taint))
+        .filter(|taint| taint.effect == "PreferNoSchedule" && !constraints.tolerates(taint))
         .count();
-    let avoided = i64::try_from(avoided).unwrap_or(FULL).min(1) * FULL;
-    let preferred = &wishes.affinity["nodeAffinity"];
+    let taint_penalty = i64::try_from(taint_penalty).unwrap_or(SCORE_MAX).min(1) * SCORE_MAX;
+    let preferred = &constraints.affinity["nodeAffinity"];
     let preferred: i64 = items(preferred, "preferredDuringSchedulingIgnoredDuringExecution")
-        .filter(|one| fits(&one["preference"], &node.object))
-        .filter_map(|one| one["weight"].as_i64())
+        .filter(|term| term_matches(&term["preference"], &node.object))
+        .filter_map(|term| term["weight"].as_i64())
         .sum();
-    let chance = wishes.uid.bytes().chain(node.name.bytes());
-    let chance =
-        chance.fold(7_u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into())) % 997;
-    let sum = (cpu + memory) / 2 + balance - 3 * avoided - 10 * siblings.near(node) + 2 * preferred;
-    sum * 1000 + chance.cast_signed()
+    let tie_breaker = constraints.uid.bytes().chain(node.name.bytes());
+    let tie_breaker =
+        tie_breaker.fold(7_u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into())) % 997;
+    let sum =
+        (cpu + memory) / 2 + balance - 3 * taint_penalty - 10 * siblings.colocation_penalty(node)
+            + 2 * preferred;
+    sum * 1000 + tie_breaker.cast_signed()
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::Scheduler;
 use crate::{
     resources::{nodes, pods},
-    testing::Memory,
+    testing::TestCluster,
 };
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -20,12 +20,12 @@ fn list<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + 
     value[field].as_array().into_iter().flatten()
 }
 
-fn word<'a>(value: &'a Value, field: &str) -> &'a str {
+fn str_field<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or("")
 }
 
 /// "500m" and "2" in thousandths, "64Mi" in bytes.
-fn amount(text: &str) -> i64 {
+fn parse_quantity(text: &str) -> i64 {
     if let Some(milli) = text.strip_suffix('m') {
         return milli.parse().unwrap();
     }
@@ -35,17 +35,18 @@ fn amount(text: &str) -> i64 {
     }
 }
 
-fn requested(pod: &Value, what: &str) -> i64 {
-    let requests =
-        list(&pod["spec"], "containers").map(|one| one["resources"]["requests"][what].as_str());
-    requests.flatten().map(amount).sum()
+fn requested(pod: &Value, resource: &str) -> i64 {
+    let requests = list(&pod["spec"], "containers")
+        .map(|entry| entry["resources"]["requests"][resource].as_str());
+    requests.flatten().map(parse_quantity).sum()
 }
 
-fn expression_holds(one: &Value, value: Option<&str>) -> bool {
-    let is_named = || value.is_some_and(|value| list(one, "values").any(|wanted| wanted == value));
-    match word(one, "operator") {
-        "In" => is_named(),
-        "NotIn" => !is_named(),
+fn expression_holds(entry: &Value, value: Option<&str>) -> bool {
+    let is_listed =
+        || value.is_some_and(|value| list(entry, "values").any(|listed| listed == value));
+    match str_field(entry, "operator") {
+        "In" => is_listed(),
+        "NotIn" => !is_listed(),
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
         other => panic!("{other} is not drawn"),
@@ -53,50 +54,51 @@ fn expression_holds(one: &Value, value: Option<&str>) -> bool {
 }
 
 fn selects(selector: &Value, labels: &Value) -> bool {
-    let plain = selector["matchLabels"].as_object().into_iter().flatten();
+    let match_labels = selector["matchLabels"].as_object().into_iter().flatten();
     selector.is_object()
-        && plain.into_iter().all(|(key, value)| labels[key] == *value)
+        && match_labels.into_iter().all(|(key, value)| labels[key] == *value)
         && list(selector, "matchExpressions")
-            .all(|one| expression_holds(one, labels[word(one, "key")].as_str()))
+            .all(|entry| expression_holds(entry, labels[str_field(entry, "key")].as_str()))
 }
 
-fn is_wanted(pod: &Value, node: &Value) -> bool {
+fn matches_node(pod: &Value, node: &Value) -> bool {
     let labels = &node["metadata"]["labels"];
-    let plain = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
+    let match_labels = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
     let required = &pod["spec"]["affinity"]["nodeAffinity"][REQUIRED];
     let term = |term: &Value| {
         list(term, "matchExpressions").next().is_some()
             && list(term, "matchExpressions")
-                .all(|one| expression_holds(one, labels[word(one, "key")].as_str()))
+                .all(|entry| expression_holds(entry, labels[str_field(entry, "key")].as_str()))
     };
-    plain.into_iter().all(|(key, value)| labels[key] == *value)
+    match_labels.into_iter().all(|(key, value)| labels[key] == *value)
         && (required.is_null() || list(required, "nodeSelectorTerms").any(term))
 }
 
 fn tolerates(pod: &Value, taint: &Value) -> bool {
-    list(&pod["spec"], "tolerations").any(|one| {
-        let effect = word(one, "effect");
-        let key = word(one, "key");
-        (effect.is_empty() || effect == word(taint, "effect"))
-            && (key.is_empty() || key == word(taint, "key"))
-            && (word(one, "operator") == "Exists" || word(one, "value") == word(taint, "value"))
+    list(&pod["spec"], "tolerations").any(|entry| {
+        let effect = str_field(entry, "effect");
+        let key = str_field(entry, "key");
+        (effect.is_empty() || effect == str_field(taint, "effect"))
+            && (key.is_empty() || key == str_field(taint, "key"))
+            && (str_field(entry, "operator") == "Exists"
+                || str_field(entry, "value") == str_field(taint, "value"))
     })
 }
 
 fn host_ports(pod: &Value) -> BTreeSet<i64> {
-    let ports = list(&pod["spec"], "containers").flat_map(|one| list(one, "ports"));
+    let ports = list(&pod["spec"], "containers").flat_map(|entry| list(entry, "ports"));
     ports.filter_map(|port| port["hostPort"].as_i64()).collect()
 }
 
 /// Everything about the cluster that decides about one more pod.
-struct Cluster {
+struct Model {
     nodes: Vec<Value>,
     /// Those that have a node.
     pods: Vec<Value>,
 }
 
-impl Cluster {
-    fn on<'a>(&'a self, node: &'a Value) -> impl Iterator<Item = &'a Value> {
+impl Model {
+    fn pods_on<'a>(&'a self, node: &'a Value) -> impl Iterator<Item = &'a Value> {
         self.pods.iter().filter(|pod| pod["spec"]["nodeName"] == node["metadata"]["name"])
     }
 
@@ -109,13 +111,13 @@ impl Cluster {
         &self,
         selector: &Value,
         key: &str,
-        counts_there: impl Fn(&Value) -> bool,
+        is_eligible: impl Fn(&Value) -> bool,
     ) -> BTreeMap<String, i64> {
         let mut counts = BTreeMap::new();
         for pod in self.pods.iter().filter(|pod| selects(selector, &pod["metadata"]["labels"])) {
             let node = self.node_of(pod);
             if let Some(value) =
-                node["metadata"]["labels"][key].as_str().filter(|_| counts_there(node))
+                node["metadata"]["labels"][key].as_str().filter(|_| is_eligible(node))
             {
                 *counts.entry(value.to_owned()).or_default() += 1;
             }
@@ -124,59 +126,64 @@ impl Cluster {
     }
 
     /// Why a pod may not be on a node, in the first words that Kubernetes has for it.
-    fn objection(&self, pod: &Value, node: &Value) -> Option<Vec<String>> {
-        let one = |text: &str| Some(vec![text.to_owned()]);
+    fn violation(&self, pod: &Value, node: &Value) -> Option<Vec<String>> {
+        let fail = |text: &str| Some(vec![text.to_owned()]);
         let cordon = json!({ "key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule" });
         if node["spec"]["unschedulable"] == true && !tolerates(pod, &cordon) {
-            return one("node(s) were unschedulable");
+            return fail("node(s) were unschedulable");
         }
-        let keeps =
-            |taint: &&Value| word(taint, "effect") != "PreferNoSchedule" && !tolerates(pod, taint);
-        if list(&node["spec"], "taints").any(|taint| keeps(&taint)) {
-            return one("node(s) had untolerated taint(s)");
+        let is_untolerated = |taint: &&Value| {
+            str_field(taint, "effect") != "PreferNoSchedule" && !tolerates(pod, taint)
+        };
+        if list(&node["spec"], "taints").any(|taint| is_untolerated(&taint)) {
+            return fail("node(s) had untolerated taint(s)");
         }
-        if !is_wanted(pod, node) {
-            return one("node(s) didn't match Pod's node affinity/selector");
+        if !matches_node(pod, node) {
+            return fail("node(s) didn't match Pod's node affinity/selector");
         }
-        if self.on(node).any(|other| !host_ports(other).is_disjoint(&host_ports(pod))) {
-            return one("node(s) didn't have free ports for the requested pod ports");
+        if self.pods_on(node).any(|other| !host_ports(other).is_disjoint(&host_ports(pod))) {
+            return fail("node(s) didn't have free ports for the requested pod ports");
         }
-        let has = &node["status"]["allocatable"];
-        let mut short = Vec::new();
-        if self.on(node).count() >= has["pods"].as_str().unwrap().parse().unwrap() {
-            short.push("Too many pods".to_owned());
+        let allocatable = &node["status"]["allocatable"];
+        let mut reasons = Vec::new();
+        if self.pods_on(node).count() >= allocatable["pods"].as_str().unwrap().parse().unwrap() {
+            reasons.push("Too many pods".to_owned());
         }
-        for what in ["cpu", "memory"] {
-            let (wanted, used) =
-                (requested(pod, what), self.on(node).map(|pod| requested(pod, what)).sum::<i64>());
-            if wanted > 0 && used + wanted > amount(has[what].as_str().unwrap()) {
-                short.push(format!("Insufficient {what}"));
+        for resource in ["cpu", "memory"] {
+            let (request, used) = (
+                requested(pod, resource),
+                self.pods_on(node).map(|pod| requested(pod, resource)).sum::<i64>(),
+            );
+            if request > 0
+                && used + request > parse_quantity(allocatable[resource].as_str().unwrap())
+            {
+                reasons.push(format!("Insufficient {resource}"));
             }
         }
-        if short.is_empty() {
-            self.objection_of_others(pod, node).and_then(one)
+        if reasons.is_empty() {
+            self.topology_violation(pod, node).and_then(fail)
         } else {
-            Some(short)
+            Some(reasons)
         }
     }
 
-    fn objection_of_others(&self, pod: &Value, node: &Value) -> Option<&'static str> {
+    fn topology_violation(&self, pod: &Value, node: &Value) -> Option<&'static str> {
         let labels = &node["metadata"]["labels"];
-        let own = &pod["metadata"]["labels"];
+        let pod_labels = &pod["metadata"]["labels"];
         for rule in list(&pod["spec"], "topologySpreadConstraints") {
-            let (key, selector) = (word(rule, "topologyKey"), &rule["labelSelector"]);
-            let Some(here) = labels[key].as_str() else {
+            let (key, selector) = (str_field(rule, "topologyKey"), &rule["labelSelector"]);
+            let Some(node_domain) = labels[key].as_str() else {
                 return Some(
                     "node(s) didn't match pod topology spread constraints (missing required label)",
                 );
             };
-            let eligible = self.nodes.iter().filter(|node| is_wanted(pod, node));
-            let places: BTreeSet<&str> =
+            let eligible = self.nodes.iter().filter(|node| matches_node(pod, node));
+            let domains: BTreeSet<&str> =
                 eligible.filter_map(|node| node["metadata"]["labels"][key].as_str()).collect();
-            let counts = self.count(selector, key, |node| is_wanted(pod, node));
-            let of = |place: &str| counts.get(place).copied().unwrap_or(0);
-            let least = places.iter().map(|place| of(place)).min().unwrap_or(0);
-            if of(here) + i64::from(selects(selector, own)) - least
+            let counts = self.count(selector, key, |node| matches_node(pod, node));
+            let count_in = |domain: &str| counts.get(domain).copied().unwrap_or(0);
+            let min = domains.iter().map(|domain| count_in(domain)).min().unwrap_or(0);
+            if count_in(node_domain) + i64::from(selects(selector, pod_labels)) - min
                 > rule["maxSkew"].as_i64().unwrap()
             {
                 return Some("node(s) didn't match pod topology spread constraints");
@@ -184,44 +191,51 @@ impl Cluster {
         }
         let affinity = &pod["spec"]["affinity"];
         for term in list(&affinity["podAffinity"], REQUIRED) {
-            let counts = self.count(&term["labelSelector"], word(term, "topologyKey"), |_| true);
-            let is_first = counts.is_empty() && selects(&term["labelSelector"], own);
-            let is_near = |place: &str| is_first || counts.contains_key(place);
-            if !labels[word(term, "topologyKey")].as_str().is_some_and(is_near) {
+            let counts =
+                self.count(&term["labelSelector"], str_field(term, "topologyKey"), |_| true);
+            let is_first = counts.is_empty() && selects(&term["labelSelector"], pod_labels);
+            let is_satisfied = |domain: &str| is_first || counts.contains_key(domain);
+            if !labels[str_field(term, "topologyKey")].as_str().is_some_and(is_satisfied) {
                 return Some("node(s) didn't match pod affinity rules");
             }
         }
-        let same = |key: &str, other: &Value| {
-            let there = &self.node_of(other)["metadata"]["labels"][key];
-            !there.is_null() && *there == labels[key]
+        let same_domain = |key: &str, other: &Value| {
+            let other_domain = &self.node_of(other)["metadata"]["labels"][key];
+            !other_domain.is_null() && *other_domain == labels[key]
         };
         for term in list(&affinity["podAntiAffinity"], REQUIRED) {
-            let is_bad =
+            let is_selected =
                 |other: &&Value| selects(&term["labelSelector"], &other["metadata"]["labels"]);
-            if self.pods.iter().filter(is_bad).any(|other| same(word(term, "topologyKey"), other)) {
+            if self
+                .pods
+                .iter()
+                .filter(is_selected)
+                .any(|other| same_domain(str_field(term, "topologyKey"), other))
+            {
                 return Some("node(s) didn't match pod anti-affinity rules");
             }
         }
-        let minds = |other: &&Value| {
+        let excludes_pod = |other: &&Value| {
             let mut terms = list(&other["spec"]["affinity"]["podAntiAffinity"], REQUIRED);
             terms.any(|term| {
-                selects(&term["labelSelector"], own) && same(word(term, "topologyKey"), other)
+                selects(&term["labelSelector"], pod_labels)
+                    && same_domain(str_field(term, "topologyKey"), other)
             })
         };
         self.pods
             .iter()
-            .find(minds)
+            .find(excludes_pod)
             .map(|_| "node(s) didn't satisfy existing pods anti-affinity rules")
     }
 
     /// The first half of what a pod must say that fits nowhere.
     fn message(&self, pod: &Value) -> String {
         let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-        for reason in self.nodes.iter().filter_map(|node| self.objection(pod, node)).flatten() {
+        for reason in self.nodes.iter().filter_map(|node| self.violation(pod, node)).flatten() {
             *reasons.entry(reason).or_default() += 1;
         }
         let mut reasons: Vec<String> =
-            reasons.into_iter().map(|(why, count)| format!("{count} {why}")).collect();
+            reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         reasons.sort();
         format!("0/{} nodes are available: {}. preemption:", self.nodes.len(), reasons.join(", "))
     }
@@ -236,7 +250,7 @@ fn node() -> impl Strategy<Value = Value> {
     ];
     let zone = prop_oneof![3 => Just(Some("a")), 3 => Just(Some("b")), 1 => Just(None)];
     (taint, zone, any::<bool>(), 1..5_i64, 1..6_i64, prop::bool::weighted(0.1)).prop_map(
-        |(taints, zone, has_disk, cpu, most, is_cordoned)| {
+        |(taints, zone, has_disk, cpu, pods_max, is_cordoned)| {
             let mut labels = json!({ "disk": if has_disk { "ssd" } else { "hdd" } });
             if let Some(zone) = zone {
                 labels["zone"] = zone.into();
@@ -244,7 +258,7 @@ fn node() -> impl Strategy<Value = Value> {
             json!({
                 "metadata": { "labels": labels }, "spec": { "taints": taints, "unschedulable": is_cordoned },
                 "status": {
-                    "allocatable": { "cpu": cpu.to_string(), "memory": "256Mi", "pods": most.to_string() },
+                    "allocatable": { "cpu": cpu.to_string(), "memory": "256Mi", "pods": pods_max.to_string() },
                     "conditions": [{ "type": "Ready", "status": "True" }],
                 },
             })
@@ -253,28 +267,29 @@ fn node() -> impl Strategy<Value = Value> {
 }
 
 /// Something that a pod may want besides room, with the field of `spec` that it stands in.
-fn wish() -> impl Strategy<Value = Option<(&'static str, Value)>> {
+fn constraint() -> impl Strategy<Value = Option<(&'static str, Value)>> {
     let app = |app: &str| json!({ "matchLabels": { "app": app } });
-    let near = |field: &str, of: &str, key: &str| {
-        let term = json!({ "labelSelector": { "matchLabels": { "app": of } }, "topologyKey": key });
+    let affinity_rule = |field: &str, target: &str, key: &str| {
+        let term =
+            json!({ "labelSelector": { "matchLabels": { "app": target } }, "topologyKey": key });
         let mut affinity = json!({});
         affinity[field][REQUIRED] = json!([term]);
         Some(("affinity", affinity))
     };
     let ssd =
         json!({ "matchExpressions": [{ "key": "disk", "operator": "NotIn", "values": ["hdd"] }] });
-    let spread = |of: &str| {
-        let rule = json!({ "maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app(of) });
+    let spread = |target: &str| {
+        let rule = json!({ "maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app(target) });
         Some(("topologySpreadConstraints", json!([rule])))
     };
     prop_oneof![
         4 => Just(None),
         1 => Just(Some(("nodeSelector", json!({ "disk": "ssd" })))),
         1 => Just(Some(("affinity", json!({ "nodeAffinity": { REQUIRED: { "nodeSelectorTerms": [ssd] } } })))),
-        1 => Just(near("podAffinity", "a", "zone")),
-        1 => Just(near("podAffinity", "b", "zone")),
-        2 => Just(near("podAntiAffinity", "a", "name")),
-        1 => Just(near("podAntiAffinity", "b", "zone")),
+        1 => Just(affinity_rule("podAffinity", "a", "zone")),
+        1 => Just(affinity_rule("podAffinity", "b", "zone")),
+        2 => Just(affinity_rule("podAntiAffinity", "a", "name")),
+        1 => Just(affinity_rule("podAntiAffinity", "b", "zone")),
         1 => Just(spread("a")),
         1 => Just(spread("b")),
     ]
@@ -294,10 +309,10 @@ fn pod() -> impl Strategy<Value = Value> {
         0..3_i64,
         toleration,
         port,
-        wish(),
+        constraint(),
         0..3_i64,
     )
-        .prop_map(|(app, cpu, memory, tolerations, port, wish, priority)| {
+        .prop_map(|(app, cpu, memory, tolerations, port, constraint, priority)| {
             let mut requests = json!({ "memory": format!("{}Mi", memory * 64) });
             if cpu > 0 {
                 requests["cpu"] = format!("{}m", cpu * 250).into();
@@ -315,7 +330,7 @@ fn pod() -> impl Strategy<Value = Value> {
                     "preemptionPolicy": "Never",
                 },
             });
-            if let Some((field, value)) = wish {
+            if let Some((field, value)) = constraint {
                 pod["spec"][field] = value;
             }
             pod
@@ -325,52 +340,52 @@ fn pod() -> impl Strategy<Value = Value> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn every_pod_is_where_it_may_be_or_says_why_it_is_nowhere(
-        machines in prop::collection::vec(node(), 1..6), wanted in prop::collection::vec(pod(), 1..14),
+    fn scheduler_matches_reference_model(
+        node_specs in prop::collection::vec(node(), 1..6), pod_specs in prop::collection::vec(pod(), 1..14),
     ) {
-        let mut memory = Memory::new(vec![Box::new(Scheduler)]);
-        for (place, mut node) in machines.into_iter().enumerate() {
-            let name = format!("node-{place}");
+        let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+        for (index, mut node) in node_specs.into_iter().enumerate() {
+            let name = format!("node-{index}");
             node["metadata"]["labels"]["name"] = name.clone().into();
             node["metadata"]["name"] = name.into();
-            memory.create(nodes(), "", node);
+            cluster.create(nodes(), "", node);
         }
-        for (place, mut pod) in wanted.into_iter().enumerate() {
-            pod["metadata"]["name"] = format!("pod-{place}").into();
-            memory.create(pods(), "default", pod);
+        for (index, mut pod) in pod_specs.into_iter().enumerate() {
+            pod["metadata"]["name"] = format!("pod-{index}").into();
+            cluster.create(pods(), "default", pod);
         }
-        let mut cluster =
-            Cluster { nodes: memory.world.all(nodes()).map(|node| node.value()).collect(), pods: Vec::new() };
+        let mut model =
+            Model { nodes: cluster.snapshot.all(nodes()).map(|node| node.value()).collect(), pods: Vec::new() };
         // Each binding is judged in the order in which they were decided.
-        while let Some((_, plan)) = memory.decide(0) {
+        while let Some((_, plan)) = cluster.reconcile_next(0) {
             for write in plan.writes {
                 if let crate::runtime::controller::Write::Bind { key, node, .. } = &write {
-                    let mut pod = memory.world.get(pods(), key).unwrap().value();
-                    let place = cluster.nodes.iter().find(|one| one["metadata"]["name"] == **node).unwrap();
-                    let objection = cluster.objection(&pod, place);
-                    prop_assert_eq!(objection, None, "{} on {}", pod, place);
+                    let mut pod = cluster.snapshot.get(pods(), key).unwrap().value();
+                    let target = model.nodes.iter().find(|entry| entry["metadata"]["name"] == **node).unwrap();
+                    let violation = model.violation(&pod, target);
+                    prop_assert_eq!(violation, None, "{} on {}", pod, target);
                     pod["spec"]["nodeName"] = node.as_str().into();
-                    cluster.pods.push(pod);
+                    model.pods.push(pod);
                 }
-                memory.write(write).expect("nobody else writes");
+                cluster.write(write).expect("nobody else writes");
             }
         }
-        for pod in memory.pods().iter().filter(|pod| pod.pod().node.is_empty()) {
+        for pod in cluster.pods().iter().filter(|pod| pod.pod().node.is_empty()) {
             let pod = pod.value();
-            let fitting = cluster.nodes.iter().find(|node| cluster.objection(&pod, node).is_none());
+            let fitting = model.nodes.iter().find(|node| model.violation(&pod, node).is_none());
             prop_assert_eq!(fitting, None, "{} waits, though there is a node", pod);
-            let said = list(&pod["status"], "conditions").find(|one| one["type"] == "PodScheduled").unwrap();
-            prop_assert_eq!((word(said, "status"), word(said, "reason")), ("False", "Unschedulable"));
-            let (said, want) = (word(said, "message"), cluster.message(&pod));
-            prop_assert!(said.starts_with(&want), "{}\nis not\n{}", said, want);
+            let condition = list(&pod["status"], "conditions").find(|entry| entry["type"] == "PodScheduled").unwrap();
+            prop_assert_eq!((str_field(condition, "status"), str_field(condition, "reason")), ("False", "Unschedulable"));
+            let (message, want) = (str_field(condition, "message"), model.message(&pod));
+            prop_assert!(message.starts_with(&want), "{}\nis not\n{}", message, want);
         }
     }
 }
 
 #[test]
-fn a_pod_of_high_priority_drives_out_as_little_as_it_must() {
-    let mut memory = Memory::new(vec![Box::new(Scheduler)]);
-    memory.create(
+fn preempts_only_lowest_priority_victim() {
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+    cluster.create(
         nodes(),
         "",
         json!({
@@ -390,42 +405,43 @@ fn a_pod_of_high_priority_drives_out_as_little_as_it_must() {
         })
     };
     for (name, priority) in [("low", 1), ("middle", 2)] {
-        memory.create(pods(), "default", pod(name, priority, "PreemptLowerPriority"));
+        cluster.create(pods(), "default", pod(name, priority, "PreemptLowerPriority"));
     }
-    memory.settle();
-    let modest = memory.create(pods(), "default", pod("modest", 9, "Never"));
-    memory.settle();
-    let said = |memory: &Memory, key: &crate::object::Key| {
-        let pod = memory.world.get(pods(), key).unwrap().value();
-        let why = pod["status"]["conditions"][0]["message"].as_str().unwrap_or_default().to_owned();
-        (why, pod["status"]["nominatedNodeName"].clone())
+    cluster.run_until_idle();
+    let non_preempting = cluster.create(pods(), "default", pod("modest", 9, "Never"));
+    cluster.run_until_idle();
+    let scheduling_status = |cluster: &TestCluster, key: &crate::object::Key| {
+        let pod = cluster.snapshot.get(pods(), key).unwrap().value();
+        let reason =
+            pod["status"]["conditions"][0]["message"].as_str().unwrap_or_default().to_owned();
+        (reason, pod["status"]["nominatedNodeName"].clone())
     };
-    let short = "0/1 nodes are available: 1 Insufficient cpu.";
-    let why = format!("{short} preemption: not eligible due to preemptionPolicy=Never.");
-    assert_eq!(said(&memory, &modest), (why, Value::Null));
-    let high = memory.create(pods(), "default", pod("high", 9, "PreemptLowerPriority"));
-    memory.settle();
-    assert_eq!(said(&memory, &high), (short.to_owned(), json!("n")));
-    let going: Vec<_> = memory.pods().into_iter().filter(|pod| pod.is_terminating).collect();
-    assert_eq!(going.iter().map(|pod| &*pod.key.name).collect::<Vec<_>>(), ["low"]);
-    memory.bury(&going[0].key);
-    memory.settle();
+    let insufficient = "0/1 nodes are available: 1 Insufficient cpu.";
+    let reason = format!("{insufficient} preemption: not eligible due to preemptionPolicy=Never.");
+    assert_eq!(scheduling_status(&cluster, &non_preempting), (reason, Value::Null));
+    let high = cluster.create(pods(), "default", pod("high", 9, "PreemptLowerPriority"));
+    cluster.run_until_idle();
+    assert_eq!(scheduling_status(&cluster, &high), (insufficient.to_owned(), json!("n")));
+    let terminating: Vec<_> = cluster.pods().into_iter().filter(|pod| pod.is_terminating).collect();
+    assert_eq!(terminating.iter().map(|pod| &*pod.key.name).collect::<Vec<_>>(), ["low"]);
+    cluster.force_delete_pod(&terminating[0].key);
+    cluster.run_until_idle();
     // The modest one is older, and of the same priority: the place was not kept for it.
-    assert_eq!(&*memory.world.get(pods(), &high).unwrap().pod().node, "n");
+    assert_eq!(&*cluster.snapshot.get(pods(), &high).unwrap().pod().node, "n");
 }
 
 #[test]
 fn large_pods_are_processed_in_small_batches() {
-    let mut memory = Memory::new(vec![Box::new(Scheduler)]);
+    let mut memory = TestCluster::new(vec![Box::new(Scheduler)]);
     let container = json!({ "name": "c", "image": "i", "args": ["a".repeat(40_000)] });
     for number in 0..20 {
         let metadata = json!({ "name": format!("p{number}") });
         let pod = json!({ "metadata": metadata, "spec": { "containers": [container] } });
         memory.create(pods(), "default", pod);
     }
-    assert_eq!(memory.decide(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
+    assert_eq!(memory.reconcile_next(0).unwrap().1.writes.len(), super::LARGE_POD_BATCH);
     memory.restart();
-    memory.settle();
+    memory.run_until_idle();
     for pod in memory.pods() {
         assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
     }

@@ -5,44 +5,44 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tripod_kube_api::meta::{condition, items, set_condition, text};
 
-use super::{Place, Simulated};
+use super::{NodeSimulator, SimulatedNode};
 use crate::{
     object::Key,
     resources::{namespaces, nodes, pods},
     runtime::controller::Write,
-    strategy::Part,
-    testing::Memory,
+    strategy::Subresource,
+    testing::TestCluster,
 };
 
-fn cluster() -> Memory {
-    let place = Place { name: "a".into(), site: "s".into(), center: "c".into() };
-    let mut memory =
-        Memory::new(vec![Box::new(Simulated { places: vec![place], is_wanted: true })]);
-    memory.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
-    memory.settle();
-    memory
+fn new_cluster() -> TestCluster {
+    let node = SimulatedNode { name: "a".into(), site: "s".into(), center: "c".into() };
+    let mut cluster =
+        TestCluster::new(vec![Box::new(NodeSimulator { nodes: vec![node], is_explicit: true })]);
+    cluster.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
+    cluster.run_until_idle();
+    cluster
 }
 
-fn start(memory: &mut Memory, mut spec: Value) -> Key {
+fn create_pod(cluster: &mut TestCluster, mut spec: Value) -> Key {
     spec["nodeName"] = "simulated-a".into();
     let pod = json!({ "metadata": { "generateName": "p" }, "spec": spec });
-    memory.create(pods(), "default", pod)
+    cluster.create(pods(), "default", pod)
 }
 
 /// Lets so many seconds pass, one by one.
-fn pass(memory: &mut Memory, seconds: u64) {
+fn advance(cluster: &mut TestCluster, seconds: u64) {
     for _ in 0..seconds {
-        memory.wait(Duration::from_secs(1));
-        memory.settle();
+        cluster.advance(Duration::from_secs(1));
+        cluster.run_until_idle();
     }
 }
 
-fn pod(memory: &Memory, key: &Key) -> Value {
-    memory.world.get(pods(), key).unwrap().value()
+fn pod(cluster: &TestCluster, key: &Key) -> Value {
+    cluster.snapshot.get(pods(), key).unwrap().value()
 }
 
 #[test]
-fn pods_end_as_their_commands_do() {
+fn pod_phase_follows_command() {
     let cases = [
         ("Never", json!(["echo", "hi"]), "Succeeded", 0),
         ("Never", json!(["sh", "-c", "exit 7"]), "Failed", 0),
@@ -52,22 +52,23 @@ fn pods_end_as_their_commands_do() {
         ("OnFailure", json!(["false"]), "Running", 2),
         ("Always", json!(["echo", "hi"]), "Running", 0),
     ];
-    for (policy, words, phase, restarts) in cases {
-        let mut memory = cluster();
-        let container = json!({ "name": "c", "image": "busybox", "args": words });
-        let key = start(&mut memory, json!({ "restartPolicy": policy, "containers": [container] }));
-        pass(&mut memory, 25);
-        let status = pod(&memory, &key)["status"].take();
-        let found = (text(&status, "phase"), &status["containerStatuses"][0]["restartCount"]);
-        assert_eq!(found, (phase, &json!(restarts)), "{policy} {words}: {status}");
+    for (policy, args, phase, restarts) in cases {
+        let mut cluster = new_cluster();
+        let container = json!({ "name": "c", "image": "busybox", "args": args });
+        let key =
+            create_pod(&mut cluster, json!({ "restartPolicy": policy, "containers": [container] }));
+        advance(&mut cluster, 25);
+        let status = pod(&cluster, &key)["status"].take();
+        let actual = (text(&status, "phase"), &status["containerStatuses"][0]["restartCount"]);
+        assert_eq!(actual, (phase, &json!(restarts)), "{policy} {args}: {status}");
     }
 }
 
 #[test]
-fn init_containers_go_first_and_sidecars_stay() {
-    let mut memory = cluster();
-    let key = start(
-        &mut memory,
+fn runs_init_containers_and_sidecars() {
+    let mut cluster = new_cluster();
+    let key = create_pod(
+        &mut cluster,
         json!({
             "hostNetwork": true, "readinessGates": [{ "conditionType": "example.com/open" }],
             "initContainers": [
@@ -77,53 +78,56 @@ fn init_containers_go_first_and_sidecars_stay() {
             "containers": [{ "name": "c", "image": "i" }],
         }),
     );
-    pass(&mut memory, 5);
-    let early = pod(&memory, &key);
+    advance(&mut cluster, 5);
+    let early = pod(&cluster, &key);
     let missing = condition(&early, "Initialized").unwrap();
     assert_eq!(missing["message"], "containers with incomplete status: [first beside]");
     assert_eq!(
         (text(&early, "status.phase"), text(&early, "status.podIP")),
         ("Pending", text(&early, "status.hostIP"))
     );
-    pass(&mut memory, 10);
-    let mut late = pod(&memory, &key);
+    advance(&mut cluster, 10);
+    let mut late = pod(&cluster, &key);
     let ready: Vec<bool> = items(&late, "status.initContainerStatuses")
         .chain(items(&late, "status.containerStatuses"))
-        .map(|one| one["ready"] == true)
+        .map(|status| status["ready"] == true)
         .collect();
     assert_eq!(ready, [true, true, true]);
-    let closed = condition(&late, "Ready").unwrap();
+    let gated = condition(&late, "Ready").unwrap();
     assert_eq!(
-        closed["message"],
+        gated["message"],
         "corresponding condition of pod readiness gate \"example.com/open\" does not exist."
     );
     set_condition(&mut late, json!({ "type": "example.com/open", "status": "True" }));
-    memory.write(Write::Update { resource: pods(), part: Part::Status, object: late }).unwrap();
-    memory.settle();
-    assert!(memory.world.get(pods(), &key).unwrap().pod().is_ready);
+    cluster
+        .write(Write::Update { resource: pods(), subresource: Subresource::Status, object: late })
+        .unwrap();
+    cluster.run_until_idle();
+    assert!(cluster.snapshot.get(pods(), &key).unwrap().pod().is_ready);
 }
 
 #[test]
-fn the_first_real_node_takes_over() {
-    let place = Place { name: "a".into(), site: "s".into(), center: "c".into() };
-    let simulated = Simulated { places: vec![place], is_wanted: false };
-    let mut memory = Memory::new(vec![Box::new(simulated), Box::new(crate::scheduler::Scheduler)]);
-    memory.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
+fn real_node_replaces_simulated_nodes() {
+    let node = SimulatedNode { name: "a".into(), site: "s".into(), center: "c".into() };
+    let simulated = NodeSimulator { nodes: vec![node], is_explicit: false };
+    let mut cluster =
+        TestCluster::new(vec![Box::new(simulated), Box::new(crate::scheduler::Scheduler)]);
+    cluster.create(namespaces(), "", json!({ "metadata": { "name": "default" } }));
     let spec = json!({ "containers": [{ "name": "c", "image": "i" }] });
     let key =
-        memory.create(pods(), "default", json!({ "metadata": { "name": "p" }, "spec": spec }));
+        cluster.create(pods(), "default", json!({ "metadata": { "name": "p" }, "spec": spec }));
     // Neither what has ended nor what belongs to the node itself keeps it.
     let done = json!({ "nodeName": "simulated-a", "restartPolicy": "Never", "containers": spec["containers"] });
     let done =
-        memory.create(pods(), "default", json!({ "metadata": { "name": "done" }, "spec": done }));
-    memory.edit(pods(), &done, |pod| pod["status"]["phase"] = "Succeeded".into());
+        cluster.create(pods(), "default", json!({ "metadata": { "name": "done" }, "spec": done }));
+    cluster.edit(pods(), &done, |pod| pod["status"]["phase"] = "Succeeded".into());
     let owner = json!({ "apiVersion": "apps/v1", "kind": "DaemonSet", "name": "d", "uid": "u", "controller": true });
-    let of_node = json!({ "nodeName": "simulated-a", "containers": spec["containers"] });
+    let daemon_spec = json!({ "nodeName": "simulated-a", "containers": spec["containers"] });
     let metadata = json!({ "name": "of-node", "ownerReferences": [owner] });
-    memory.create(pods(), "default", json!({ "metadata": metadata, "spec": of_node }));
-    pass(&mut memory, 4);
-    assert_eq!(pod(&memory, &key)["spec"]["nodeName"], "simulated-a");
-    let real = memory.create(
+    cluster.create(pods(), "default", json!({ "metadata": metadata, "spec": daemon_spec }));
+    advance(&mut cluster, 4);
+    assert_eq!(pod(&cluster, &key)["spec"]["nodeName"], "simulated-a");
+    let real = cluster.create(
         nodes(),
         "",
         json!({
@@ -134,14 +138,14 @@ fn the_first_real_node_takes_over() {
             },
         }),
     );
-    pass(&mut memory, 4);
-    assert_eq!(pod(&memory, &key)["spec"]["nodeName"], "real");
-    let names = |memory: &Memory| -> Vec<String> {
-        memory.world.all(nodes()).map(|node| node.key.name.to_string()).collect()
+    advance(&mut cluster, 4);
+    assert_eq!(pod(&cluster, &key)["spec"]["nodeName"], "real");
+    let names = |cluster: &TestCluster| -> Vec<String> {
+        cluster.snapshot.all(nodes()).map(|node| node.key.name.to_string()).collect()
     };
-    assert_eq!(names(&memory), ["real"]);
+    assert_eq!(names(&cluster), ["real"]);
     // While it rests, its pods wait for it.
-    memory.edit(nodes(), &real, |node| node["status"]["conditions"][0]["status"] = "False".into());
-    pass(&mut memory, 4);
-    assert_eq!(names(&memory), ["real"]);
+    cluster.edit(nodes(), &real, |node| node["status"]["conditions"][0]["status"] = "False".into());
+    advance(&mut cluster, 4);
+    assert_eq!(names(&cluster), ["real"]);
 }

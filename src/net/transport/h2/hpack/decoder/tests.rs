@@ -12,7 +12,7 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-fn decoded(decoder: &mut Decoder, block: &[u8]) -> Result<Vec<String>, HpackError> {
+fn decode(decoder: &mut Decoder, block: &[u8]) -> Result<Vec<String>, HpackError> {
     let mut fields = Vec::new();
     decoder.decode(block, usize::MAX, &mut fields)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -29,15 +29,15 @@ type Case = (&'static str, &'static [&'static str], usize);
 
 fn check(name: &str, prelude: &str, cases: &[Case]) {
     let mut decoder = Decoder::new();
-    decoded(&mut decoder, &bytes(prelude)).unwrap();
+    decode(&mut decoder, &bytes(prelude)).unwrap();
     for (hex, fields, table_bytes) in cases {
-        assert_eq!(decoded(&mut decoder, &bytes(hex)).unwrap(), *fields, "{name}: {hex}");
+        assert_eq!(decode(&mut decoder, &bytes(hex)).unwrap(), *fields, "{name}: {hex}");
         assert_eq!(decoder.table_bytes, *table_bytes, "{name}: {hex}");
     }
 }
 
 #[test]
-fn single_fields_of_appendix_c2() {
+fn decodes_appendix_c2_fields() {
     let literal = "400a 6375 7374 6f6d 2d6b 6579 0d63 7573 746f 6d2d 6865 6164 6572";
     check("C.2.1", "", &[(literal, &["custom-key: custom-header"], 55)]);
     check("C.2.2", "", &[("040c 2f73 616d 706c 652f 7061 7468", &[":path: /sample/path"], 0)]);
@@ -65,7 +65,7 @@ const REQUESTS: [&[&str]; 3] = [
 ];
 
 #[test]
-fn requests_of_appendix_c3_and_c4() {
+fn decodes_appendix_c3_and_c4_requests() {
     let plain = [
         "8286 8441 0f77 7777 2e65 7861 6d70 6c65 2e63 6f6d",
         "8286 84be 5808 6e6f 2d63 6163 6865",
@@ -88,7 +88,7 @@ const DATES: [&str; 2] =
 const LOCATION: &str = "location: https://www.example.com";
 const COOKIE: &str = "set-cookie: foo=ASDJKHQKBZXOQWEOPIUAXQWEOIU; max-age=3600; version=1";
 
-const ANSWERS: [&[&str]; 3] = [
+const RESPONSES: [&[&str]; 3] = [
     &[":status: 302", "cache-control: private", DATES[0], LOCATION],
     &[":status: 307", "cache-control: private", DATES[0], LOCATION],
     &[
@@ -102,7 +102,7 @@ const ANSWERS: [&[&str]; 3] = [
 ];
 
 #[test]
-fn answers_with_a_table_of_256_bytes_of_appendix_c5_and_c6() {
+fn decodes_appendix_c5_and_c6_responses() {
     let plain = [
         "4803 3330 3258 0770 7269 7661 7465 611d 4d6f 6e2c 2032 3120 4f63 7420 3230 3133 2032
          303a 3133 3a32 3120 474d 546e 1768 7474 7073 3a2f 2f77 7777 2e65 7861 6d70 6c65 2e63 6f6d",
@@ -121,43 +121,43 @@ fn answers_with_a_table_of_256_bytes_of_appendix_c5_and_c6() {
     ];
     for (name, blocks) in [("C.5", plain), ("C.6", huffman)] {
         let sizes = [222, 222, 215];
-        let cases: Vec<Case> = (0..3).map(|i| (blocks[i], ANSWERS[i], sizes[i])).collect();
+        let cases: Vec<Case> = (0..3).map(|i| (blocks[i], RESPONSES[i], sizes[i])).collect();
         check(name, "3fe1 01", &cases);
     }
 }
 
 #[test]
-fn broken_blocks_are_refused() {
+fn rejects_malformed_blocks() {
     let cases = [
         ("index zero", "80"),
         ("index beyond both tables", "be"),
         ("literal whose name index is beyond both tables", "7f00 0161"),
         ("value longer than the block", "0001 6105 61"),
-        ("integer without an end", "ffff ffff"),
+        ("unterminated integer", "ffff ffff"),
         ("integer too large", "ffff ffff ff7f"),
-        ("table size above the announced", "3fe2 1f"),
+        ("table size above the limit", "3fe2 1f"),
         ("table size after a field", "8220"),
         ("Huffman padding", "0001 6181 00"),
     ];
     for (name, hex) in cases {
-        assert_eq!(decoded(&mut Decoder::new(), &bytes(hex)), Err(HpackError), "{name}");
+        assert_eq!(decode(&mut Decoder::new(), &bytes(hex)), Err(HpackError), "{name}");
     }
 }
 
 #[test]
-fn a_field_larger_than_the_table_empties_it() {
+fn oversized_field_empties_table() {
     let mut decoder = Decoder::new();
-    decoded(&mut decoder, &bytes("4001 6101 62")).unwrap();
+    decode(&mut decoder, &bytes("4001 6101 62")).unwrap();
     assert_eq!(table(&decoder), ["a: b"]);
     let mut block = bytes("4001 617f e120"); // a value of 127 + 4193 bytes
     block.extend(std::iter::repeat_n(b'x', 127 + 0x61 + (0x20 << 7)));
-    decoded(&mut decoder, &block).unwrap();
+    decode(&mut decoder, &block).unwrap();
     assert!(table(&decoder).is_empty());
     assert_eq!(decoder.table_bytes, 0);
 }
 
 #[test]
-fn a_list_above_the_limit_is_cut_but_the_table_stays_right() {
+fn oversized_list_is_truncated_but_updates_table() {
     let mut decoder = Decoder::new();
     let mut fields = Vec::new();
     let block = bytes("4001 6101 62 4001 6301 64");
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn an_unchanged_generation_means_an_unchanged_table(blocks: Vec<Vec<u8>>) {
+    fn generation_changes_with_table(blocks: Vec<Vec<u8>>) {
         let mut decoder = Decoder::new();
         for block in blocks {
             let (before, generation) = (table(&decoder), decoder.generation());

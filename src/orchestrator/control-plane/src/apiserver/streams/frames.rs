@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::Piece;
+use super::Chunk;
 
 /// Kubernetes' channels of a command.
 pub(super) const STDIN: u32 = 0;
@@ -18,20 +18,20 @@ pub(super) const CLOSE: u8 = 255;
 /// Longest frame taken, in bytes; agents take no longer ones either.
 pub(super) const FRAME_BYTES_MAX: usize = 8 << 20;
 
-pub(super) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Piece> {
-    let channel = from.read_u8().await?;
-    let length = usize::try_from(from.read_u32().await?).map_err(io::Error::other)?;
+pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Chunk> {
+    let channel = reader.read_u8().await?;
+    let length = usize::try_from(reader.read_u32().await?).map_err(io::Error::other)?;
     if length > FRAME_BYTES_MAX {
         return Err(io::Error::other("a frame is too long"));
     }
     let mut content = vec![0; length];
-    from.read_exact(&mut content).await?;
+    reader.read_exact(&mut content).await?;
     Ok((channel.into(), Some(Bytes::from(content))))
 }
 
 pub(super) async fn write(
-    to: &mut (impl AsyncWrite + Unpin),
-    (channel, content): &Piece,
+    writer: &mut (impl AsyncWrite + Unpin),
+    (channel, content): &Chunk,
 ) -> io::Result<()> {
     let channel = u8::try_from(*channel).map_err(io::Error::other)?;
     let (channel, content) = match content {
@@ -39,10 +39,10 @@ pub(super) async fn write(
         None => (CLOSE, &[channel][..]),
     };
     let length = u32::try_from(content.len()).map_err(io::Error::other)?;
-    to.write_u8(channel).await?;
-    to.write_u32(length).await?;
-    to.write_all(content).await?;
-    to.flush().await
+    writer.write_u8(channel).await?;
+    writer.write_u32(length).await?;
+    writer.write_all(content).await?;
+    writer.flush().await
 }
 
 #[cfg(test)]
@@ -50,13 +50,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_are_written_and_read() {
+    async fn frames_round_trip() {
         let mut written = Vec::new();
         write(&mut written, &(STDIN, Some(Bytes::from_static(b"ab")))).await.unwrap();
         write(&mut written, &(STDIN, None)).await.unwrap();
         assert_eq!(written, [0, 0, 0, 0, 2, b'a', b'b', 255, 0, 0, 0, 1, 0]);
-        let mut from = &written[..];
-        assert_eq!(read(&mut from).await.unwrap(), (STDIN, Some(Bytes::from_static(b"ab"))));
+        let mut reader = &written[..];
+        assert_eq!(read(&mut reader).await.unwrap(), (STDIN, Some(Bytes::from_static(b"ab"))));
         assert!(
             read(&mut &[1, 255, 255, 255, 255][..]).await.is_err(),
             "a length that nobody means"

@@ -9,7 +9,7 @@ mod channels;
 use std::{collections::BTreeMap, io};
 
 use bytes::{Bytes, BytesMut};
-pub(super) use channels::carry;
+pub(super) use channels::relay;
 use flate2::{Decompress, FlushDecompress};
 use hyper::HeaderMap;
 use tokio::{
@@ -18,7 +18,7 @@ use tokio::{
 };
 use tripod_kube_api::status::Status;
 
-use super::{Headers, PIECE_BYTES, Piece, offered};
+use super::{CHUNK_BYTES, Chunk, Headers, header_list};
 
 /// Longest control frame, and longest headers without compression, in bytes.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
@@ -37,7 +37,7 @@ const PING: u8 = 6;
 const HEADERS: u8 = 8;
 
 /// Words of the dictionary; each has its length before it.
-const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
+const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
     accept-ranges age allow authorization cache-control connection content-base content-encoding content-language \
     content-length content-location content-md5 content-range content-type date etag expect expires from host if-match \
     if-modified-since if-none-match if-range if-unmodified-since last-modified location max-forwards pragma \
@@ -45,7 +45,7 @@ const WORDS: &str = "options head post put delete trace accept accept-charset ac
     user-agent vary via warning www-authenticate method get status 200_OK version HTTP/1.1 url public set-cookie \
     keep-alive origin";
 /// The rest of it.
-const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
+const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
     203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized\
     403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\
     Jan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMT\
@@ -53,27 +53,28 @@ const TEXT: &str = "100101201202205206300302303304305306307402405406407408409410
     publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
 fn dictionary() -> Vec<u8> {
-    let mut all = Vec::new();
-    for word in WORDS.split(' ') {
-        all.extend([0, 0, 0]);
-        all.extend(u8::try_from(word.len()));
-        all.extend(word.replace('_', " ").into_bytes());
+    let mut bytes = Vec::new();
+    for word in DICTIONARY_WORDS.split(' ') {
+        bytes.extend([0, 0, 0]);
+        bytes.extend(u8::try_from(word.len()));
+        bytes.extend(word.replace('_', " ").into_bytes());
     }
-    all.extend(TEXT.as_bytes());
-    all
+    bytes.extend(DICTIONARY_TAIL.as_bytes());
+    bytes
 }
 
 /// The first of `known` that a client offers, and the headers that accept its session.
-pub(super) fn accept(headers: &HeaderMap, known: &[&'static str]) -> Result<Headers, Status> {
+pub(super) fn accept(headers: &HeaderMap, supported: &[&'static str]) -> Result<Headers, Status> {
     const PROTOCOL: &str = "x-stream-protocol-version";
-    let offered = offered(headers, PROTOCOL);
-    let chosen = known.iter().find(|known| offered.contains(known)).ok_or_else(|| {
-        Status::bad_request(format!(
-            "none of the protocols {} is known; these are: {}",
-            offered.join(", "),
-            known.join(", ")
-        ))
-    })?;
+    let offered = header_list(headers, PROTOCOL);
+    let chosen =
+        supported.iter().find(|supported| offered.contains(supported)).ok_or_else(|| {
+            Status::bad_request(format!(
+                "none of the protocols {} is known; these are: {}",
+                offered.join(", "),
+                supported.join(", ")
+            ))
+        })?;
     Ok(vec![
         ("upgrade", "SPDY/3.1".to_owned()),
         ("connection", "Upgrade".to_owned()),
@@ -82,12 +83,12 @@ pub(super) fn accept(headers: &HeaderMap, known: &[&'static str]) -> Result<Head
 }
 
 /// Reads compressed headers.
-struct Unpacker {
+struct HeaderDecoder {
     inflate: Decompress,
-    has_begun: bool,
+    has_started: bool,
 }
 
-impl Unpacker {
+impl HeaderDecoder {
     fn new() -> io::Result<Self> {
         let mut inflate = Decompress::new(false);
         // As if the dictionary had been sent before: a block that is stored as it is.
@@ -102,44 +103,47 @@ impl Unpacker {
             &mut Vec::with_capacity(block.len()),
             FlushDecompress::Sync,
         )?;
-        Ok(Self { inflate, has_begun: false })
+        Ok(Self { inflate, has_started: false })
     }
 
-    fn unpack(&mut self, mut block: &[u8]) -> io::Result<BTreeMap<String, String>> {
-        if !self.has_begun {
+    fn decode(&mut self, mut block: &[u8]) -> io::Result<BTreeMap<String, String>> {
+        if !self.has_started {
             // The head of a zlib stream and the checksum of the dictionary.
             block = block.get(6..).ok_or(io::ErrorKind::InvalidData)?;
-            self.has_begun = true;
+            self.has_started = true;
         }
-        let mut plain = Vec::with_capacity(1024);
+        let mut decompressed = Vec::with_capacity(1024);
         loop {
             let before = self.inflate.total_in();
-            self.inflate.decompress_vec(block, &mut plain, FlushDecompress::Sync)?;
-            let taken =
+            self.inflate.decompress_vec(block, &mut decompressed, FlushDecompress::Sync)?;
+            let consumed =
                 usize::try_from(self.inflate.total_in() - before).map_err(io::Error::other)?;
-            block = &block[taken..];
-            if plain.len() < plain.capacity() {
-                return pairs(&plain).ok_or_else(|| io::ErrorKind::InvalidData.into());
+            block = &block[consumed..];
+            if decompressed.len() < decompressed.capacity() {
+                return parse_headers(&decompressed)
+                    .ok_or_else(|| io::ErrorKind::InvalidData.into());
             }
-            if plain.len() > HEADERS_BYTES_MAX {
+            if decompressed.len() > HEADERS_BYTES_MAX {
                 return Err(io::Error::other("the headers are too long"));
             }
-            plain.reserve(plain.len());
+            decompressed.reserve(decompressed.len());
         }
     }
 }
 
-fn number(bytes: &mut &[u8]) -> Option<u32> {
+fn read_u32(bytes: &mut &[u8]) -> Option<u32> {
     bytes.split_off(..4)?.try_into().ok().map(u32::from_be_bytes)
 }
 
-fn pairs(mut block: &[u8]) -> Option<BTreeMap<String, String>> {
-    let word = |block: &mut &[u8]| {
-        let length = usize::try_from(number(block)?).ok()?;
+fn parse_headers(mut block: &[u8]) -> Option<BTreeMap<String, String>> {
+    let read_string = |block: &mut &[u8]| {
+        let length = usize::try_from(read_u32(block)?).ok()?;
         String::from_utf8(block.split_off(..length)?.to_vec()).ok()
     };
-    let count = number(&mut block)?;
-    (0..count).map(|_| Some((word(&mut block)?.to_lowercase(), word(&mut block)?))).collect()
+    let count = read_u32(&mut block)?;
+    (0..count)
+        .map(|_| Some((read_string(&mut block)?.to_lowercase(), read_string(&mut block)?)))
+        .collect()
 }
 
 /// What a client does on a stream.
@@ -156,25 +160,25 @@ pub(super) enum Event {
 }
 
 /// What is left of a data frame.
-struct Data {
+struct PartialFrame {
     stream: u32,
-    left: usize,
+    remaining: usize,
     is_last: bool,
 }
 
 /// Reads what a client sends, and answers what needs no thought.
 pub(super) struct Reader<R> {
-    from: R,
-    data: Option<Data>,
-    headers: Unpacker,
+    reader: R,
+    data: Option<PartialFrame>,
+    headers: HeaderDecoder,
     has_replied: bool,
     replies: mpsc::Sender<Vec<u8>>,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     /// `replies` is for [`write`].
-    pub(super) fn new(from: R, replies: mpsc::Sender<Vec<u8>>) -> io::Result<Self> {
-        Ok(Self { from, data: None, headers: Unpacker::new()?, has_replied: false, replies })
+    pub(super) fn new(reader: R, replies: mpsc::Sender<Vec<u8>>) -> io::Result<Self> {
+        Ok(Self { reader, data: None, headers: HeaderDecoder::new()?, has_replied: false, replies })
     }
 
     /// The next event and its stream. Not to be dropped half-way.
@@ -182,15 +186,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         loop {
             if let Some(data) = &mut self.data {
                 let stream = data.stream;
-                if data.left > 0 {
-                    let mut piece = BytesMut::with_capacity(data.left.min(PIECE_BYTES));
-                    let limit =
-                        u64::try_from(piece.capacity().min(data.left)).map_err(io::Error::other)?;
-                    if (&mut self.from).take(limit).read_buf(&mut piece).await? == 0 {
+                if data.remaining > 0 {
+                    let mut chunk = BytesMut::with_capacity(data.remaining.min(CHUNK_BYTES));
+                    let limit = u64::try_from(chunk.capacity().min(data.remaining))
+                        .map_err(io::Error::other)?;
+                    if (&mut self.reader).take(limit).read_buf(&mut chunk).await? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
-                    data.left -= piece.len();
-                    return Ok((stream, Event::Data(piece.freeze())));
+                    data.remaining -= chunk.len();
+                    return Ok((stream, Event::Data(chunk.freeze())));
                 }
                 let is_last = data.is_last;
                 self.data = None;
@@ -199,22 +203,23 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 }
             }
             let mut head = [0; 8];
-            self.from.read_exact(&mut head).await?;
-            let [first, second, third, of_type, flags, length @ ..] = head;
+            self.reader.read_exact(&mut head).await?;
+            let [first, second, third, frame_type, flags, length @ ..] = head;
             let [high, middle, low] = length.map(usize::from);
             let (length, is_last) = (high << 16 | middle << 8 | low, flags & FIN != 0);
             if first & CONTROL == 0 {
-                let stream = u32::from_be_bytes([first, second, third, of_type]);
-                self.data = Some(Data { stream, left: length, is_last });
-            } else if let Some(event) = self.control(of_type, length, is_last).await? {
+                let stream = u32::from_be_bytes([first, second, third, frame_type]);
+                self.data = Some(PartialFrame { stream, remaining: length, is_last });
+            } else if let Some(event) = self.read_control_frame(frame_type, length, is_last).await?
+            {
                 return Ok(event);
             }
         }
     }
 
-    async fn control(
+    async fn read_control_frame(
         &mut self,
-        of_type: u8,
+        frame_type: u8,
         length: usize,
         is_last: bool,
     ) -> io::Result<Option<(u32, Event)>> {
@@ -222,20 +227,20 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Err(io::Error::other("a frame is too long"));
         }
         let mut content = vec![0; length];
-        self.from.read_exact(&mut content).await?;
+        self.reader.read_exact(&mut content).await?;
         let mut rest = &content[..];
-        let stream = number(&mut rest).unwrap_or(0);
-        match of_type {
+        let stream = read_u32(&mut rest).unwrap_or(0);
+        match frame_type {
             SYN_STREAM => {
                 // Between them: a stream that it belongs to, and a priority.
-                let headers = self.headers.unpack(rest.get(6..).unwrap_or_default())?;
-                self.reply(SYN_REPLY, stream, self.no_headers()).await?;
+                let headers = self.headers.decode(rest.get(6..).unwrap_or_default())?;
+                self.reply(SYN_REPLY, stream, self.empty_header_block()).await?;
                 self.has_replied = true;
-                self.data = Some(Data { stream, left: 0, is_last });
+                self.data = Some(PartialFrame { stream, remaining: 0, is_last });
                 return Ok(Some((stream, Event::Opened(headers))));
             }
             // They say nothing new, but what follows is compressed with them.
-            HEADERS => drop(self.headers.unpack(rest)?),
+            HEADERS => drop(self.headers.decode(rest)?),
             RST_STREAM => return Ok(Some((stream, Event::Reset))),
             PING => self.reply(PING, stream, &[]).await?,
             _ => {}
@@ -244,15 +249,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// No headers at all, compressed: the number zero in a stored block, and an empty one that ends it.
-    fn no_headers(&self) -> &'static [u8] {
+    fn empty_header_block(&self) -> &'static [u8] {
         const FIRST: &[u8] = &[0x78, 0x01, 0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
         if self.has_replied { &FIRST[2..] } else { FIRST }
     }
 
-    async fn reply(&self, of_type: u8, about: u32, rest: &[u8]) -> io::Result<()> {
+    async fn reply(&self, frame_type: u8, id: u32, rest: &[u8]) -> io::Result<()> {
         let length = u8::try_from(4 + rest.len()).map_err(io::Error::other)?;
-        let mut frame = vec![CONTROL, VERSION, 0, of_type, 0, 0, 0, length];
-        frame.extend(about.to_be_bytes());
+        let mut frame = vec![CONTROL, VERSION, 0, frame_type, 0, 0, 0, length];
+        frame.extend(id.to_be_bytes());
         frame.extend(rest);
         self.replies.send(frame).await.map_err(io::Error::other)
     }
@@ -260,22 +265,22 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
 /// Writes replies and pieces of streams until there are no more pieces, then closes.
 pub(super) async fn write(
-    mut to: impl AsyncWrite + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     mut replies: mpsc::Receiver<Vec<u8>>,
-    mut pieces: mpsc::Receiver<Piece>,
+    mut chunks: mpsc::Receiver<Chunk>,
 ) -> io::Result<()> {
     loop {
         let (stream, content) = tokio::select! {
             // A stream is accepted before anything is said on it.
             biased;
             Some(reply) = replies.recv() => {
-                to.write_all(&reply).await?;
-                to.flush().await?;
+                writer.write_all(&reply).await?;
+                writer.flush().await?;
                 continue;
             }
-            piece = pieces.recv() => match piece {
-                Some(piece) => piece,
-                None => return to.shutdown().await,
+            chunk = chunks.recv() => match chunk {
+                Some(chunk) => chunk,
+                None => return writer.shutdown().await,
             },
         };
         let flags = if content.is_none() { FIN } else { 0 };
@@ -283,14 +288,15 @@ pub(super) async fn write(
             .as_deref()
             .map_or_else(|| vec![&[][..]], |content| content.chunks(DATA_BYTES_MAX).collect())
         {
-            to.write_u32(stream).await?;
-            to.write_u32(
-                u32::from(flags) << 24 | u32::try_from(part.len()).map_err(io::Error::other)?,
-            )
-            .await?;
-            to.write_all(part).await?;
+            writer.write_u32(stream).await?;
+            writer
+                .write_u32(
+                    u32::from(flags) << 24 | u32::try_from(part.len()).map_err(io::Error::other)?,
+                )
+                .await?;
+            writer.write_all(part).await?;
         }
-        to.flush().await?;
+        writer.flush().await?;
     }
 }
 
@@ -307,13 +313,13 @@ pub(super) mod tests {
     fn bytes(hex: &str) -> Vec<u8> {
         (0..hex.len())
             .step_by(2)
-            .map(|place| u8::from_str_radix(&hex[place..place + 2], 16).unwrap())
+            .map(|index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap())
             .collect()
     }
 
     /// The specification names the checksum, Adler-32.
     #[test]
-    fn the_dictionary_is_the_one_that_all_know() {
+    fn dictionary_matches_spec_checksum() {
         let (low, high) = dictionary().iter().fold((1_u32, 0), |(low, high), byte| {
             let low = (low + u32::from(*byte)) % 65521;
             (low, (high + low) % 65521)
@@ -322,7 +328,7 @@ pub(super) mod tests {
     }
 
     /// What a client sends to open the streams 1 and 3.
-    pub(in crate::apiserver::streams) fn opened() -> Vec<u8> {
+    pub(in crate::apiserver::streams) fn syn_stream_frames() -> Vec<u8> {
         let mut sent = Vec::new();
         for (stream, block) in [1, 3].into_iter().zip(BLOCKS.map(bytes)) {
             let length = u8::try_from(block.len() + 10).unwrap();
@@ -334,16 +340,16 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_session_is_read_and_answered() {
-        let mut sent = opened();
+    async fn reads_session_and_writes_replies() {
+        let mut sent = syn_stream_frames();
         sent.extend([CONTROL, VERSION, 0, PING, 0, 0, 0, 4, 0, 0, 0, 9]);
         sent.extend([0, 0, 0, 3, FIN, 0, 0, 2, b'h', b'i']);
         sent.extend([CONTROL, VERSION, 0, RST_STREAM, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 0, 5]);
-        let (replies, to_reply) = mpsc::channel(8);
-        let (pieces, to_write) = mpsc::channel(8);
+        let (replies, reply_rx) = mpsc::channel(8);
+        let (chunks, chunk_rx) = mpsc::channel(8);
         let mut reader = Reader::new(&sent[..], replies).unwrap();
-        for (stream, of_type) in [(1, "error"), (3, "data")] {
-            let headers = [("streamtype", of_type), ("port", "80"), ("requestid", "0")];
+        for (stream, stream_type) in [(1, "error"), (3, "data")] {
+            let headers = [("streamtype", stream_type), ("port", "80"), ("requestid", "0")];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
             assert_eq!(reader.next().await.unwrap(), (stream, Event::Opened(headers.into())));
         }
@@ -352,11 +358,11 @@ pub(super) mod tests {
         assert_eq!(reader.next().await.unwrap(), (1, Event::Reset));
         assert!(reader.next().await.is_err(), "the client has gone");
         drop(reader);
-        pieces.send((3, Some("yes".into()))).await.unwrap();
-        pieces.send((3, None)).await.unwrap();
-        drop(pieces);
+        chunks.send((3, Some("yes".into()))).await.unwrap();
+        chunks.send((3, None)).await.unwrap();
+        drop(chunks);
         let mut written = Vec::new();
-        write(&mut written, to_reply, to_write).await.unwrap();
+        write(&mut written, reply_rx, chunk_rx).await.unwrap();
         let first = "80030002 00000014 00000001 7801 000400fbff00000000 000000ffff";
         let second = "80030002 00000012 00000003 000400fbff00000000 000000ffff";
         let rest = "80030006 00000004 00000009 00000003 00000003 796573 00000003 01000000";

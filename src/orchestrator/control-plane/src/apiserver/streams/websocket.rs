@@ -27,41 +27,42 @@ use tokio_tungstenite::{
 };
 use tripod_kube_api::status::Status;
 
-use super::{Headers, PIECE_BYTES, Piece, frames, offered};
+use super::{CHUNK_BYTES, Chunk, Headers, frames, header_list};
 use crate::apiserver::Duplex;
 
 /// Time between two signs of life: clients give up after a minute without one, however busy we are.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for a client to close its end.
-const GOODBYE: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The first of `known` that a client offers, and the headers that accept its websocket. A client that offers none speaks
 /// the oldest one, which has no name.
 pub(super) fn accept(
     headers: &HeaderMap,
-    known: &[&'static str],
+    supported: &[&'static str],
 ) -> Result<(&'static str, Headers), Status> {
     let key = headers
         .get(SEC_WEBSOCKET_KEY)
         .ok_or_else(|| Status::bad_request("the websocket has no key"))?;
-    let mut answer = vec![
+    let mut response = vec![
         ("upgrade", "websocket".to_owned()),
         ("connection", "Upgrade".to_owned()),
         ("sec-websocket-accept", derive_accept_key(key.as_bytes())),
     ];
-    let offered = offered(headers, SEC_WEBSOCKET_PROTOCOL.as_str());
+    let offered = header_list(headers, SEC_WEBSOCKET_PROTOCOL.as_str());
     if offered.is_empty() {
-        return Ok(("", answer));
+        return Ok(("", response));
     }
-    let chosen = known.iter().find(|known| offered.contains(known)).ok_or_else(|| {
-        Status::bad_request(format!(
-            "none of the protocols {} is known; these are: {}",
-            offered.join(", "),
-            known.join(", ")
-        ))
-    })?;
-    answer.push(("sec-websocket-protocol", (*chosen).to_owned()));
-    Ok((chosen, answer))
+    let chosen =
+        supported.iter().find(|supported| offered.contains(supported)).ok_or_else(|| {
+            Status::bad_request(format!(
+                "none of the protocols {} is known; these are: {}",
+                offered.join(", "),
+                supported.join(", ")
+            ))
+        })?;
+    response.push(("sec-websocket-protocol", (*chosen).to_owned()));
+    Ok((chosen, response))
 }
 
 async fn open(io: Box<dyn Duplex>) -> WebSocketStream<Box<dyn Duplex>> {
@@ -72,7 +73,7 @@ async fn open(io: Box<dyn Duplex>) -> WebSocketStream<Box<dyn Duplex>> {
 }
 
 /// What a message says. Its protocol tells how to read it; some clients mark bytes as text.
-fn unpack(message: Message, is_base64: bool) -> Option<Piece> {
+fn decode(message: Message, is_base64: bool) -> Option<Chunk> {
     if !message.is_binary() && !message.is_text() {
         return None;
     }
@@ -89,7 +90,7 @@ fn unpack(message: Message, is_base64: bool) -> Option<Piece> {
     Some((channel.into(), Some(content)))
 }
 
-fn pack(channel: u8, content: &[u8], is_base64: bool) -> Message {
+fn encode(channel: u8, content: &[u8], is_base64: bool) -> Message {
     if is_base64 {
         return Message::text(format!(
             "{}{}",
@@ -104,28 +105,28 @@ fn pack(channel: u8, content: &[u8], is_base64: bool) -> Message {
 }
 
 /// Carries channels until there is no more to tell the client, or it has gone.
-pub(super) async fn carry(
+pub(super) async fn relay(
     io: Box<dyn Duplex>,
     protocol: &'static str,
-    sent: mpsc::Sender<Piece>,
-    mut answers: mpsc::Receiver<Piece>,
+    inbound: mpsc::Sender<Chunk>,
+    mut outbound: mpsc::Receiver<Chunk>,
 ) {
     let is_base64 = protocol.contains("base64");
     let (mut to_client, mut from_client) = open(io).await.split();
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
-            if let Some(piece) = unpack(message, is_base64) {
+            if let Some(chunk) = decode(message, is_base64) {
                 // Nobody may want it any more, while there is still something to tell.
-                let _ = sent.send(piece).await;
+                let _ = inbound.send(chunk).await;
             }
         }
     };
     let writing = async {
         loop {
-            let message = match timeout(SIGN_OF_LIFE, answers.recv()).await {
+            let message = match timeout(KEEPALIVE_INTERVAL, outbound.recv()).await {
                 Ok(Some((channel, Some(content)))) => {
                     let Ok(channel) = u8::try_from(channel) else { continue };
-                    pack(channel, &content, is_base64)
+                    encode(channel, &content, is_base64)
                 }
                 // Only the client can close a channel.
                 Ok(Some((_, None))) => continue,
@@ -136,28 +137,29 @@ pub(super) async fn carry(
                 return;
             }
         }
-        let _ = to_client.send(goodbye()).await;
+        let _ = to_client.send(close_message()).await;
     };
     tokio::select! {
         () = reading => return,
         () = writing => {}
     }
     // Closed while the client still sends, the connection could take our last words with it.
-    let _ = timeout(GOODBYE, async { while let Some(Ok(_)) = from_client.next().await {} }).await;
+    let _ =
+        timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = from_client.next().await {} }).await;
 }
 
-fn goodbye() -> Message {
+fn close_message() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
 }
 
 /// Carries a plain stream of bytes, in binary messages.
-pub(super) async fn carry_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
+pub(super) async fn relay_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
     let (mut to_client, mut from_client) = open(io).await.split();
-    let (mut from, mut to) = tokio::io::split(stream);
+    let (mut reader, mut writer) = tokio::io::split(stream);
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
             if let Message::Binary(bytes) = message
-                && to.write_all(&bytes).await.is_err()
+                && writer.write_all(&bytes).await.is_err()
             {
                 return;
             }
@@ -165,9 +167,9 @@ pub(super) async fn carry_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
     };
     let writing = async {
         loop {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-            let message = match timeout(SIGN_OF_LIFE, from.read_buf(&mut piece)).await {
-                Ok(Ok(1..)) => Message::Binary(piece.freeze()),
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            let message = match timeout(KEEPALIVE_INTERVAL, reader.read_buf(&mut chunk)).await {
+                Ok(Ok(1..)) => Message::Binary(chunk.freeze()),
                 Ok(_) => break,
                 Err(_) => Message::Pong(Bytes::new()),
             };
@@ -175,7 +177,7 @@ pub(super) async fn carry_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
                 return;
             }
         }
-        let _ = to_client.send(goodbye()).await;
+        let _ = to_client.send(close_message()).await;
     };
     tokio::select! {
         () = reading => {}
@@ -190,49 +192,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_protocol_is_chosen() {
+    fn selects_preferred_subprotocol() {
         let mut headers = HeaderMap::new();
-        const KNOWN: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
-        assert!(accept(&headers, &KNOWN).is_err());
+        const SUPPORTED: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+        assert!(accept(&headers, &SUPPORTED).is_err());
         headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ=="));
-        let (chosen, answer) = accept(&headers, &KNOWN).unwrap();
-        assert_eq!((chosen, answer.len()), ("", 3));
-        assert_eq!(answer[2].1, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "RFC 6455 section 1.3");
+        let (chosen, response) = accept(&headers, &SUPPORTED).unwrap();
+        assert_eq!((chosen, response.len()), ("", 3));
+        assert_eq!(response[2].1, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "RFC 6455 section 1.3");
         for (offered, want) in [
             ("v4.channel.k8s.io, v5.channel.k8s.io", Some("v5.channel.k8s.io")),
             ("channel.k8s.io,v4.channel.k8s.io", Some("v4.channel.k8s.io")),
             ("chat", None),
         ] {
             headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(offered));
-            assert_eq!(accept(&headers, &KNOWN).ok().map(|(chosen, _)| chosen), want, "{offered}");
+            assert_eq!(
+                accept(&headers, &SUPPORTED).ok().map(|(chosen, _)| chosen),
+                want,
+                "{offered}"
+            );
         }
     }
 
     #[test]
-    fn messages_name_their_channel() {
+    fn encodes_and_decodes_channel_prefix() {
         for is_base64 in [false, true] {
-            let message = pack(1, b"hello", is_base64);
+            let message = encode(1, b"hello", is_base64);
             assert_eq!(message.is_text(), is_base64);
-            assert_eq!(unpack(message, is_base64), Some((1, Some(Bytes::from_static(b"hello")))));
+            assert_eq!(decode(message, is_base64), Some((1, Some(Bytes::from_static(b"hello")))));
         }
         assert_eq!(
-            unpack(Message::binary(vec![255, 0]), false),
+            decode(Message::binary(vec![255, 0]), false),
             Some((0, None)),
             "the input is closed"
         );
-        assert_eq!(unpack(Message::text("\0ls"), false), Some((0, Some("ls".into()))));
-        for (wrong, is_base64) in [("", false), ("", true), ("0=", true), ("+", true)] {
-            assert_eq!(unpack(Message::text(wrong), is_base64), None, "{wrong}");
+        assert_eq!(decode(Message::text("\0ls"), false), Some((0, Some("ls".into()))));
+        for (invalid, is_base64) in [("", false), ("", true), ("0=", true), ("+", true)] {
+            assert_eq!(decode(Message::text(invalid), is_base64), None, "{invalid}");
         }
-        assert_eq!(unpack(Message::binary(vec![255]), false), None);
+        assert_eq!(decode(Message::binary(vec![255]), false), None);
     }
     #[tokio::test]
-    async fn a_client_hears_everything_before_the_end() {
-        let (own, theirs) = tokio::io::duplex(1024);
-        let (sent, mut from_client) = mpsc::channel(4);
-        let (to_client, answers) = mpsc::channel(4);
-        let talking = async {
-            let mut client = WebSocketStream::from_raw_socket(own, Role::Client, None).await;
+    async fn sends_pending_output_before_close() {
+        let (local, remote) = tokio::io::duplex(1024);
+        let (inbound, mut from_client) = mpsc::channel(4);
+        let (to_client, outbound) = mpsc::channel(4);
+        let client_task = async {
+            let mut client = WebSocketStream::from_raw_socket(local, Role::Client, None).await;
             client.send(Message::binary(vec![0, b'i', b'n'])).await.unwrap();
             assert_eq!(from_client.recv().await, Some((0, Some("in".into()))));
             // Nobody takes its input any more.
@@ -241,9 +247,9 @@ mod tests {
             to_client.send((3, Some("status".into()))).await.unwrap();
             drop(to_client);
             assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(&b"\x03status"[..]));
-            assert_eq!(client.next().await.unwrap().unwrap(), goodbye());
+            assert_eq!(client.next().await.unwrap().unwrap(), close_message());
             assert!(client.next().await.is_none());
         };
-        tokio::join!(talking, carry(Box::new(theirs), "v5.channel.k8s.io", sent, answers));
+        tokio::join!(client_task, relay(Box::new(remote), "v5.channel.k8s.io", inbound, outbound));
     }
 }

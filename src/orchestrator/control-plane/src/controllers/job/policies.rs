@@ -5,60 +5,65 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tripod_kube_api::meta::{items, text};
 
-use super::{INDEX, IndexSet, spans};
+use super::{COMPLETION_INDEX, IndexSet, parse_indexes};
 use crate::object::{Object, Phase};
 
 /// How many pods of an index had failed before this one, as an annotation.
-pub(super) const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 
 /// What a failed pod means for its Job.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FailureAction {
     /// One more of those that the Job bears.
-    Counts,
+    Count,
     /// Another one takes its place, and nobody is blamed.
-    Ignored,
+    Ignore,
     /// Its index is given up.
-    FailsIndex,
+    FailIndex,
     /// The whole Job is; why.
-    FailsJob(String),
+    FailJob(String),
 }
 
 /// What the failure policy says of a pod; the first rule that fits decides.
-pub(super) fn verdict(job: &Value, pod: &Object) -> Verdict {
+pub(super) fn failure_action(job: &Value, pod: &Object) -> FailureAction {
     let rules = &job["spec"]["podFailurePolicy"]["rules"];
     if rules.is_null() || pod.pod().phase != Phase::Failed {
-        return Verdict::Counts;
+        return FailureAction::Count;
     }
     let value = pod.value();
-    for (place, rule) in rules.as_array().into_iter().flatten().enumerate() {
-        let Some(why) = exit_of(rule, &value, pod).or_else(|| condition_of(rule, &value, pod))
+    for (index, rule) in rules.as_array().into_iter().flatten().enumerate() {
+        let Some(message) =
+            match_exit_codes(rule, &value, pod).or_else(|| match_pod_conditions(rule, &value, pod))
         else {
             continue;
         };
         return match text(rule, "action") {
-            "Ignore" => Verdict::Ignored,
-            "FailIndex" => Verdict::FailsIndex,
-            "FailJob" => Verdict::FailsJob(format!("{why} matching FailJob rule at index {place}")),
-            _ => Verdict::Counts,
+            "Ignore" => FailureAction::Ignore,
+            "FailIndex" => FailureAction::FailIndex,
+            "FailJob" => {
+                FailureAction::FailJob(format!("{message} matching FailJob rule at index {index}"))
+            }
+            _ => FailureAction::Count,
         };
     }
-    Verdict::Counts
+    FailureAction::Count
 }
 
 /// The container whose exit code a rule is about.
-fn exit_of(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
-    let wanted = rule.get("onExitCodes").filter(|wanted| wanted.is_object())?;
-    let only = text(wanted, "containerName");
-    let fits = |code: i64| {
-        let is_named = items(wanted, "values").any(|one| one.as_i64() == Some(code));
-        code != 0 && is_named == (text(wanted, "operator") == "In")
+fn match_exit_codes(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
+    let requirement = rule.get("onExitCodes").filter(|requirement| requirement.is_object())?;
+    let container_name = text(requirement, "containerName");
+    let matches_code = |code: i64| {
+        let is_listed = items(requirement, "values").any(|entry| entry.as_i64() == Some(code));
+        code != 0 && is_listed == (text(requirement, "operator") == "In")
     };
-    let first = items(value, "status.initContainerStatuses");
-    let all = first.chain(items(value, "status.containerStatuses"));
-    for container in all.filter(|one| only.is_empty() || text(one, "name") == only) {
+    let init_statuses = items(value, "status.initContainerStatuses");
+    let statuses = init_statuses.chain(items(value, "status.containerStatuses"));
+    for container in
+        statuses.filter(|entry| container_name.is_empty() || text(entry, "name") == container_name)
+    {
         let Some(code) = container["state"]["terminated"]["exitCode"].as_i64() else { continue };
-        if fits(code) {
+        if matches_code(code) {
             let name = text(container, "name");
             return Some(format!(
                 "Container {name} for pod {} failed with exit code {code}",
@@ -70,80 +75,86 @@ fn exit_of(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
 }
 
 /// The condition of the pod that a rule is about.
-fn condition_of(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
-    let has = |wanted: &&Value| {
-        let status = wanted["status"].as_str().unwrap_or("True");
-        let is_it = |one: &Value| one["type"] == wanted["type"] && one["status"] == status;
-        items(value, "status.conditions").any(is_it)
+fn match_pod_conditions(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
+    let is_present = |requirement: &&Value| {
+        let status = requirement["status"].as_str().unwrap_or("True");
+        let is_match =
+            |entry: &Value| entry["type"] == requirement["type"] && entry["status"] == status;
+        items(value, "status.conditions").any(is_match)
     };
-    let found = items(rule, "onPodConditions").find(has)?;
-    Some(format!("Pod {} has condition {}", pod.key, text(found, "type")))
+    let matched = items(rule, "onPodConditions").find(is_present)?;
+    Some(format!("Pod {} has condition {}", pod.key, text(matched, "type")))
 }
 
 /// The index of a pod.
-pub(super) fn index_of(pod: &Object) -> Option<usize> {
-    pod.label(INDEX)?.parse().ok()
+pub(super) fn completion_index(pod: &Object) -> Option<usize> {
+    pod.label(COMPLETION_INDEX)?.parse().ok()
 }
 
 /// What has become of the indexes that failed, where each has a limit of its own.
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(super) struct IndexFailures {
     /// How often each has failed. Every pod knows how often that was before it.
     pub(super) counts: BTreeMap<usize, u64>,
     /// Those that are given up.
-    pub(super) given_up: IndexSet,
+    pub(super) failed_indexes: IndexSet,
 }
 
-impl Failures {
-    pub(super) fn of<'a>(job: &Value, pods: impl Iterator<Item = &'a Object>) -> Self {
+impl IndexFailures {
+    pub(super) fn from_pods<'a>(job: &Value, pods: impl Iterator<Item = &'a Object>) -> Self {
         let Some(limit) = job["spec"]["backoffLimitPerIndex"].as_u64() else {
             return Self::default();
         };
-        let mut found = Self::default();
-        let mut failed: Vec<_> = spans(job, text(job, "status.failedIndexes")).collect();
+        let mut failures = Self::default();
+        let mut failed: Vec<_> = parse_indexes(job, text(job, "status.failedIndexes")).collect();
         for pod in pods {
-            let Some(index) = index_of(pod) else { continue };
-            let before = pod.value()["metadata"]["annotations"][FAILURES].as_str().map(str::parse);
-            let before = before.and_then(Result::ok).unwrap_or(0);
+            let Some(index) = completion_index(pod) else { continue };
+            let prior = pod.value()["metadata"]["annotations"][FAILURE_COUNT_ANNOTATION]
+                .as_str()
+                .map(str::parse);
+            let prior = prior.and_then(Result::ok).unwrap_or(0);
             let phase = pod.pod().phase;
             // Without a policy whoever goes before he is done has failed; who was let go by a pause has not.
-            let was_sent_away = pod.is_terminating
+            let was_deleted = pod.is_terminating
                 && super::is_tracked(pod)
                 && phase != Phase::Succeeded
                 && job["spec"]["podFailurePolicy"].is_null()
                 && job["spec"]["suspend"] != true;
-            let (own, is_last) = match verdict(job, pod) {
-                _ if phase != Phase::Failed && !was_sent_away => (0, false),
-                Verdict::Ignored => (0, false),
-                Verdict::FailsIndex => (1, true),
-                Verdict::Counts | Verdict::FailsJob(_) => (1, false),
+            let (increment, fails_index) = match failure_action(job, pod) {
+                _ if phase != Phase::Failed && !was_deleted => (0, false),
+                FailureAction::Ignore => (0, false),
+                FailureAction::FailIndex => (1, true),
+                FailureAction::Count | FailureAction::FailJob(_) => (1, false),
             };
-            let count = found.counts.entry(index).or_default();
-            *count = (*count).max(u64::saturating_add(before, own));
-            if is_last || *count > limit {
+            let count = failures.counts.entry(index).or_default();
+            *count = (*count).max(u64::saturating_add(prior, increment));
+            if fails_index || *count > limit {
                 failed.push(index..index.saturating_add(1));
             }
         }
         // There may have been more once.
-        let wanted = job["spec"]["completions"].as_u64().unwrap_or(0);
-        failed.retain(|interval| u64::try_from(interval.start).is_ok_and(|index| index < wanted));
-        found.given_up = failed.into_iter().collect();
-        found
+        let completions = job["spec"]["completions"].as_u64().unwrap_or(0);
+        failed.retain(|interval| {
+            u64::try_from(interval.start).is_ok_and(|index| index < completions)
+        });
+        failures.failed_indexes = failed.into_iter().collect();
+        failures
     }
 }
 
 /// The rule by which a Job has succeeded before all of it is done.
-pub(super) fn enough(job: &Value, done: &IndexSet) -> Option<String> {
+pub(super) fn match_success_policy(job: &Value, succeeded: &IndexSet) -> Option<String> {
     let is_met = |rule: &Value| {
-        let named: Option<IndexSet> =
-            rule["succeededIndexes"].as_str().map(|text| spans(job, text).collect());
-        let (count, all) = match &named {
-            Some(named) => (named.len() - named.difference(done).len(), named.len()),
-            None => (done.len(), usize::MAX),
+        let listed: Option<IndexSet> =
+            rule["succeededIndexes"].as_str().map(|text| parse_indexes(job, text).collect());
+        let (count, total) = match &listed {
+            Some(listed) => (listed.len() - listed.difference(succeeded).len(), listed.len()),
+            None => (succeeded.len(), usize::MAX),
         };
-        let wanted = rule["succeededCount"].as_u64().and_then(|count| usize::try_from(count).ok());
-        count > 0 && count >= wanted.unwrap_or(all)
+        let required =
+            rule["succeededCount"].as_u64().and_then(|count| usize::try_from(count).ok());
+        count > 0 && count >= required.unwrap_or(total)
     };
-    let place = items(job, "spec.successPolicy.rules").position(is_met)?;
-    Some(format!("Matched rules at index {place}"))
+    let index = items(job, "spec.successPolicy.rules").position(is_met)?;
+    Some(format!("Matched rules at index {index}"))
 }

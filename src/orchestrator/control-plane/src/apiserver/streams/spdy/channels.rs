@@ -13,15 +13,15 @@ use super::{Event, Reader, write};
 use crate::apiserver::{
     Duplex,
     streams::{
-        PIECES_MAX, Piece,
+        Chunk, QUEUED_CHUNKS_MAX,
         frames::{RESIZE, STATUS, STDERR, STDIN, STDOUT},
     },
 };
 
 /// Time for a client to open all of its streams.
-const OPENING: Duration = Duration::from_secs(30);
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a client to close its end.
-const GOODBYE: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn channel_of(headers: &BTreeMap<String, String>) -> Option<u32> {
     Some(match headers.get("streamtype")?.as_str() {
@@ -35,21 +35,21 @@ fn channel_of(headers: &BTreeMap<String, String>) -> Option<u32> {
 }
 
 /// Carries `expected` channels until there is no more to tell the client, or it has gone.
-pub(in crate::apiserver::streams) async fn carry(
+pub(in crate::apiserver::streams) async fn relay(
     io: Box<dyn Duplex>,
     expected: usize,
-    sent: mpsc::Sender<Piece>,
-    mut answers: mpsc::Receiver<Piece>,
+    inbound: mpsc::Sender<Chunk>,
+    mut outbound: mpsc::Receiver<Chunk>,
 ) {
-    let (from, to) = tokio::io::split(io);
-    let (replies, to_reply) = mpsc::channel(PIECES_MAX);
-    let (pieces, to_write) = mpsc::channel(PIECES_MAX);
-    let Ok(mut reader) = Reader::new(from, replies) else { return };
+    let (read_half, write_half) = tokio::io::split(io);
+    let (replies, reply_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let (chunks, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let Ok(mut reader) = Reader::new(read_half, replies) else { return };
     let (all_open, opened) = oneshot::channel();
     let reading = async {
         let (mut channels, mut all_open) = (BTreeMap::new(), Some(all_open));
         while let Ok((stream, event)) = reader.next().await {
-            let piece = match event {
+            let chunk = match event {
                 Event::Opened(headers) => {
                     channels.extend(channel_of(&headers).map(|channel| (stream, channel)));
                     if channels.len() == expected
@@ -67,29 +67,29 @@ pub(in crate::apiserver::streams) async fn carry(
                 channels.get(&stream).filter(|channel| [STDIN, RESIZE].contains(channel))
             {
                 // Nobody may want it any more, while there is still something to tell.
-                let _ = sent.send((*channel, piece)).await;
+                let _ = inbound.send((*channel, chunk)).await;
             }
         }
     };
-    let answering = async {
-        let Ok(Ok(streams)) = timeout(OPENING, opened).await else { return };
-        while let Some((channel, content)) = answers.recv().await {
+    let sending = async {
+        let Ok(Ok(streams)) = timeout(STREAM_CREATION_TIMEOUT, opened).await else { return };
+        while let Some((channel, content)) = outbound.recv().await {
             if let Some(stream) = streams.get(&channel) {
-                let _ = pieces.send((*stream, content)).await;
+                let _ = chunks.send((*stream, content)).await;
             }
         }
         for stream in streams.into_values() {
-            let _ = pieces.send((stream, None)).await;
+            let _ = chunks.send((stream, None)).await;
         }
-        drop(pieces);
+        drop(chunks);
         pending().await
     };
     let mut reading = std::pin::pin!(reading);
     tokio::select! {
         () = &mut reading => return,
-        () = answering => return,
-        _ = write(to, to_reply, to_write) => {}
+        () = sending => return,
+        _ = write(write_half, reply_rx, chunk_rx) => {}
     }
     // Closed while the client still sends, the connection could take our last words with it.
-    let _ = timeout(GOODBYE, reading).await;
+    let _ = timeout(CLOSE_TIMEOUT, reading).await;
 }

@@ -1,0 +1,80 @@
+//! What a member's handle tells monitoring.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use openraft::{Instant as _, async_runtime::WatchReceiver};
+
+use super::{Inner, RaftNode};
+use crate::{
+    metrics::MetricsSnapshot,
+    types::{NodeId, voters},
+};
+
+impl RaftNode {
+    /// The leader, unless this member has reason to believe that it leads no more: it leads
+    /// itself and has not heard from a quorum, or follows and has not heard from the leader, for two
+    /// election timeouts. For clients and monitoring: consensus keeps its own counsel.
+    pub fn live_leader(&self) -> Option<NodeId> {
+        let leader = self.leader()?;
+        let timeout = 2 * self.inner.config.election_timeout();
+        if leader != self.inner.config.node_id {
+            let progress = &self.inner.progress;
+            let peer = progress.counters.peers.get(leader);
+            // While a snapshot is installed the leader's word is taken, and answered only at its end.
+            let is_live = progress.is_installing() || peer.is_live_leader(timeout);
+            return is_live.then_some(leader);
+        }
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_sole_voter = voters(metrics.membership_config.membership()).len() < 2;
+        // None: nobody has answered yet, but a quorum has just voted.
+        let is_fresh = metrics.last_quorum_acked.is_none_or(|acked| acked.elapsed() <= timeout);
+        (is_sole_voter || is_fresh).then_some(leader)
+    }
+
+    /// This member was added to vote, and has yet to catch up.
+    pub fn is_pending_voter(&self) -> bool {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let id = self.inner.config.node_id;
+        let is_voter = membership.voter_ids().any(|voter| voter == id);
+        !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
+    }
+
+    /// Whether a member of this id was removed; ids never come back.
+    pub fn was_removed(&self, id: NodeId) -> bool {
+        self.inner.progress.is_removed(id)
+    }
+
+    /// What was measured since the start, and how much waits now.
+    pub fn metrics_snapshot(&self) -> MetricsSnapshot {
+        let Inner { progress, log, flusher, config, raft, .. } = &*self.inner;
+        let (queues, counters) = (&progress.queues, &progress.counters);
+        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let members = raft.metrics().borrow_watched().membership_config.membership().clone();
+        let is_peer = |id| id != config.node_id && members.get_node(&id).is_some();
+        MetricsSnapshot {
+            wal_sync: log.metrics().sync.read(),
+            wal_bytes: get(&log.metrics().bytes),
+            engine_commit: flusher.metrics().commit.read(),
+            engine_sync: flusher.metrics().sync.read(),
+            apply: counters.apply.read(),
+            slow_applies: get(&counters.slow_applies),
+            batch_commands: counters.batch_commands.read(),
+            proposals_pending: queues.queued_proposals() + progress.proposals_in_flight(),
+            flush_pending_bytes: flusher.pending_bytes(),
+            flush_lag_entries: (progress.applied_index().map_or(0, |index| index + 1))
+                .saturating_sub(log.durable_next()),
+            sole_voter_reads: queues
+                .submitters()
+                .iter()
+                .map(|slots| slots.sole_voter_reads())
+                .sum(),
+            slow_reads: get(&counters.slow_reads),
+            failed_reads: get(&counters.failed_reads),
+            installing_snapshot: progress.is_installing(),
+            peers: counters.peers.read(is_peer),
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Whole states between members: given to one that needs it, received from the leader or from a member nearby.
+
+use std::io;
+
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
+use tokio::{
+    io::AsyncRead,
+    time::{Instant, timeout},
+};
+use tripod_storage::snapshot::Header;
+
+use super::{
+    FRAME_TIMEOUT, PeerServer, Reader, Writer, decode, next_frame, reply_frame, send, unexpected,
+};
+use crate::{
+    applied::AppliedState,
+    snapshot::{self, Begin, Incoming, Outgoing, Received, Reply, SnapshotDir},
+    state_machine::SnapshotData,
+    transport::Lane,
+    types::{NodeId, SnapshotMeta},
+    wire::{self, FrameReader, kind},
+};
+
+/// Checks and writes the next chunk of a state, away from the consensus thread.
+async fn write_chunk(
+    snapshots: &SnapshotDir,
+    mut incoming: Incoming,
+    chunk: Bytes,
+) -> io::Result<Incoming> {
+    let written = snapshots.run_blocking(move || incoming.write_chunk(&chunk).map(|()| incoming));
+    written.await?.map_err(io::Error::other)
+}
+
+/// Receives the state that a member gives on a connection of [`Lane::State`].
+pub(crate) async fn download_snapshot(
+    snapshots: &SnapshotDir,
+    frames: &mut FrameReader<impl AsyncRead + Unpin>,
+) -> io::Result<(Received, Header)> {
+    let dir = snapshots.clone();
+    let incoming = snapshots.run_blocking(move || dir.receive()).await?;
+    let mut incoming = incoming.map_err(io::Error::other)?;
+    loop {
+        let frame = timeout(FRAME_TIMEOUT, frames.next()).await??;
+        let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+        match frame.kind {
+            kind::SNAPSHOT_CHUNK => {
+                incoming = write_chunk(snapshots, incoming, frame.body).await?;
+            }
+            kind::SNAPSHOT_END => break,
+            other => return Err(unexpected(other)),
+        }
+    }
+    let completed = snapshots.run_blocking(move || incoming.complete()).await?;
+    completed.map_err(io::Error::other)
+}
+
+impl PeerServer {
+    /// Sends the applied state, to members only.
+    pub(super) async fn serve_fetch(&self, to: NodeId, mut writer: Writer) -> io::Result<()> {
+        let is_member = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.membership().get_node(&to).is_some()
+        };
+        if !is_member {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is no member"));
+        }
+        let Ok(_permit) = self.fetches.try_acquire() else {
+            return Err(io::Error::other("too many members ask for the state"));
+        };
+        tracing::info!(to, "gives its state to another member");
+        let dir = self.snapshots.clone();
+        let mut outgoing = Box::new(Outgoing::new(dir, self.state.clone()));
+        let transfer = outgoing.start_transfer();
+        for id in 0.. {
+            let (remaining, chunk) = outgoing.next().await.map_err(io::Error::other)?;
+            outgoing = remaining;
+            let Some(chunk) = chunk else { break };
+            send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_CHUNK, id, &[&chunk])?).await?;
+        }
+        send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[])?).await?;
+        transfer.complete(Instant::now());
+        Ok(())
+    }
+
+    /// Whole states, one after the other.
+    pub(super) async fn serve_snapshots(
+        &self,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
+        while let Some(frame) = next_frame(&mut reader).await? {
+            if frame.kind != kind::SNAPSHOT_BEGIN {
+                return Err(unexpected(frame.kind));
+            }
+            let begin: Begin = decode(&frame.body)?;
+            wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
+            let Ok(_permit) = self.incoming.try_acquire() else {
+                let busy = Reply::Rejected("another snapshot is coming in".into());
+                send(&mut writer, &reply_frame(frame.id, &busy)?).await?;
+                continue;
+            };
+            self.receive_snapshot(begin, frame.id, &mut reader, &mut writer).await?;
+        }
+        Ok(())
+    }
+
+    /// The state of a member in this center, if the leader stands in another one: it has the shorter way. `None` where
+    /// nobody here has all that the leader wants to send.
+    async fn fetch_nearby(&self, begin: &Begin) -> Option<(Received, SnapshotMeta)> {
+        let members = begin.meta.last_membership.membership();
+        let center = &members.get_node(&self.node_id)?.center;
+        let leader = members.get_node(&begin.vote.leader_id.voted_for)?;
+        if center.is_empty() || leader.center == *center {
+            return None;
+        }
+        let nearby = members
+            .nodes()
+            .filter(|(id, peer)| **id != self.node_id && peer.center == *center)
+            .map(|(id, _)| *id);
+        for id in nearby {
+            let download = async {
+                let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
+                let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
+                let applied = AppliedState::from_mark(header.last_applied.as_ref());
+                let meta = applied.map_err(io::Error::other)?.meta();
+                if meta.last_log_id < begin.meta.last_log_id {
+                    return Err(io::Error::other("it has not applied enough"));
+                }
+                // A leader vouches for nothing that its successor has written.
+                if meta
+                    .last_log_id
+                    .is_some_and(|last| last.leader_id.term > begin.vote.leader_id.term)
+                {
+                    return Err(io::Error::other("it follows a newer leader already"));
+                }
+                Ok((received, meta))
+            };
+            match download.await {
+                Ok(fetched) => {
+                    tracing::info!(member = id, "received the state of a member in this center");
+                    return Some(fetched);
+                }
+                Err(error) => {
+                    tracing::info!(member = id, %error, "a member in this center does not help out");
+                }
+            }
+        }
+        None
+    }
+
+    /// Receives and installs one snapshot. A fault of this member's disk is the sender's
+    /// business only as a refusal; a fault of the data closes the connection.
+    async fn receive_snapshot(
+        &self,
+        begin: Begin,
+        first_id: u64,
+        reader: &mut Reader,
+        writer: &mut Writer,
+    ) -> io::Result<()> {
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+        let Ok(local_vote) = vote else { return Ok(()) };
+        if begin.vote < local_vote {
+            return send(writer, &reply_frame(first_id, &Reply::HigherVote(local_vote))?).await;
+        }
+        if let Some((received, meta)) = self.fetch_nearby(&begin).await {
+            let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(received) };
+            let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
+            let Ok(done) = done else { return Ok(()) };
+            return send(writer, &reply_frame(first_id, &Reply::Done(done.vote))?).await;
+        }
+        tracing::info!(log_id = ?begin.meta.last_log_id, "receives a snapshot");
+        let dir = self.snapshots.clone();
+        let incoming = self.snapshots.run_blocking(move || dir.receive()).await?;
+        let mut incoming = incoming.map_err(io::Error::other)?;
+        send(writer, &reply_frame(first_id, &Reply::Continue)?).await?;
+        loop {
+            let frame = timeout(FRAME_TIMEOUT, next_frame(reader))
+                .await
+                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "a snapshot stopped"))??;
+            let Some(frame) = frame else { return Ok(()) };
+            match frame.kind {
+                kind::SNAPSHOT_CHUNK => {
+                    incoming = write_chunk(&self.snapshots, incoming, frame.body).await?;
+                    send(writer, &reply_frame(frame.id, &Reply::Continue)?).await?;
+                }
+                kind::SNAPSHOT_END => {
+                    let completed =
+                        self.snapshots.run_blocking(move || incoming.complete()).await?;
+                    let (received, header) = completed.map_err(io::Error::other)?;
+                    if !snapshot::matches_meta(&header, &begin.meta) {
+                        return Err(io::Error::other("a snapshot of another log position"));
+                    }
+                    let data = SnapshotData::Received(received);
+                    let snapshot = openraft::Snapshot { meta: begin.meta, snapshot: data };
+                    let done = self.raft.install_full_snapshot(begin.vote, snapshot).await;
+                    let Ok(done) = done else { return Ok(()) };
+                    return send(writer, &reply_frame(frame.id, &Reply::Done(done.vote))?).await;
+                }
+                other => return Err(unexpected(other)),
+            }
+        }
+    }
+}

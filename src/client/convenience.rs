@@ -1,0 +1,180 @@
+//! Short forms for the program around the store: embedders, schedulers, controllers.
+
+use bytes::Bytes;
+use tripod_raft::Leadership;
+use tripod_storage::{
+    KeyValue, Revision,
+    command::{Compare, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp, TxnOpResponse},
+};
+
+use super::{Client, Error, prefix_end};
+
+/// etcd's number of "equal" in a comparison.
+const EQUAL: i32 = 0;
+
+/// Pairs as they were at one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// Everything up to this revision is in it, and nothing later: watch from the next one on.
+    pub revision: Revision,
+    /// In key order.
+    pub kvs: Vec<KeyValue>,
+}
+
+/// What became of a write that compares first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CasOutcome {
+    /// It was made, at this revision.
+    Written(Revision),
+    /// Somebody else was faster: nothing was written, and this is there now.
+    Conflict(Option<KeyValue>),
+}
+
+impl Client {
+    /// The newest version of `key`, linearizable.
+    ///
+    /// # Errors
+    /// As [`Client::range`].
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
+        let range = Range { key: key.into(), ..Range::default() };
+        Ok(self.range(range, false).await?.1.kvs.pop())
+    }
+
+    /// Every live pair whose key starts with `prefix`, linearizable, and the revision they are of.
+    ///
+    /// # Errors
+    /// As [`Client::range`].
+    pub async fn list(&self, prefix: impl Into<Bytes>) -> Result<Listing, Error> {
+        let range = prefix_range(prefix.into());
+        let (header, response) = self.range(range, false).await?;
+        Ok(Listing { revision: header.revision, kvs: response.kvs })
+    }
+
+    /// Writes `value` under `key`; the revision of the write.
+    ///
+    /// # Errors
+    /// As [`Client::put`].
+    pub async fn set(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Revision, Error> {
+        let put = Put { key: key.into(), value: value.into(), ..Put::default() };
+        Ok(self.put(put).await?.0.revision)
+    }
+
+    /// Makes a write only if its key was last changed at `mod_revision`; 0: if there is none.
+    ///
+    /// # Errors
+    /// As [`Client::put`]. After [`Error::Timeout`] or [`Error::LeaderLost`] the write may have been
+    /// made: read the key before the next attempt.
+    pub async fn put_if(&self, put: Put, mod_revision: Revision) -> Result<CasOutcome, Error> {
+        let key = put.key.clone();
+        let unchanged = Compare {
+            result: EQUAL,
+            target: CompareTarget::Mod(mod_revision),
+            key: key.clone(),
+            range_end: Bytes::new(),
+        };
+        let txn = Txn {
+            compare: vec![unchanged],
+            success: vec![TxnOp::Put(put)],
+            failure: vec![TxnOp::Range(Range { key, ..Range::default() })],
+        };
+        let (header, mut response) = self.txn(txn).await?;
+        Ok(match response.responses.pop() {
+            Some(TxnOpResponse::Range(mut current)) => CasOutcome::Conflict(current.kvs.pop()),
+            _ => CasOutcome::Written(header.revision),
+        })
+    }
+
+    /// Deletes `key`; whether it was there.
+    ///
+    /// # Errors
+    /// As [`Client::delete_range`].
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
+        let delete = DeleteRange { key: key.into(), ..DeleteRange::default() };
+        Ok(self.delete_range(delete).await?.1.deleted > 0)
+    }
+
+    /// Whether this member leads its cluster, as something to wait for.
+    #[must_use]
+    pub fn leadership(&self) -> Leadership {
+        self.node().leadership()
+    }
+}
+
+/// All keys that start with `prefix`; all keys for an empty one.
+pub(super) fn prefix_range(prefix: Bytes) -> Range {
+    let range_end = prefix_end(&prefix);
+    // A request without a key is refused; this is the smallest one.
+    let key = if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix };
+    Range { key, range_end, ..Range::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Tripod, client::LeaderState};
+
+    #[tokio::test]
+    async fn put_if_checks_mod_revision() {
+        let tripod = Tripod::builder().in_memory().start().await.unwrap();
+        let client = tripod.client();
+        let put =
+            |value: &'static str| Put { key: "k".into(), value: value.into(), ..Put::default() };
+        let CasOutcome::Written(first) = client.put_if(put("a"), 0).await.unwrap() else {
+            panic!("the key was not there")
+        };
+        let CasOutcome::Conflict(Some(current)) = client.put_if(put("b"), 0).await.unwrap() else {
+            panic!("the key was there")
+        };
+        assert_eq!((&current.value[..], current.mod_revision), (&b"a"[..], first));
+        let second = client.put_if(put("c"), first).await.unwrap();
+        assert_eq!(second, CasOutcome::Written(first + 1));
+        client.delete("k").await.unwrap();
+        assert_eq!(client.put_if(put("d"), first + 1).await.unwrap(), CasOutcome::Conflict(None));
+        tripod.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn list_returns_its_revision() {
+        let tripod = Tripod::builder().in_memory().start().await.unwrap();
+        let client = tripod.client();
+        for key in ["a/2", "a/1", "b"] {
+            client.set(key, "v").await.unwrap();
+        }
+        let listing = client.list("a/").await.unwrap();
+        let keys: Vec<_> = listing.kvs.iter().map(|kv| &kv.key[..]).collect();
+        assert_eq!((listing.revision, keys), (4, vec![&b"a/1"[..], b"a/2"]));
+        assert_eq!(client.list("").await.unwrap().kvs.len(), 3, "an empty prefix is every key's");
+        tripod.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn rejects_oversized_transaction() {
+        let tripod = Tripod::builder().in_memory().start().await.unwrap();
+        let client = tripod.client();
+        let half = vec![0; client.limits().max_request_bytes / 2];
+        let put = |key: &'static str| {
+            TxnOp::Put(Put { key: key.into(), value: half.clone().into(), ..Put::default() })
+        };
+        let txn = |success| Txn { success, ..Txn::default() };
+        client.txn(txn(vec![put("a")])).await.unwrap();
+        let result = client.txn(txn(vec![put("a"), put("b")])).await;
+        assert_eq!(result.map(drop), Err(Error::TooLarge));
+        tripod.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn leadership_reports_term_and_ends_on_shutdown() {
+        let tripod = Tripod::builder().in_memory().start().await.unwrap();
+        let mut leadership = tripod.client().leadership();
+        let Some(LeaderState::Leader { term }) = leadership.next().await else {
+            panic!("it is alone")
+        };
+        assert_eq!(term, tripod.client().current_header().raft_term);
+        tripod.shutdown().await.unwrap();
+        while leadership.next().await.is_some() {}
+    }
+}

@@ -1,0 +1,113 @@
+//! What the clients of a member count, one set for each thread that has one.
+
+use std::{
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tripod_raft::Histogram;
+
+use super::watch::dispatcher::{Dispatcher, DispatcherStats};
+
+/// Of one client; its copies share it.
+#[derive(Debug)]
+struct ThreadCounters {
+    dispatcher: Arc<Dispatcher>,
+    ranges: AtomicU64,
+}
+
+/// What operators ask for and what takes long: times, with etcd's bounds.
+#[derive(Debug)]
+pub struct MaintenanceMetrics {
+    /// Hashes of all there is.
+    pub hash: Histogram,
+    /// Hashes of the key space at a revision.
+    pub hash_revision: Histogram,
+    /// Files of the whole state, until they are written.
+    pub snapshot: Histogram,
+    /// Defragmentations.
+    pub defragment: Histogram,
+    /// Defragmentations under way.
+    pub defragmenting: AtomicUsize,
+    /// Learners promoted.
+    pub promotions: AtomicU64,
+}
+
+impl Default for MaintenanceMetrics {
+    fn default() -> Self {
+        let histogram =
+            |first_ms, buckets| Histogram::for_durations(Duration::from_millis(first_ms), buckets);
+        Self {
+            hash: histogram(10, 15),
+            hash_revision: histogram(10, 15),
+            snapshot: histogram(10, 17),
+            defragment: histogram(100, 13),
+            defragmenting: 0.into(),
+            promotions: 0.into(),
+        }
+    }
+}
+
+/// The counters of a client, and those of all clients of the member.
+#[derive(Clone, Debug)]
+pub(super) struct ClientMetrics {
+    pub(super) maintenance: Arc<MaintenanceMetrics>,
+    local: Arc<ThreadCounters>,
+    all_threads: Arc<Mutex<Vec<Weak<ThreadCounters>>>>,
+}
+
+/// All clients of a member together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClientStats {
+    /// Ranges answered outside the log.
+    pub ranges: u64,
+    /// Watches; `lag` is the largest of any dispatcher.
+    pub watch: DispatcherStats,
+}
+
+impl ClientMetrics {
+    pub(super) fn new(dispatcher: Arc<Dispatcher>) -> Self {
+        Self::register(dispatcher, Arc::default(), Arc::default())
+    }
+
+    /// Counters for another thread of the same member.
+    pub(super) fn fork(&self, dispatcher: Arc<Dispatcher>) -> Self {
+        Self::register(dispatcher, Arc::clone(&self.maintenance), Arc::clone(&self.all_threads))
+    }
+
+    fn register(
+        dispatcher: Arc<Dispatcher>,
+        maintenance: Arc<MaintenanceMetrics>,
+        all_threads: Arc<Mutex<Vec<Weak<ThreadCounters>>>>,
+    ) -> Self {
+        let local = Arc::new(ThreadCounters { dispatcher, ranges: AtomicU64::new(0) });
+        all_threads.lock().push(Arc::downgrade(&local));
+        Self { maintenance, local, all_threads }
+    }
+
+    pub(super) fn count_ranges(&self, ranges: usize) {
+        self.local.ranges.fetch_add(ranges as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn read(&self) -> ClientStats {
+        let threads: Vec<_> = self.all_threads.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut sum = ClientStats::default();
+        for thread in threads {
+            let dispatcher = thread.dispatcher.stats();
+            sum.ranges += thread.ranges.load(Ordering::Relaxed);
+            sum.watch = DispatcherStats {
+                streams: sum.watch.streams + dispatcher.streams,
+                watchers: sum.watch.watchers + dispatcher.watchers,
+                unsynced: sum.watch.unsynced + dispatcher.unsynced,
+                sent: sum.watch.sent + dispatcher.sent,
+                pending: sum.watch.pending + dispatcher.pending,
+                lag: sum.watch.lag.max(dispatcher.lag),
+            };
+        }
+        sum
+    }
+}

@@ -1,0 +1,81 @@
+//! Families of parts of a member that are measured by themselves: watches, disk, upkeep.
+
+use std::sync::atomic::Ordering;
+
+use tripod_raft::MetricsSnapshot;
+
+use super::text::TextEncoder;
+use crate::client::{ClientStats, MaintenanceMetrics};
+
+/// First bound of etcd's histograms of disk times, in nanoseconds.
+const DISK_FIRST_NS: u64 = 1_000_000;
+
+pub(super) fn watches(text: &mut TextEncoder, stats: ClientStats) {
+    let watch = stats.watch;
+    text.gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.", watch.streams);
+    text.gauge("etcd_debugging_mvcc_watcher_total", "Active watchers.", watch.watchers);
+    text.gauge(
+        "etcd_debugging_mvcc_slow_watcher_total",
+        "Watchers that read history because they are behind.",
+        watch.unsynced,
+    );
+    text.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers.", watch.sent);
+    text.gauge(
+        "etcd_debugging_mvcc_pending_events_total",
+        "Events that wait for their stream.",
+        watch.pending,
+    );
+}
+
+pub(super) fn disk(text: &mut TextEncoder, raft_metrics: &MetricsSnapshot) {
+    text.seconds(
+        "etcd_disk_wal_fsync_duration_seconds",
+        "Syncs of the write-ahead log.",
+        &raft_metrics.wal_sync,
+        DISK_FIRST_NS,
+    );
+    text.seconds(
+        "etcd_disk_backend_commit_duration_seconds",
+        "Batches handed to the engine, the sync included where one was made.",
+        &raft_metrics.engine_commit,
+        DISK_FIRST_NS,
+    );
+    text.counter(
+        "etcd_disk_wal_write_bytes_total",
+        "Bytes of entries written to the write-ahead log, record heads not counted.",
+        raft_metrics.wal_bytes,
+    );
+}
+
+pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) {
+    for (name, help, histogram) in [
+        ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &metrics.hash),
+        (
+            "etcd_mvcc_hash_rev_duration_seconds",
+            "Hashes of the key space at a revision, for HashKV.",
+            &metrics.hash_revision,
+        ),
+        (
+            "etcd_disk_backend_snapshot_duration_seconds",
+            "Files of the whole state for Snapshot, until they are written.",
+            &metrics.snapshot,
+        ),
+        (
+            "etcd_disk_backend_defrag_duration_seconds",
+            "Defragmentations; reads and writes go on meanwhile.",
+            &metrics.defragment,
+        ),
+    ] {
+        text.seconds(name, help, &histogram.read(), 0);
+    }
+    text.gauge(
+        "etcd_disk_defrag_inflight",
+        "Defragmentations under way.",
+        metrics.defragmenting.load(Ordering::Relaxed),
+    );
+    text.counter(
+        "etcd_server_learner_promote_successes",
+        "Learners promoted at the request of this member's clients.",
+        metrics.promotions.load(Ordering::Relaxed),
+    );
+}

@@ -1,0 +1,117 @@
+//! containerd: the one that runs on this machine, or one of our own.
+
+#[cfg(target_arch = "x86_64")]
+mod pause;
+
+use std::{
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use tokio::process::{Child, Command};
+
+use crate::{
+    Error, Options,
+    cri::{CriClient, proto},
+    io_error,
+};
+
+/// Time for an engine that we start to answer.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The image of the process that holds a pod together; on most machines one of our own.
+#[cfg(target_arch = "x86_64")]
+const PAUSE_IMAGE: &str = pause::IMAGE;
+#[cfg(not(target_arch = "x86_64"))]
+const PAUSE_IMAGE: &str = "registry.k8s.io/pause:3.10";
+
+/// Where distributions put the network plugins.
+const CNI_PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
+/// How to get what is missing.
+const INSTALL_HINT: &str = "on Debian and Ubuntu: sudo apt install containerd runc containernetworking-plugins nftables iproute2";
+
+/// Where the engine looks for the pods' network.
+pub(crate) fn cni_config_dir(options: &Options, is_managed: bool) -> PathBuf {
+    if is_managed { options.dir.join("cni") } else { PathBuf::from("/etc/cni/net.d") }
+}
+
+/// The engine at the socket, or one started there; the process is ours to keep.
+pub(crate) async fn connect_or_start(
+    options: &Options,
+) -> Result<(CriClient, Option<Child>), Error> {
+    let runtime = CriClient::connect_lazy(&options.socket)
+        .map_err(|error| Error::Preflight(error.to_string()))?;
+    let version = proto::VersionRequest { version: "v1".to_owned() };
+    if options.socket.exists()
+        && let Ok(response) = runtime.version(version.clone()).await
+    {
+        tracing::info!(
+            runtime = response.runtime_name,
+            version = response.runtime_version,
+            "found an engine"
+        );
+        return Ok((runtime, None));
+    }
+    let plugin_dir = CNI_PLUGIN_DIRS.into_iter().find(|dir| Path::new(dir).join("bridge").exists());
+    let plugin_dir = plugin_dir.ok_or_else(|| {
+        Error::Preflight(format!("the network plugins are not installed; {INSTALL_HINT}"))
+    })?;
+    let config = options.dir.join("containerd.toml");
+    crate::write_file(&config, render_config(options, plugin_dir).as_bytes(), 0o644)
+        .map_err(io_error(format!("write {}", config.display())))?;
+    let log = options.dir.join("containerd.log");
+    let log = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(&log)
+        .map_err(io_error(format!("write {}", log.display())))?;
+    let stderr = log.try_clone().map_err(io_error("write containerd's log"))?;
+    let child = Command::new("containerd")
+        .arg("--config")
+        .arg(&config)
+        .stdin(Stdio::null())
+        .stdout(log)
+        .stderr(stderr)
+        // Containers go on when it ends; a signal for the agent is not for it.
+        .process_group(0)
+        .spawn()
+        .map_err(|error| {
+            Error::Preflight(format!("cannot start containerd ({error}); {INSTALL_HINT}"))
+        })?;
+    let ready = async {
+        while runtime.version(version.clone()).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(STARTUP_TIMEOUT, ready).await.is_err() {
+        let log = options.dir.join("containerd.log");
+        return Err(Error::Preflight(format!(
+            "containerd does not answer; {} says why",
+            log.display()
+        )));
+    }
+    #[cfg(target_arch = "x86_64")]
+    pause::import(&options.socket, &options.dir).await?;
+    tracing::info!(socket = %options.socket.display(), "started containerd");
+    Ok((runtime, Some(child)))
+}
+
+/// Settings of an engine of our own. What runs in a container has no more rights to live than we have.
+fn render_config(options: &Options, plugin_dir: &str) -> String {
+    let dir = options.dir.display();
+    let state = options.socket.parent().unwrap_or(&options.dir).join("state");
+    format!(
+        "version = 2\nroot = \"{dir}/containerd\"\nstate = \"{}\"\n\
+         [grpc]\n  address = \"{}\"\n\
+         [plugins.\"io.containerd.internal.v1.opt\"]\n  path = \"{dir}/opt\"\n\
+         [plugins.\"io.containerd.grpc.v1.cri\"]\n  sandbox_image = \"{}\"\n  restrict_oom_score_adj = true\n\
+         \x20 [plugins.\"io.containerd.grpc.v1.cri\".cni]\n    bin_dir = \"{plugin_dir}\"\n    conf_dir = \"{}\"\n\
+         \x20 [plugins.\"io.containerd.grpc.v1.cri\".registry]\n    config_path = \"{}\"\n",
+        state.display(),
+        options.socket.display(),
+        PAUSE_IMAGE,
+        cni_config_dir(options, true).display(),
+        options.registries.display(),
+    )
+}

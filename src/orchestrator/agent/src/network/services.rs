@@ -1,0 +1,325 @@
+//! The rules for services as one text: what the kernel gets in one piece.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::Ipv4Addr,
+};
+
+use ipnet::Ipv4Net;
+use serde_json::Value;
+use tripod_kube_api::meta::{items, text};
+
+use super::{BRIDGE, NetworkConfig, State, proxy};
+
+/// Packets that come back only if they seem to come from this node.
+const MASQUERADE_MARK: &str = "0x4000";
+
+/// What the rules follow from.
+pub(super) struct Input<'a> {
+    pub(super) state: &'a State,
+    pub(super) config: &'a NetworkConfig,
+    /// This machine's address.
+    pub(super) node: Ipv4Addr,
+    /// Its name.
+    pub(super) name: &'a str,
+    /// The kernel applies rules also between pods of one bridge.
+    pub(super) has_bridge_netfilter: bool,
+}
+
+/// A place where a service answers.
+type Endpoint = (Ipv4Addr, u64);
+
+/// The IPv4 addresses of a list. Whoever may write services or endpoints writes them: nothing else may get among the rules.
+fn addresses<'a>(object: &'a Value, path: &'a str) -> impl Iterator<Item = Ipv4Addr> + 'a {
+    items(object, path).filter_map(|address| address.as_str()?.parse().ok())
+}
+
+/// Where a port of a service leads, on this node first if it must.
+fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool) -> Vec<Endpoint> {
+    let (namespace, name) = (text(service, "metadata.namespace"), text(service, "metadata.name"));
+    if namespace == "default" && name == "kubernetes" {
+        return vec![(input.config.dns, u64::from(proxy::PORT))];
+    }
+    let belongs_to_service = |slice: &&Value| {
+        text(slice, "metadata.namespace") == namespace
+            && slice["metadata"]["labels"]["kubernetes.io/service-name"] == name
+            && text(slice, "addressType") != "IPv6"
+    };
+    let select = |is_usable: fn(&Value) -> bool| {
+        let mut targets = Vec::new();
+        for slice in input.state.slices.values().filter(belongs_to_service) {
+            let number = items(slice, "ports")
+                .find(|slice_port| text(slice_port, "name") == text(port, "name"));
+            let Some(number) = number.and_then(|slice_port| slice_port["port"].as_u64()) else {
+                continue;
+            };
+            for endpoint in items(slice, "endpoints") {
+                let is_local = text(endpoint, "nodeName") == input.name;
+                // Simulated pods have no containers.
+                let is_simulated = text(endpoint, "nodeName").starts_with("simulated-");
+                if is_usable(&endpoint["conditions"]) && !is_simulated && (is_local || !local_only)
+                {
+                    targets
+                        .extend(addresses(endpoint, "addresses").map(|address| (address, number)));
+                }
+            }
+        }
+        targets.sort();
+        targets.dedup();
+        targets
+    };
+    let ready = select(|conditions| conditions["ready"] != false);
+    if !ready.is_empty() {
+        return ready;
+    }
+    // The last ones serve until they are gone.
+    select(|conditions| conditions["serving"] == true && conditions["terminating"] == true)
+}
+
+/// The whole table, replacing the one before.
+pub(super) fn render_table(input: &Input<'_>) -> String {
+    let (mut ports, mut chains, mut rejected) = (String::new(), String::new(), String::new());
+    let cluster_ip = |service: &Value| text(service, "spec.clusterIP").parse::<Ipv4Addr>().ok();
+    let cluster_ips: BTreeSet<Ipv4Addr> =
+        input.state.services.values().filter_map(cluster_ip).collect();
+    // The kernel takes each place once: what several services claim from outside is the first one's.
+    let mut services = BTreeMap::new();
+    let mut chain_id = 0;
+    for service in input.state.services.values() {
+        let Some(address) = cluster_ip(service) else { continue };
+        let has_affinity = text(service, "spec.sessionAffinity") == "ClientIP";
+        for port in items(service, "spec.ports") {
+            let (protocol, port_number) =
+                (text(port, "protocol").to_lowercase(), port["port"].as_u64().unwrap_or(0));
+            let node_port = port["nodePort"].as_u64().filter(|port| *port > 0);
+            let is_local = |field: &str| text(&service["spec"], field) == "Local";
+            let targets = endpoints(input, service, port, is_local("internalTrafficPolicy"));
+            if targets.is_empty() {
+                let _ = write!(rejected, "{address} . {protocol} . {port_number}, ");
+                if let Some(node_port) = node_port {
+                    let _ = write!(rejected, "{} . {protocol} . {node_port}, ", input.node);
+                }
+                continue;
+            }
+            chain_id += 1;
+            write_chain(&mut chains, &format!("s{chain_id}"), &protocol, &targets, has_affinity);
+            services.insert((address, protocol.clone(), port_number), format!("s{chain_id}"));
+            let external_ips =
+                addresses(service, "spec.externalIPs").filter(|ip| !cluster_ips.contains(ip));
+            let external_ips: Vec<Ipv4Addr> = external_ips.collect();
+            if node_port.is_none() && external_ips.is_empty() {
+                continue;
+            }
+            let external_chain = if is_local("externalTrafficPolicy") {
+                // Pods and this machine itself reach all; who comes from outside those here, and is seen as he is.
+                let local_targets = endpoints(input, service, port, true);
+                let local_rule = if local_targets.is_empty() {
+                    String::new()
+                } else {
+                    write_chain(
+                        &mut chains,
+                        &format!("l{chain_id}"),
+                        &protocol,
+                        &local_targets,
+                        has_affinity,
+                    );
+                    format!(" goto l{chain_id}\n")
+                };
+                let _ = write!(
+                    chains,
+                    "chain f{chain_id} {{\n ip saddr {} goto s{chain_id}\n fib saddr type local goto s{chain_id}\n{local_rule}}}\n",
+                    input.config.cluster_cidr
+                );
+                format!("f{chain_id}")
+            } else {
+                // The answer must come back through this node.
+                let _ = write!(
+                    chains,
+                    "chain n{chain_id} {{\n meta mark set meta mark or {MASQUERADE_MARK}\n goto s{chain_id}\n}}\n"
+                );
+                format!("n{chain_id}")
+            };
+            for address in external_ips {
+                let key = (address, protocol.clone(), port_number);
+                services.entry(key).or_insert_with(|| external_chain.clone());
+            }
+            if let Some(node_port) = node_port {
+                let _ = write!(ports, "{protocol} . {node_port} : goto {external_chain}, ");
+            }
+        }
+    }
+    let services: String = services
+        .iter()
+        .map(|((address, protocol, port), chain)| {
+            format!("{address} . {protocol} . {port} : goto {chain}, ")
+        })
+        .collect();
+    let elements = |list: &str| {
+        if list.is_empty() { String::new() } else { format!("elements = {{ {list} }}\n") }
+    };
+    let (pods, dns) = (&input.config.cluster_cidr, input.config.dns);
+    let hook = " ip daddr . meta l4proto . th dport vmap @services\n fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @ports\n}\n";
+    // Two pods of one bridge answer each other past this node, unless the kernel looks there.
+    let same_bridge = if input.has_bridge_netfilter {
+        String::new()
+    } else {
+        format!(
+            " ct status dnat ip saddr {} ip daddr {} masquerade\n",
+            input.config.node_cidr, input.config.node_cidr
+        )
+    };
+    format!(
+        "table ip tripod\ndelete table ip tripod\ntable ip tripod {{\n\
+         map services {{\n type ipv4_addr . inet_proto . inet_service : verdict\n {}}}\n\
+         map ports {{\n type inet_proto . inet_service : verdict\n {}}}\n\
+         set closed {{\n type ipv4_addr . inet_proto . inet_service\n {}}}\n\
+         {chains}\
+         chain services {{\n type nat hook prerouting priority -100;\n{hook}\
+         chain own {{\n type nat hook output priority -100;\n{hook}\
+         chain leave {{\n type nat hook postrouting priority 100;\n meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK} masquerade\n{same_bridge}\
+         \x20ip saddr {pods} ip daddr != {pods} ip daddr != {dns} oifname != \"{BRIDGE}\" oifname != \"lo\" masquerade\n}}\n\
+         chain refuse {{\n type filter hook forward priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
+         chain refuse_own {{\n type filter hook output priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n\
+         chain refuse_in {{\n type filter hook input priority 0;\n ip daddr . meta l4proto . th dport @closed reject\n}}\n}}\n",
+        elements(&services),
+        elements(&ports),
+        elements(&rejected),
+    )
+}
+
+/// Chooses one of several endpoints, by chance or by who asks.
+fn write_chain(
+    chains: &mut String,
+    name: &str,
+    protocol: &str,
+    targets: &[Endpoint],
+    has_affinity: bool,
+) {
+    for (index, (address, port)) in targets.iter().enumerate() {
+        let _ = write!(
+            chains,
+            "chain {name}e{index} {{\n ip saddr {address} meta mark set meta mark or {MASQUERADE_MARK}\n \
+             meta l4proto {protocol} dnat to {address}:{port}\n}}\n"
+        );
+    }
+    let choices: Vec<String> =
+        (0..targets.len()).map(|index| format!("{index} : goto {name}e{index}")).collect();
+    // With a seed of its own choice the kernel would choose anew with each change, and each node another one.
+    let (choice, seed) =
+        if has_affinity { ("jhash ip saddr", " seed 0x7473") } else { ("numgen random", "") };
+    let _ = write!(
+        chains,
+        "chain {name} {{\n {choice} mod {}{seed} vmap {{ {} }}\n}}\n",
+        targets.len(),
+        choices.join(", ")
+    );
+}
+
+/// First and last address of a range.
+fn cidr_bounds(range: &str) -> Option<(u32, u32)> {
+    let range: Ipv4Net = range.parse().ok()?;
+    Some((range.network().into(), range.broadcast().into()))
+}
+
+/// Whether a node may have these pod addresses. Agents write their own node: none takes more than a part of the pods' network,
+/// nor what is this one's.
+fn is_valid_peer_cidr(range: &str, config: &NetworkConfig) -> bool {
+    let (Some(candidate), Some(cluster), Some(local)) =
+        (cidr_bounds(range), cidr_bounds(&config.cluster_cidr), cidr_bounds(&config.node_cidr))
+    else {
+        return false;
+    };
+    let is_inside = cluster.0 <= candidate.0 && candidate.1 <= cluster.1 && candidate != cluster;
+    is_inside && (candidate.1 < local.0 || local.1 < candidate.0)
+}
+
+/// Ways to the pods of other nodes: range and address.
+pub(super) fn routes(
+    state: &State,
+    node_name: &str,
+    config: &NetworkConfig,
+) -> Vec<(String, String)> {
+    let route = |node: &Value| {
+        let range = text(node, "spec.podCIDR").to_owned();
+        let mut addresses = items(node, "status.addresses");
+        let via = addresses.find(|address| text(address, "type") == "InternalIP")?;
+        let is_other =
+            text(node, "metadata.name") != node_name && is_valid_peer_cidr(&range, config);
+        is_other.then(|| (range, text(via, "address").to_owned()))
+    };
+    state.nodes.values().filter_map(route).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn config() -> NetworkConfig {
+        NetworkConfig {
+            node_cidr: "10.244.1.0/24".into(),
+            cluster_cidr: "10.244.0.0/16".into(),
+            service_cidr: "10.96.0.0/16".into(),
+            dns: Ipv4Addr::new(10, 96, 0, 10),
+            domain: "cluster.local".into(),
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_peer_cidrs() {
+        let config = config();
+        assert!(is_valid_peer_cidr("10.244.2.0/24", &config));
+        for range in
+            ["0.0.0.0/0", "10.244.0.0/16", "10.244.0.0/17", "10.244.1.7/32", "192.0.2.1/32", "x"]
+        {
+            assert!(!is_valid_peer_cidr(range, &config), "{range}");
+        }
+    }
+
+    #[test]
+    fn routes_to_ready_endpoints_or_rejects() {
+        let service = |name: &str, address: &str| {
+            json!({"metadata": {"namespace": "default", "name": name}, "spec": {"clusterIP": address,
+                "ports": [{"port": 80, "protocol": "TCP", "nodePort": 30080}]}})
+        };
+        let mut state = State::default();
+        state.services.insert("default/web".into(), service("web", "10.96.0.7"));
+        state.services.insert("default/none".into(), service("none", "10.96.0.8"));
+        let mut external = service("web", "10.96.0.9");
+        external["spec"]["externalIPs"] = json!([
+            "1.2.3.4",
+            "10.96.0.7",
+            "10.96.0.8",
+            "::1",
+            "1.1.1.1 } } table ip evil { chain c {"
+        ]);
+        for name in ["web2", "web3"] {
+            state.services.insert(format!("default/{name}"), external.clone());
+        }
+        let slice = json!({"metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
+            "ports": [{"name": "", "port": 8080}],
+            "endpoints": [{"addresses": ["10.244.1.2", "x } evil {"], "conditions": {"ready": true}}, {"addresses": ["10.244.2.2"], "conditions": {"ready": false}}]});
+        state.slices.insert("default/web-1".into(), slice);
+        let config = config();
+        let input = Input {
+            state: &state,
+            config: &config,
+            node: Ipv4Addr::new(192, 168, 0, 1),
+            name: "a",
+            has_bridge_netfilter: true,
+        };
+        let text = render_table(&input);
+        assert!(text.contains("10.96.0.7 . tcp . 80 : goto s1"), "{text}");
+        assert!(text.contains("dnat to 10.244.1.2:8080") && !text.contains("10.244.2.2"), "{text}");
+        assert!(text.contains("elements = { 10.96.0.8 . tcp . 80, "), "{text}");
+        assert!(text.contains("1.2.3.4 . tcp . 80 : goto n2"), "{text}");
+        assert_eq!(text.matches("1.2.3.4 . tcp").count(), 1, "the kernel takes it once: {text}");
+        assert!(
+            !text.contains("10.96.0.8 . tcp . 80 : goto"),
+            "it has no pods, and no others: {text}"
+        );
+        assert!(!text.contains("evil") && !text.contains("::1"), "{text}");
+    }
+}

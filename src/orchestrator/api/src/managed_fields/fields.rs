@@ -1,0 +1,152 @@
+//! Sets of fields, as `managedFields` has them: `{"f:data": {"f:a": {}}}`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+/// A field, and what is below it. The names are those of `FieldsV1`: `f:NAME`, `k:{KEYS}` for an item of a list that has
+/// keys, `v:VALUE` for one of a set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FieldSet {
+    /// The field itself belongs to the set.
+    pub(super) is_member: bool,
+    pub(super) children: BTreeMap<String, FieldSet>,
+}
+
+impl FieldSet {
+    /// Reads a set; what is none is empty.
+    #[must_use]
+    pub fn parse(value: &Value) -> Self {
+        let entries = value.as_object();
+        let children = entries.into_iter().flatten().filter(|(name, _)| *name != ".");
+        let children: BTreeMap<String, Self> =
+            children.map(|(name, value)| (name.clone(), Self::parse_child(value))).collect();
+        Self { is_member: false, children }
+    }
+
+    fn parse_child(value: &Value) -> Self {
+        let is_member =
+            value.as_object().is_none_or(|fields| fields.is_empty() || fields.contains_key("."));
+        Self { is_member, ..Self::parse(value) }
+    }
+
+    /// As it is written down.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let mut fields: Map<String, Value> =
+            self.children.iter().map(|(name, child)| (name.clone(), child.to_json())).collect();
+        if self.is_member && !fields.is_empty() {
+            fields.insert(".".to_owned(), Value::Object(Map::new()));
+        }
+        Value::Object(fields)
+    }
+
+    /// The field itself.
+    pub(super) fn leaf() -> Self {
+        Self { is_member: true, children: BTreeMap::new() }
+    }
+
+    /// There is nothing in it.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.is_member && self.children.values().all(Self::is_empty)
+    }
+
+    pub(super) fn insert(&mut self, name: String, child: Self) {
+        if !child.is_empty() {
+            self.children.insert(name, child);
+        }
+    }
+
+    /// What is in either.
+    #[must_use]
+    pub fn union(mut self, other: &Self) -> Self {
+        self.is_member |= other.is_member;
+        for (name, other_child) in &other.children {
+            let child = self.children.remove(name).unwrap_or_default();
+            self.insert(name.clone(), child.union(other_child));
+        }
+        self
+    }
+
+    /// What is in this one alone.
+    #[must_use]
+    pub fn difference(&self, other: &Self) -> Self {
+        let mut result =
+            Self { is_member: self.is_member && !other.is_member, children: BTreeMap::new() };
+        for (name, child) in &self.children {
+            result.insert(
+                name.clone(),
+                other
+                    .children
+                    .get(name)
+                    .map_or_else(|| child.clone(), |other_child| child.difference(other_child)),
+            );
+        }
+        result
+    }
+
+    /// What is in both.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let mut result =
+            Self { is_member: self.is_member && other.is_member, children: BTreeMap::new() };
+        for (name, child) in &self.children {
+            if let Some(other_child) = other.children.get(name) {
+                result.insert(name.clone(), child.intersection(other_child));
+            }
+        }
+        result
+    }
+
+    /// Its fields as people write them: `.data.a`, `.spec.containers[name="a"].image`.
+    #[must_use]
+    pub fn paths(&self) -> Vec<String> {
+        let mut paths = Vec::new();
+        self.add_paths("", &mut paths);
+        paths
+    }
+
+    fn add_paths(&self, prefix: &str, paths: &mut Vec<String>) {
+        if self.is_member {
+            paths.push(prefix.to_owned());
+        }
+        for (name, child) in &self.children {
+            child.add_paths(&format!("{prefix}{}", path_element(name)), paths);
+        }
+    }
+}
+
+fn path_element(name: &str) -> String {
+    let (kind, rest) = name.split_once(':').unwrap_or(("", name));
+    let value: Value = serde_json::from_str(rest).unwrap_or_default();
+    match (kind, value) {
+        ("k", Value::Object(keys)) => {
+            let keys: Vec<String> =
+                keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            format!("[{}]", keys.join(","))
+        }
+        ("v", value) => format!("[={value}]"),
+        _ => format!(".{rest}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn set_operations_and_round_trip() {
+        let text = json!({"f:data": {".": {}, "f:a": {}}, "f:list": {"k:{\"name\":\"x\"}": {"f:image": {}}}});
+        let first = FieldSet::parse(&text);
+        assert_eq!(first.to_json(), text);
+        assert_eq!(first.paths(), [".data", ".data.a", ".list[name=\"x\"].image"]);
+        let second = FieldSet::parse(&json!({"f:data": {"f:a": {}, "f:b": {}}}));
+        assert_eq!(first.intersection(&second).paths(), [".data.a"]);
+        assert_eq!(second.difference(&first).paths(), [".data.b"]);
+        assert_eq!(first.difference(&first), FieldSet::default());
+        assert_eq!(second.clone().union(&first).paths().len(), 4);
+    }
+}

@@ -1,0 +1,165 @@
+//! Server-side apply, and who wrote which field.
+
+use hyper::header::USER_AGENT;
+use serde_json::Value;
+use tripod_kube_api::{
+    convert, defaults,
+    kinds::Resource,
+    managed_fields,
+    managed_fields::FieldManager,
+    meta::{child_object_mut, text},
+    schema::Schema,
+    status::{FieldError, Status},
+    time, validate,
+};
+
+use super::{
+    ApiServer, RequestContext,
+    body::{check_kind, parse_applied},
+    response::Reply,
+    target::Target,
+    write::parse_subresource,
+};
+use crate::{authz::Action, strategy::Subresource};
+
+/// Attempts while others create and delete the object.
+const ATTEMPTS_MAX: usize = 5;
+/// Longest name of a manager, in characters, as in Kubernetes.
+const MANAGER_NAME_MAX: usize = 128;
+/// Kinds that change all the time and that nobody applies.
+const UNTRACKED_KINDS: [&str; 2] = ["Event", "Lease"];
+
+impl ApiServer {
+    /// Who sends a request, as the fields that he writes name him.
+    pub(super) fn field_manager(&self, resource: &Resource, ctx: &RequestContext) -> FieldManager {
+        let agent =
+            ctx.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let agent = agent.split(['/', ' ']).next().unwrap_or_default();
+        let name = match ctx.query.get("fieldManager") {
+            "" => agent,
+            name => name,
+        };
+        FieldManager {
+            name: name.chars().take(MANAGER_NAME_MAX).collect(),
+            api_version: resource.api_version(),
+            subresource: String::new(),
+            time: time::format(self.registry.env.now()),
+        }
+    }
+
+    /// An object as it is to be stored, with its writer; `old` as it is stored, or null.
+    pub(super) fn track_managed_fields(
+        resource: &Resource,
+        old: &Value,
+        new: Value,
+        manager: &FieldManager,
+    ) -> Value {
+        let (mut new, stored) = (convert::to_storage(resource, new), resource.storage_resource());
+        if let Some(schema) = Schema::by_name(&stored.schema_name())
+            .filter(|_| !UNTRACKED_KINDS.contains(&resource.kind))
+        {
+            // Whoever leaves a field to its default has the default.
+            defaults::apply_defaults(stored, &mut new);
+            // The fields are those of the stored form.
+            let manager = FieldManager { api_version: stored.api_version(), ..manager.clone() };
+            managed_fields::track_update(old, &mut new, schema, &manager);
+        }
+        new
+    }
+
+    /// Applies what a manager wants to an object, or makes it of that.
+    pub(super) async fn apply(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        let resource = target.resource;
+        let subresource = parse_subresource(&target.subresource);
+        let mut manager = self.field_manager(resource, &ctx);
+        if subresource == Subresource::Status {
+            manager.subresource.clone_from(&target.subresource);
+        }
+        if ctx.query.get("fieldManager").is_empty() {
+            let missing = FieldError::required("fieldManager", "is required for apply patch");
+            return Err(Status::invalid_kind("meta.k8s.io", "PatchOptions", "", &[missing]));
+        }
+        let (applied, duplicates) = parse_applied(&ctx.bytes().await?)?;
+        let (mut applied, mut warnings) = ctx.conform(applied, &resource.schema_name())?;
+        warnings.extend(ctx.enforce_field_validation(&applied, duplicates)?);
+        check_applied(target, &applied)?;
+        if resource.kind == "Secret" {
+            defaults::merge_string_data(&mut applied);
+        }
+        let meta = child_object_mut(&mut applied, "metadata");
+        meta.insert("name".to_owned(), target.name.clone().into());
+        if resource.is_namespaced {
+            meta.insert("namespace".to_owned(), target.namespace.clone().into());
+        }
+        let schema = Schema::by_name(&resource.schema_name()).ok_or_else(Status::no_such_path)?;
+        let (force, dry_run) = (ctx.query.is_true("force"), ctx.is_dry_run()?);
+        let stored = resource.storage_resource();
+        self.wait_for_dependency(target, &applied).await;
+        for _ in 0..ATTEMPTS_MAX {
+            let change = |old: &Value| {
+                let old = convert::from_storage(resource, old.clone());
+                let mut new = managed_fields::apply(&old, &applied, schema, &manager, force)?;
+                if applied["metadata"]["resourceVersion"].is_null() {
+                    child_object_mut(&mut new, "metadata").remove("resourceVersion");
+                }
+                // Of the whole: what is applied may add to what is there.
+                self.authorize_write(&ctx.user, target, &new)?;
+                Ok(convert::to_storage(resource, new))
+            };
+            let (namespace, name) = (&target.namespace, &target.name);
+            match self.registry.update(stored, namespace, name, subresource, dry_run, change).await
+            {
+                Err(error) if error.is_not_found() && subresource == Subresource::Main => {}
+                updated => {
+                    let updated = updated?;
+                    warnings.extend(validate::warnings(resource, &updated));
+                    return Ok(
+                        Reply::from(self.render(resource, updated, &ctx)).with_warnings(warnings)
+                    );
+                }
+            }
+            // To make something takes the right to make it.
+            let create = Action { verb: "create", ..target.action(&ctx.method, &ctx.query) };
+            self.authorize(&ctx.user, &create, target)?;
+            let new = managed_fields::apply(&Value::Null, &applied, schema, &manager, force)?;
+            self.authorize_write(&ctx.user, target, &new)?;
+            let new =
+                convert::to_storage(resource, self.fill_server_fields(resource, new, &ctx.user)?);
+            match self.registry.create(stored, namespace, new, dry_run).await {
+                Err(error) if error.is_already_exists() => {}
+                created => {
+                    let created = created?;
+                    warnings.extend(validate::warnings(resource, &created));
+                    return Ok(Reply::created(self.render(resource, created, &ctx))
+                        .with_warnings(warnings));
+                }
+            }
+        }
+        Err(Status::modified(resource, &target.name))
+    }
+}
+
+fn check_applied(target: &Target, applied: &Value) -> Result<(), Status> {
+    check_kind(target.resource, applied)?;
+    if !applied["metadata"]["managedFields"].is_null() {
+        return Err(Status::bad_request("metadata.managedFields must be nil"));
+    }
+    let (name, namespace) = (text(applied, "metadata.name"), text(applied, "metadata.namespace"));
+    if !name.is_empty() && name != target.name {
+        return Err(Status::bad_request(format!(
+            "the name of the object ({name}) does not match the name on the URL ({})",
+            target.name
+        )));
+    }
+    if !namespace.is_empty() && namespace != target.namespace {
+        return Err(Status::bad_request(format!(
+            "the namespace of the object ({namespace}) does not match the namespace on the URL ({})",
+            target.namespace
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,335 @@
+//! Get and list.
+//!
+//! Lists come from the store at one revision, so that all pages of a list fit together; objects that the cache has in
+//! the same version are not read again.
+
+use std::{sync::Arc, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    convert,
+    kinds::Resource,
+    selector::{FieldSelector, Selector},
+    status::{FieldError, Status},
+    table,
+};
+use tripod_storage::{KeyValue, Revision, command::Range};
+
+use super::{
+    ApiServer, RequestContext,
+    response::{
+        Accepts, Content, Format, Reply, build_table, partial_metadata, render, row, write_items,
+    },
+    target::{Query, Target},
+};
+use crate::{
+    object::{Key, Object},
+    store::key_prefix,
+};
+
+/// Objects read at once while a selector looks for enough.
+const PAGE_SIZE: i64 = 1000;
+/// How long a list waits for a revision that the store has not reached.
+const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Which objects a caller wants.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Filter {
+    pub(super) labels: Selector,
+    pub(super) fields: FieldSelector,
+    pub(super) namespace: String,
+}
+
+impl Filter {
+    pub(super) fn from_request(target: &Target, query: &Query) -> Result<Self, Status> {
+        let invalid =
+            |error: tripod_kube_api::selector::ParseError| Status::bad_request(error.to_string());
+        let labels = Selector::parse(query.get("labelSelector")).map_err(invalid)?;
+        let mut fields = FieldSelector::parse(query.get("fieldSelector")).map_err(invalid)?;
+        for (field, _, _) in &mut fields.0 {
+            *field = convert::storage_field_path(target.resource, field);
+            let is_common = field == "metadata.name" || field == "metadata.namespace";
+            if !is_common && !target.resource.fields.contains(&field.as_str()) {
+                return Err(Status::bad_request(format!("field label not supported: {field}")));
+            }
+        }
+        if !target.name.is_empty() {
+            fields.0.push(("metadata.name".to_owned(), true, target.name.clone()));
+        }
+        Ok(Self { labels, fields, namespace: target.namespace.clone() })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.labels.is_empty() && self.fields.0.is_empty()
+    }
+
+    pub(super) fn matches(&self, object: &Object) -> bool {
+        let in_namespace = self.namespace.is_empty() || *object.key.namespace == *self.namespace;
+        let field_matches = |(field, equal, value): &(String, bool, String)| {
+            let actual = object.field(field).unwrap_or_default();
+            // A flag that is not set is false.
+            let actual = if actual.is_empty() && value == "false" { "false" } else { actual };
+            (actual == value) == *equal
+        };
+        in_namespace
+            && self.fields.0.iter().all(field_matches)
+            && self.labels.matches(|key| object.label(key))
+    }
+}
+
+/// Where the next page of a list begins.
+struct ContinueToken {
+    revision: Revision,
+    start: String,
+}
+
+impl ContinueToken {
+    fn encode(&self) -> String {
+        URL_SAFE_NO_PAD.encode(
+            json!({ "v": "meta.k8s.io/v1", "rv": self.revision, "start": self.start }).to_string(),
+        )
+    }
+
+    fn parse(text: &str) -> Result<Self, Status> {
+        let read = || {
+            let value: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
+            let start = value["start"].as_str()?.to_owned();
+            Some(Self { revision: value["rv"].as_i64()?, start })
+        };
+        read().ok_or_else(|| Status::bad_request("continue key is not valid"))
+    }
+}
+
+/// Objects of one revision.
+pub(super) struct Page {
+    pub(super) revision: Revision,
+    pub(super) objects: Vec<Arc<Object>>,
+    next: Option<ContinueToken>,
+    remaining: Option<i64>,
+}
+
+impl ApiServer {
+    pub(super) async fn get(&self, target: &Target, ctx: &RequestContext) -> Result<Reply, Status> {
+        let object = self.registry.get(target.resource, &target.namespace, &target.name).await?;
+        Ok(self.render(target.resource, object, ctx).into())
+    }
+
+    /// An object in the form that the caller wants.
+    pub(super) fn render(&self, resource: &Resource, object: Value, ctx: &RequestContext) -> Value {
+        let form = Accepts::from_headers(&ctx.headers).format;
+        render(resource, convert::from_storage(resource, object), form, self.registry.env.now())
+    }
+
+    pub(super) async fn list(
+        &self,
+        target: &Target,
+        ctx: &RequestContext,
+    ) -> Result<Reply, Status> {
+        let filter = Filter::from_request(target, &ctx.query)?;
+        let page = self.read_page(target, &ctx.query, &filter).await?;
+        let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
+        if let Some(next) = &page.next {
+            metadata["continue"] = next.encode().into();
+            if let Some(remaining) = page.remaining {
+                metadata["remainingItemCount"] = remaining.into();
+            }
+        }
+        let resource = target.resource;
+        let accepts = Accepts::from_headers(&ctx.headers);
+        Ok(match accepts.format {
+            Format::Unsupported => return Err(Status::not_acceptable()),
+            Format::Full if convert::needs_conversion(resource) => {
+                let items: Vec<Value> = page
+                    .objects
+                    .iter()
+                    .map(|object| convert::from_storage(resource, object.value()))
+                    .collect();
+                json!({
+                    "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
+                    "metadata": metadata, "items": items,
+                })
+                .into()
+            }
+            Format::Full => {
+                let size = page.objects.iter().map(|object| object.raw.len() + 32).sum::<usize>();
+                let mut bytes = Vec::with_capacity(size + 256);
+                let head = format!(
+                    "{{\"kind\":\"{}List\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
+                    resource.kind,
+                    resource.api_version()
+                );
+                bytes.extend_from_slice(head.as_bytes());
+                write_items(page.objects.iter().map(|object| &**object), &mut bytes);
+                bytes.extend_from_slice(b"]}");
+                Reply::new(Content::Bytes {
+                    content_type: "application/json",
+                    bytes: bytes.into(),
+                    is_gzipped: false,
+                })
+            }
+            Format::Metadata => {
+                let items: Vec<Value> =
+                    page.objects.iter().map(|object| partial_metadata(&object.value())).collect();
+                json!({
+                    "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
+                    "metadata": metadata, "items": items,
+                })
+                .into()
+            }
+            Format::Table => {
+                let (now, include_object) =
+                    (self.registry.env.now(), ctx.query.get("includeObject") == "Object");
+                let rows = page
+                    .objects
+                    .iter()
+                    .map(|object| row(resource, &object.value(), now, include_object))
+                    .collect();
+                build_table(metadata, table::columns(resource), rows).into()
+            }
+        })
+    }
+
+    /// The objects that a list asks for.
+    pub(super) async fn read_page(
+        &self,
+        target: &Target,
+        query: &Query,
+        filter: &Filter,
+    ) -> Result<Page, Status> {
+        let limit = query.number("limit")?.unwrap_or(0).max(0);
+        let requested = query.number("resourceVersion")?.unwrap_or(0);
+        let prefix = key_prefix(target.resource, &target.namespace);
+        let is_exact = match query.get("resourceVersionMatch") {
+            "" => limit > 0 && requested > 0,
+            match_mode => is_exact_match(match_mode, query)?,
+        };
+        let is_any = query.get("resourceVersion") == "0";
+        let mut start = prefix.clone();
+        let mut revision = if is_exact { requested } else { 0 };
+        if !query.get("continue").is_empty() {
+            let next = ContinueToken::parse(query.get("continue"))?;
+            if !next.start.starts_with(&prefix) {
+                return Err(Status::bad_request("continue key is not valid"));
+            }
+            (start, revision) = (next.start, next.revision);
+        } else if requested > 0 && !is_exact {
+            self.wait_for_revision(requested).await?;
+        }
+        let end = Bytes::from(prefix_end(&prefix));
+        let mut objects = Vec::new();
+        loop {
+            let page_limit = if filter.is_empty() { limit } else { limit.min(PAGE_SIZE) };
+            let range = Range {
+                key: start.clone().into(),
+                range_end: end.clone(),
+                limit: page_limit,
+                revision,
+                ..Range::default()
+            };
+            let (current_revision, response) = self.registry.store().range(range, !is_any).await.map_err(|error| match error {
+                crate::store::StoreError::Compacted if !query.get("continue").is_empty() => Status::expired(
+                    "The provided continue parameter is too old to display a consistent list result. You can start a \
+                     new list without the continue parameter.",
+                ),
+                other => other.into(),
+            })?;
+            if revision == 0 {
+                revision = current_revision;
+            }
+            let page_len = response.kvs.len();
+            for (index, kv) in response.kvs.iter().enumerate() {
+                let Some(object) = self.decode_cached(target.resource, kv) else { continue };
+                if filter.matches(&object) {
+                    objects.push(object);
+                }
+                let is_full =
+                    limit > 0 && i64::try_from(objects.len()).is_ok_and(|count| count >= limit);
+                if is_full && (index + 1 < page_len || response.more) {
+                    let start = format!("{}\0", String::from_utf8_lossy(&kv.key));
+                    let unread = response.count - i64::try_from(index + 1).unwrap_or(0);
+                    let remaining = filter.is_empty().then_some(unread);
+                    return Ok(Page {
+                        revision,
+                        objects,
+                        next: Some(ContinueToken { revision, start }),
+                        remaining,
+                    });
+                }
+            }
+            match response.kvs.last() {
+                Some(last) if response.more => {
+                    start = format!("{}\0", String::from_utf8_lossy(&last.key))
+                }
+                _ => return Ok(Page { revision, objects, next: None, remaining: None }),
+            }
+        }
+    }
+
+    /// Waits a moment for a revision that a caller has seen elsewhere.
+    async fn wait_for_revision(&self, revision: Revision) -> Result<(), Status> {
+        let range = Range { key: "/registry".into(), ..Range::default() };
+        let (current_revision, _) = self.registry.store().range(range, true).await?;
+        if current_revision >= revision
+            || tokio::time::timeout(
+                REVISION_WAIT_TIMEOUT,
+                self.registry.cache.wait_for_revision(revision),
+            )
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+        Err(Status::resource_version_too_large(revision, current_revision))
+    }
+
+    /// A pair of the store as an object; the cache's own where it is the same version.
+    fn decode_cached(&self, resource: &'static Resource, kv: &KeyValue) -> Option<Arc<Object>> {
+        let key = std::str::from_utf8(&kv.key).ok()?;
+        let resource = resource.storage_resource();
+        let suffix = key.strip_prefix(&key_prefix(resource, ""))?;
+        let (namespace, name) =
+            if resource.is_namespaced { suffix.split_once('/')? } else { ("", suffix) };
+        if let Some(cached) = self.registry.cache.object(resource, namespace, name)
+            && cached.revision == kv.mod_revision
+        {
+            return Some(cached);
+        }
+        Object::decode(resource, &Key::new(namespace, name), kv, Duration::ZERO).map(Arc::new)
+    }
+}
+
+/// What `resourceVersionMatch` says of the revision that a list names.
+fn is_exact_match(match_mode: &str, query: &Query) -> Result<bool, Status> {
+    const FIELD: &str = "resourceVersionMatch";
+    let revision = query.get("resourceVersion");
+    let invalid = if !query.get("continue").is_empty() {
+        FieldError::forbidden(FIELD, "resourceVersionMatch is forbidden for continue")
+    } else if revision.is_empty() {
+        FieldError::forbidden(
+            FIELD,
+            "resourceVersionMatch is forbidden unless resourceVersion is provided",
+        )
+    } else {
+        match match_mode {
+            "Exact" if revision == "0" => FieldError::forbidden(
+                FIELD,
+                "resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"",
+            ),
+            "Exact" | "NotOlderThan" => return Ok(match_mode == "Exact"),
+            other => FieldError::unsupported(FIELD, other, &["Exact", "NotOlderThan", ""]),
+        }
+    };
+    Err(Status::invalid_kind("meta.k8s.io", "ListOptions", "", &[invalid]))
+}
+
+/// The first key behind all that start with a prefix.
+fn prefix_end(prefix: &str) -> Vec<u8> {
+    let mut end = prefix.as_bytes().to_vec();
+    if let Some(last) = end.last_mut() {
+        // It is a slash.
+        *last += 1;
+    }
+    end
+}

@@ -1,0 +1,281 @@
+//! Answers: objects, lists and tables as their clients want them.
+
+use std::io::Write as _;
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    HeaderMap, Response, StatusCode,
+    header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY, WARNING},
+};
+use serde_json::{Value, json};
+use tripod_kube_api::{kinds::Resource, status::Status, table};
+
+use super::{ApiResponse, Body};
+use crate::object::Object;
+
+/// Answers from this length on are compressed for clients that take it, as in Kubernetes.
+const GZIP_THRESHOLD_BYTES: usize = 128 << 10;
+/// Longest text of one warning, in bytes.
+const WARNING_BYTES_MAX: usize = 4096;
+
+/// In which form a client wants objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Format {
+    /// As they are.
+    #[default]
+    Full,
+    /// Rows for people.
+    Table,
+    /// `metadata` alone.
+    Metadata,
+    /// None that there is.
+    Unsupported,
+}
+
+/// What a client takes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Accepts {
+    pub(super) format: Format,
+    pub(super) gzip: bool,
+}
+
+impl Accepts {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
+        let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let format = text(ACCEPT).map_or(Format::Full, |accept| {
+            accept.split(',').find_map(parse_format).unwrap_or(Format::Unsupported)
+        });
+        Self {
+            format,
+            gzip: text(ACCEPT_ENCODING).is_some_and(|accepted| accepted.contains("gzip")),
+        }
+    }
+}
+
+/// The form that one entry of `Accept` asks for, if there is such a one.
+fn parse_format(entry: &str) -> Option<Format> {
+    let mut parts = entry.split(';').map(str::trim);
+    if !["application/json", "application/*", "*/*", "text/plain", ""].contains(&parts.next()?) {
+        return None;
+    }
+    let requested = parts.find_map(|part| part.strip_prefix("as="));
+    Some(match requested {
+        Some("Table") => Format::Table,
+        Some("PartialObjectMetadata" | "PartialObjectMetadataList") => Format::Metadata,
+        _ => Format::Full,
+    })
+}
+
+/// What a handler answers.
+pub(super) struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) content: Content,
+    pub(super) warnings: Vec<String>,
+}
+
+pub(super) enum Content {
+    /// JSON as it is.
+    Json(Value),
+    /// Bytes of a type, compressed already or not.
+    Bytes { content_type: &'static str, bytes: Bytes, is_gzipped: bool },
+    /// A body that goes on.
+    Stream { content_type: &'static str, body: Body },
+    /// The connection leaves HTTP, maybe for as long as its client listens.
+    Upgraded { headers: Vec<(&'static str, String)>, is_long_running: bool },
+}
+
+impl From<Value> for Reply {
+    fn from(value: Value) -> Self {
+        Self { status: StatusCode::OK, content: Content::Json(value), warnings: Vec::new() }
+    }
+}
+
+impl Reply {
+    pub(super) fn new(content: Content) -> Self {
+        Self { status: StatusCode::OK, content, warnings: Vec::new() }
+    }
+
+    pub(super) fn text(text: &str) -> Self {
+        let bytes = Bytes::from(text.to_owned());
+        Self::new(Content::Bytes {
+            content_type: "text/plain; charset=utf-8",
+            bytes,
+            is_gzipped: false,
+        })
+    }
+
+    pub(super) fn created(value: Value) -> Self {
+        Self { status: StatusCode::CREATED, ..value.into() }
+    }
+
+    pub(super) fn with_warnings(mut self, warnings: Vec<String>) -> Self {
+        self.warnings = warnings;
+        self
+    }
+
+    pub(super) fn into_response(self, accepts: &Accepts) -> ApiResponse {
+        let mut response = Response::new(Body::default());
+        *response.status_mut() = self.status;
+        let mut content_type = "application/json";
+        let is_long_running = matches!(self.content, Content::Stream { .. });
+        let (bytes, is_gzipped) = match self.content {
+            Content::Json(value) => (value.to_string().into(), false),
+            Content::Bytes { content_type: media_type, bytes, is_gzipped } => {
+                content_type = media_type;
+                (bytes, is_gzipped)
+            }
+            Content::Stream { content_type: media_type, body } => {
+                content_type = media_type;
+                *response.body_mut() = body;
+                (Bytes::new(), false)
+            }
+            Content::Upgraded { headers, is_long_running } => {
+                *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+                for (name, value) in headers {
+                    if let Ok(value) = HeaderValue::from_str(&value) {
+                        response.headers_mut().insert(name, value);
+                    }
+                }
+                return ApiResponse { response, is_long_running };
+            }
+        };
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        headers.insert("cache-control", HeaderValue::from_static("no-cache, private"));
+        for warning in &self.warnings {
+            headers.extend(warning_header(warning).map(|value| (WARNING, value)));
+        }
+        if !is_long_running {
+            let bytes = encode_body(bytes, is_gzipped, accepts.gzip, headers);
+            *response.body_mut() = full_body(bytes);
+        }
+        ApiResponse { response, is_long_running }
+    }
+}
+
+/// `299 - "text"`, as clients print it.
+fn warning_header(text: &str) -> Option<HeaderValue> {
+    let clean: String = text.chars().filter(|c| !c.is_control()).take(WARNING_BYTES_MAX).collect();
+    let quoted = clean.replace('\\', "\\\\").replace('"', "\\\"");
+    HeaderValue::from_str(&format!("299 - \"{quoted}\"")).ok()
+}
+
+/// Compresses what is long, and unpacks what the client cannot.
+fn encode_body(
+    bytes: Bytes,
+    is_gzipped: bool,
+    accepts_gzip: bool,
+    headers: &mut HeaderMap,
+) -> Bytes {
+    let is_large = bytes.len() >= GZIP_THRESHOLD_BYTES;
+    if is_gzipped || is_large {
+        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    if accepts_gzip && (is_gzipped || is_large) {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        if is_gzipped {
+            return bytes;
+        }
+        let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 8), Compression::fast());
+        return match encoder.write_all(&bytes).and_then(|()| encoder.finish()) {
+            Ok(compressed) => compressed.into(),
+            Err(_) => unreachable!("memory can be written to"),
+        };
+    }
+    if !is_gzipped {
+        return bytes;
+    }
+    let mut decompressed = Vec::new();
+    // It is our own document.
+    let _ =
+        std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(&*bytes), &mut decompressed);
+    decompressed.into()
+}
+
+pub(super) fn full_body(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// An error as clients read it.
+pub(super) fn error(status: &Status) -> ApiResponse {
+    let mut reply = Reply::from(status.to_json());
+    reply.status = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let mut response = reply.into_response(&Accepts::default());
+    if let Some(wait) = status.details["retryAfterSeconds"].as_u64() {
+        response.response.headers_mut().insert("retry-after", HeaderValue::from(wait));
+    }
+    response
+}
+
+/// One object in the form that its reader wants.
+pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i64) -> Value {
+    match format {
+        Format::Full | Format::Unsupported => object,
+        Format::Metadata => partial_metadata(&object),
+        Format::Table => {
+            let revision = object["metadata"]["resourceVersion"].clone();
+            let rows = vec![row(resource, &object, now, false)];
+            build_table(json!({ "resourceVersion": revision }), table::columns(resource), rows)
+        }
+    }
+}
+
+/// `metadata` alone, as an object of its own kind.
+pub(super) fn partial_metadata(object: &Value) -> Value {
+    json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"] })
+}
+
+pub(super) fn build_table(metadata: Value, columns: Value, rows: Vec<Value>) -> Value {
+    json!({
+        "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+        "columnDefinitions": columns, "rows": rows,
+    })
+}
+
+/// One row, with the object or its metadata behind it.
+pub(super) fn row(resource: &Resource, object: &Value, now: i64, with_object: bool) -> Value {
+    let embedded = if with_object { object.clone() } else { partial_metadata(object) };
+    json!({ "cells": table::cells(resource, object, now), "object": embedded })
+}
+
+/// A list's items as JSON, without reading them.
+pub(super) fn write_items<'a>(objects: impl Iterator<Item = &'a Object>, out: &mut Vec<u8>) {
+    for (index, object) in objects.enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        object.write_at(object.revision, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepts(text: &'static str) -> Format {
+        let mut headers = HeaderMap::new();
+        headers.insert(ACCEPT, HeaderValue::from_static(text));
+        Accepts::from_headers(&headers).format
+    }
+
+    #[test]
+    fn picks_first_supported_format() {
+        assert_eq!(
+            accepts("application/json;as=Table;v=v1;g=meta.k8s.io,application/json"),
+            Format::Table
+        );
+        assert_eq!(accepts("application/vnd.kubernetes.protobuf,application/json"), Format::Full);
+        assert_eq!(
+            accepts("application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"),
+            Format::Metadata
+        );
+        assert_eq!(accepts("application/vnd.kubernetes.protobuf"), Format::Unsupported);
+    }
+
+    #[test]
+    fn warning_header_is_escaped() {
+        assert_eq!(warning_header("a \"b\"\n").unwrap(), "299 - \"a \\\"b\\\"\"");
+    }
+}

@@ -1,0 +1,359 @@
+//! Create, update, patch and delete.
+
+use serde_json::Value;
+use tripod_kube_api::{
+    convert,
+    meta::{child_object_mut, items, text},
+    patch,
+    schema::Schema,
+    status,
+    status::{FieldError, Status},
+    validate,
+};
+
+use super::{
+    ApiServer, RequestContext,
+    body::{check_kind, check_name_and_namespace, parse},
+    read::Filter,
+    response::Reply,
+    target::Target,
+};
+use crate::{
+    registry::{DeleteOutcome, Preconditions},
+    strategy::{DeleteOptions, Subresource},
+};
+
+/// Namespaces that stay.
+const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
+/// Kinds whose deletion is answered with the object, not with its name alone.
+const RETURN_DELETED_OBJECT_KINDS: [&str; 7] = [
+    "PersistentVolume",
+    "PersistentVolumeClaim",
+    "Pod",
+    "PodTemplate",
+    "ResourceQuota",
+    "Service",
+    "ServiceAccount",
+];
+
+/// The type of a configuration that is applied.
+const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
+
+/// The part of an object behind a subresource.
+pub(super) fn parse_subresource(subresource: &str) -> Subresource {
+    match subresource {
+        "status" => Subresource::Status,
+        "approval" => Subresource::Approval,
+        "finalize" => Subresource::Finalize,
+        "ephemeralcontainers" => Subresource::EphemeralContainers,
+        _ => Subresource::Main,
+    }
+}
+
+/// Whoever writes a part of an object does not say who has the rest.
+fn strip_managed_fields(mut object: Value) -> Value {
+    child_object_mut(&mut object, "metadata").remove("managedFields");
+    object
+}
+
+/// What is stored here and done by nobody, told to whoever writes it.
+fn unenforced_warning(target: &Target) -> Option<String> {
+    let message = match target.resource.kind {
+        "NetworkPolicy" => "NetworkPolicies are stored and not enforced yet",
+        _ => return None,
+    };
+    Some(message.to_owned())
+}
+
+impl ApiServer {
+    pub(super) async fn create(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        let resource = target.resource;
+        if !target.name.is_empty() {
+            return Err(Status::method_not_allowed());
+        }
+        let (mut object, mut warnings) = ctx.object(&resource.schema_name()).await?;
+        check_kind(resource, &object)?;
+        let namespace = text(&object, "metadata.namespace");
+        if resource.is_namespaced && !namespace.is_empty() && namespace != target.namespace {
+            return Err(Status::bad_request(
+                "the namespace of the provided object does not match the namespace sent on the request",
+            ));
+        }
+        if resource.is_namespaced && target.namespace.is_empty() {
+            return Err(Status::method_not_allowed());
+        }
+        if !text(&object, "metadata.resourceVersion").is_empty() {
+            return Err(Status::bad_request(
+                "resourceVersion should not be set on objects to be created",
+            ));
+        }
+        self.wait_for_dependency(target, &object).await;
+        self.authorize_write(&ctx.user, target, &object)?;
+        if resource.is_namespaced {
+            child_object_mut(&mut object, "metadata")
+                .insert("namespace".to_owned(), target.namespace.clone().into());
+        }
+        let object = self.fill_server_fields(resource, object, &ctx.user)?;
+        let object = Self::track_managed_fields(
+            resource,
+            &Value::Null,
+            object,
+            &self.field_manager(resource, &ctx),
+        );
+        let dry_run = ctx.is_dry_run()?;
+        let created = self
+            .registry
+            .create(resource.storage_resource(), &target.namespace, object, dry_run)
+            .await?;
+        if resource.kind == "CertificateSigningRequest" && !dry_run {
+            self.auto_approve_node_csr(&ctx.user, &created).await?;
+        }
+        warnings.extend(unenforced_warning(target));
+        warnings.extend(validate::warnings(resource, &created));
+        Ok(Reply::created(self.render(resource, created, &ctx)).with_warnings(warnings))
+    }
+
+    pub(super) async fn put(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        if target.name.is_empty() {
+            return Err(Status::method_not_allowed());
+        }
+        let resource = target.resource;
+        let (mut object, mut warnings) = ctx.object(&resource.schema_name()).await?;
+        check_kind(resource, &object)?;
+        check_name_and_namespace(target, &object)?;
+        self.wait_for_dependency(target, &object).await;
+        self.authorize_write(&ctx.user, target, &object)?;
+        if resource.kind == "Secret" && text(&object, "data.token").is_empty() {
+            // Written anew, it holds a new token.
+            child_object_mut(&mut object, "metadata")
+                .insert("namespace".to_owned(), target.namespace.clone().into());
+            object = self.fill_server_fields(resource, object, &ctx.user)?;
+        }
+        let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
+        let manager = self.field_manager(resource, &ctx);
+        let change = |old: &Value| {
+            let new = object.clone();
+            Ok(if subresource == Subresource::Main {
+                Self::track_managed_fields(resource, old, new, &manager)
+            } else {
+                convert::to_storage(resource, strip_managed_fields(new))
+            })
+        };
+        let (namespace, name) = (&target.namespace, &target.name);
+        let updated = self
+            .registry
+            .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
+            .await?;
+        warnings.extend(validate::warnings(resource, &updated));
+        Ok(Reply::from(self.render(resource, updated, &ctx)).with_warnings(warnings))
+    }
+
+    pub(super) async fn patch(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        if target.name.is_empty() {
+            return Err(Status::method_not_allowed());
+        }
+        let resource = target.resource;
+        let content_type = ctx.content_type().to_owned();
+        if content_type == APPLY_CONTENT_TYPE {
+            return self.apply(target, ctx).await;
+        }
+        let bytes = ctx.bytes().await?;
+        let manager = self.field_manager(resource, &ctx);
+        let apply = parse_patch(&content_type, &bytes, &resource.schema_name())?;
+        self.wait_for_dependency(target, &Value::Null).await;
+        let (subresource, dry_run) = (parse_subresource(&target.subresource), ctx.is_dry_run()?);
+        let mut warnings = Vec::new();
+        let change = |old: &Value| {
+            let mut new = convert::from_storage(resource, old.clone());
+            apply(&mut new)?;
+            // A patch that does not name a revision fits any.
+            if new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"] {
+                child_object_mut(&mut new, "metadata").remove("resourceVersion");
+            }
+            let (new, field_warnings) =
+                ctx.conform_patched(new, &resource.schema_name(), &bytes)?;
+            warnings = field_warnings;
+            check_kind(resource, &new)?;
+            check_name_and_namespace(target, &new)?;
+            self.authorize_write(&ctx.user, target, &new)?;
+            Ok(if subresource == Subresource::Main {
+                Self::track_managed_fields(resource, old, new, &manager)
+            } else {
+                convert::to_storage(resource, strip_managed_fields(new))
+            })
+        };
+        let (namespace, name) = (&target.namespace, &target.name);
+        let updated = self
+            .registry
+            .update(resource.storage_resource(), namespace, name, subresource, dry_run, change)
+            .await?;
+        warnings.extend(validate::warnings(resource, &updated));
+        Ok(Reply::from(self.render(resource, updated, &ctx)).with_warnings(warnings))
+    }
+
+    pub(super) async fn delete(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        let (options, preconditions, dry_run) = parse_delete_options(&mut ctx).await?;
+        let resource = target.resource;
+        if resource.kind == "Namespace" && PROTECTED_NAMESPACES.contains(&target.name.as_str()) {
+            return Err(Status::forbidden(
+                resource,
+                &target.name,
+                "this namespace may not be deleted",
+            ));
+        }
+        let outcome = self
+            .registry
+            .delete(
+                resource.storage_resource(),
+                &target.namespace,
+                &target.name,
+                &options,
+                &preconditions,
+                dry_run,
+            )
+            .await?;
+        let reply = match outcome {
+            DeleteOutcome::Deleted(object)
+                if !RETURN_DELETED_OBJECT_KINDS.contains(&resource.kind) =>
+            {
+                Reply::from(status::deleted(resource, &target.name, text(&object, "metadata.uid")))
+            }
+            DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object) => {
+                Reply::from(self.render(resource, object, &ctx))
+            }
+        };
+        let orphans_pods = resource.kind == "Job" && options.propagation.is_none();
+        let warning = orphans_pods.then(|| {
+            "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove \
+             them or set propagationPolicy=Orphan to suppress this warning"
+                .to_owned()
+        });
+        Ok(reply.with_warnings(warning.into_iter().collect()))
+    }
+
+    pub(super) async fn delete_collection(
+        &self,
+        target: &Target,
+        mut ctx: RequestContext,
+    ) -> Result<Reply, Status> {
+        let filter = Filter::from_request(target, &ctx.query)?;
+        let page = self.read_page(target, &ctx.query, &filter).await?;
+        let (options, _, dry_run) = parse_delete_options(&mut ctx).await?;
+        let mut deleted = Vec::new();
+        for object in &page.objects {
+            let (namespace, name) = (&object.key.namespace, &object.key.name);
+            let preconditions = Preconditions { uid: Some(object.uid.to_string()), revision: None };
+            match self
+                .registry
+                .delete(
+                    target.resource.storage_resource(),
+                    namespace,
+                    name,
+                    &options,
+                    &preconditions,
+                    dry_run,
+                )
+                .await
+            {
+                Ok(DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object)) => {
+                    deleted.push(object)
+                }
+                // Somebody else has deleted it.
+                Err(error) if error.is_not_found() || error.is_conflict() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let resource = target.resource;
+        Ok(serde_json::json!({
+            "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
+            "metadata": { "resourceVersion": page.revision.to_string() }, "items": deleted,
+        })
+        .into())
+    }
+}
+
+type PatchFn = Box<dyn Fn(&mut Value) -> Result<(), Status>>;
+
+/// A patch in one of the three forms, ready to be applied as often as needed.
+pub(super) fn parse_patch(
+    content_type: &str,
+    bytes: &[u8],
+    schema: &str,
+) -> Result<PatchFn, Status> {
+    const ACCEPTED: &str = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml, \
+         application/strategic-merge-patch+json";
+    let to_status = |error: patch::PatchError| match error {
+        patch::PatchError::Malformed(reason) => Status::bad_request(reason),
+        patch::PatchError::TooLarge(reason) => Status::entity_too_large(&reason),
+        patch::PatchError::NotApplicable(_) => Status::failed_patch(),
+    };
+    let kind = match content_type {
+        "application/json-patch+json" => 0,
+        "application/merge-patch+json" => 1,
+        "application/strategic-merge-patch+json" => 2,
+        _ => return Err(Status::unsupported_media(ACCEPTED)),
+    };
+    let (patch, _) = parse("application/json", bytes)?;
+    if kind > 0 && !patch.is_object() {
+        let prefix = if kind == 1 { "error decoding patch: " } else { "" };
+        return Err(Status::bad_request(format!(
+            "{prefix}json: cannot unmarshal array into Go value of type map[string]interface {{}}"
+        )));
+    }
+    let schema_type = Schema::by_name(schema);
+    Ok(Box::new(move |object| match (kind, schema_type) {
+        (0, _) => patch::json(object, &patch).map_err(to_status),
+        (2, Some(schema_type)) => patch::strategic(object, &patch, schema_type).map_err(to_status),
+        _ => {
+            patch::merge(object, &patch);
+            Ok(())
+        }
+    }))
+}
+
+/// How a deletion is to go: from its body, or from its query.
+async fn parse_delete_options(
+    ctx: &mut RequestContext,
+) -> Result<(DeleteOptions, Preconditions, bool), Status> {
+    let bytes = ctx.bytes().await?;
+    let body = if bytes.is_empty() { Value::Null } else { parse(ctx.content_type(), &bytes)?.0 };
+    let query = &ctx.query;
+    let mut propagation = text(&body, "propagationPolicy").to_owned();
+    if propagation.is_empty() {
+        query.get("propagationPolicy").clone_into(&mut propagation);
+    }
+    if let (true, Some(orphans)) = (propagation.is_empty(), body["orphanDependents"].as_bool()) {
+        propagation = if orphans { "Orphan" } else { "Background" }.to_owned();
+    }
+    if !["", "Background", "Foreground", "Orphan"].contains(&propagation.as_str()) {
+        let supported = ["Foreground", "Background", "Orphan", "nil"];
+        return Err(ctx.invalid_option(&FieldError::unsupported(
+            "propagationPolicy",
+            &propagation,
+            &supported,
+        )));
+    }
+    let grace_s = body["gracePeriodSeconds"].as_i64().or(query.number("gracePeriodSeconds")?);
+    let options =
+        DeleteOptions { grace_s, propagation: (!propagation.is_empty()).then_some(propagation) };
+    let uid = body["preconditions"]["uid"].as_str().map(str::to_owned);
+    let revision = text(&body, "preconditions.resourceVersion").parse().ok();
+    let dry_run = ctx.is_dry_run()? || items(&body, "dryRun").any(|mode| mode == "All");
+    Ok((options, Preconditions { uid, revision }, dry_run))
+}

@@ -1,0 +1,404 @@
+//! The cluster's own authority: it signs the certificates of members, administrators and nodes, and the tokens of
+//! service accounts. Made once, by whoever is first to write it into the store.
+
+use std::{net::IpAddr, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
+    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
+use ring::{
+    rand::SystemRandom,
+    signature::{
+        ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
+        UnparsedPublicKey,
+    },
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use time::{Duration, OffsetDateTime};
+
+/// The group that may do everything.
+pub const MASTERS_GROUP: &str = "system:masters";
+/// Where it lies in the store.
+pub const STORAGE_KEY: &str = "/registry/tripod.io/authority";
+/// Certificates begin a little earlier, for clocks that go behind.
+const BACKDATE_S: i64 = 3600;
+const YEAR_S: i64 = 365 * 24 * 3600;
+/// Life of the authority, in years.
+const CA_VALIDITY_YEARS: i64 = 10;
+/// Signs for nodes.
+pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+/// Signs for everybody else who calls the API.
+const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+/// All that are signed for here.
+pub const SIGNERS: [&str; 2] = [NODE_SIGNER, CLIENT_SIGNER];
+/// What the user name of a node begins with, and its group.
+const NODE_USER_PREFIX: &str = "system:node:";
+const NODES_GROUP: &str = "system:nodes";
+/// Who issues tokens.
+pub(crate) const ISSUER: &str = "https://kubernetes.default.svc";
+
+/// What lies in the store.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ClusterCa {
+    /// The authority's certificate, PEM.
+    pub certificate: String,
+    /// Its private key, PEM.
+    key: String,
+    /// The private key of tokens, PEM.
+    token_key: String,
+}
+
+impl std::fmt::Debug for ClusterCa {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClusterCa").field("certificate", &self.certificate).finish_non_exhaustive()
+    }
+}
+
+/// Something about keys or certificates did not work.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster's authority: {0}")]
+pub struct Error(String);
+
+fn to_error(error: impl std::fmt::Display) -> Error {
+    Error(error.to_string())
+}
+
+/// A certificate with its key, PEM.
+#[derive(Clone)]
+pub struct CertAndKey {
+    /// The certificate.
+    pub certificate: String,
+    /// The key. Never log it.
+    pub key: String,
+}
+
+impl std::fmt::Debug for CertAndKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CertAndKey").field("certificate", &self.certificate).finish_non_exhaustive()
+    }
+}
+
+/// Whom a certificate is for.
+#[derive(Clone, Debug, Default)]
+pub struct Subject {
+    /// Common name: the user.
+    pub name: String,
+    /// Organizations: his groups.
+    pub groups: Vec<String>,
+    /// Names and addresses that a server answers at; none for a client.
+    pub hosts: Vec<String>,
+}
+
+impl ClusterCa {
+    /// Makes a new authority; `now` in seconds since 1970.
+    ///
+    /// # Errors
+    /// [`Error`] without randomness.
+    pub fn generate(now: i64) -> Result<Self, Error> {
+        let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
+        params.distinguished_name = distinguished_name("kubernetes", &[]);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+        (params.not_before, params.not_after) = validity_period(now, CA_VALIDITY_YEARS)?;
+        let key = KeyPair::generate().map_err(to_error)?;
+        let certificate = params.self_signed(&key).map_err(to_error)?.pem();
+        let token_key = KeyPair::generate().map_err(to_error)?.serialize_pem();
+        Ok(Self { certificate, key: key.serialize_pem(), token_key })
+    }
+
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Error> {
+        let key = KeyPair::from_pem(&self.key).map_err(to_error)?;
+        Issuer::from_ca_cert_pem(&self.certificate, key).map_err(to_error)
+    }
+
+    /// Signs a new certificate for a year.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn issue(&self, subject: &Subject, now: i64) -> Result<CertAndKey, Error> {
+        let key = KeyPair::generate().map_err(to_error)?;
+        let mut params = CertificateParams::new(subject.hosts.clone()).map_err(to_error)?;
+        params.distinguished_name = distinguished_name(&subject.name, &subject.groups);
+        params.extended_key_usages.push(if subject.hosts.is_empty() {
+            ExtendedKeyUsagePurpose::ClientAuth
+        } else {
+            ExtendedKeyUsagePurpose::ServerAuth
+        });
+        (params.not_before, params.not_after) = validity_period(now, 1)?;
+        let certificate = params.signed_by(&key, &self.issuer()?).map_err(to_error)?;
+        Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+
+    /// Signs a request for a client's certificate, as the signer that it names would: for so many seconds, a year at most.
+    ///
+    /// # Errors
+    /// [`Error`] for what that signer does not sign, or no request.
+    pub fn sign(
+        &self,
+        request: &str,
+        signer: &str,
+        seconds: Option<i64>,
+        now: i64,
+    ) -> Result<String, Error> {
+        let mut request = CertificateSigningRequestParams::from_pem(request).map_err(to_error)?;
+        let (name, groups) = parse_subject(&request.params.distinguished_name);
+        let is_node = name.starts_with(NODE_USER_PREFIX) && groups == [NODES_GROUP];
+        match signer {
+            NODE_SIGNER if !is_node => {
+                return Err(Error(format!("{name:?} is no node in the group {NODES_GROUP}")));
+            }
+            NODE_SIGNER => {}
+            CLIENT_SIGNER if groups.iter().any(|group| group == MASTERS_GROUP) => {
+                return Err(Error(format!("nobody gets into the group {MASTERS_GROUP} this way")));
+            }
+            CLIENT_SIGNER => {}
+            other => return Err(Error(format!("nobody here signs for {other}"))),
+        }
+        request.params.is_ca = IsCa::ExplicitNoCa;
+        request.params.subject_alt_names.clear();
+        request.params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        request.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let (not_before, not_after) = validity_period(now, 1)?;
+        let requested = seconds
+            .map(|seconds| not_before.saturating_add(Duration::seconds(seconds + BACKDATE_S)));
+        request.params.not_before = not_before;
+        request.params.not_after =
+            requested.map_or(not_after, |requested| requested.min(not_after));
+        Ok(request.signed_by(&self.issuer()?).map_err(to_error)?.pem())
+    }
+
+    /// The key that signs tokens.
+    ///
+    /// # Errors
+    /// [`Error`] if it is damaged.
+    pub fn token_key(&self) -> Result<TokenKey, Error> {
+        let der = KeyPair::from_pem(&self.token_key).map_err(to_error)?.serialize_der();
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new());
+        Ok(TokenKey { pair: Arc::new(pair.map_err(to_error)?) })
+    }
+}
+
+fn distinguished_name(name: &str, groups: &[String]) -> DistinguishedName {
+    let mut dn = DistinguishedName::new();
+    // One organization alone: rcgen keeps one value of a type.
+    if let Some(group) = groups.first() {
+        dn.push(DnType::OrganizationName, group.as_str());
+    }
+    dn.push(DnType::CommonName, name);
+    dn
+}
+
+fn validity_period(now: i64, years: i64) -> Result<(OffsetDateTime, OffsetDateTime), Error> {
+    let to_datetime = |seconds| OffsetDateTime::from_unix_timestamp(seconds).map_err(to_error);
+    Ok((to_datetime(now - BACKDATE_S)?, to_datetime(now + years * YEAR_S)?))
+}
+
+/// The user and the groups of a name.
+fn parse_subject(dn: &DistinguishedName) -> (String, Vec<String>) {
+    let attribute = |dn_type| match dn.get(&dn_type) {
+        Some(DnValue::Utf8String(text)) => Some(text.clone()),
+        Some(DnValue::PrintableString(text)) => Some(text.as_str().to_owned()),
+        Some(DnValue::Ia5String(text)) => Some(text.as_str().to_owned()),
+        _ => None,
+    };
+    (
+        attribute(DnType::CommonName).unwrap_or_default(),
+        attribute(DnType::OrganizationName).into_iter().collect(),
+    )
+}
+
+/// The user and the groups that a request for a certificate is for.
+///
+/// # Errors
+/// [`Error`] for what is no request.
+pub fn csr_subject(request: &str) -> Result<(String, Vec<String>), Error> {
+    let request = CertificateSigningRequestParams::from_pem(request).map_err(to_error)?;
+    Ok(parse_subject(&request.params.distinguished_name))
+}
+
+/// A request for a certificate, with the key that it is for; PEM.
+///
+/// # Errors
+/// [`Error`] without randomness.
+pub fn generate_csr(name: &str, groups: &[String]) -> Result<CertAndKey, Error> {
+    let key = KeyPair::generate().map_err(to_error)?;
+    let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
+    params.distinguished_name = distinguished_name(name, groups);
+    let certificate = params.serialize_request(&key).map_err(to_error)?.pem().map_err(to_error)?;
+    Ok(CertAndKey { certificate, key: key.serialize_pem() })
+}
+
+/// Names and addresses under which a member's API server is reached.
+#[must_use]
+pub fn api_server_hosts(addresses: &[IpAddr], domain: &str) -> Vec<String> {
+    let mut hosts: Vec<String> =
+        ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"]
+            .map(str::to_owned)
+            .into();
+    hosts.push(format!("kubernetes.default.svc.{domain}"));
+    hosts.extend(addresses.iter().map(ToString::to_string));
+    hosts.sort_unstable();
+    hosts.dedup();
+    hosts
+}
+
+/// Signs and verifies tokens of service accounts.
+#[derive(Clone)]
+pub struct TokenKey {
+    pair: Arc<EcdsaKeyPair>,
+}
+
+impl std::fmt::Debug for TokenKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TokenKey")
+    }
+}
+
+/// An object that a token is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BoundObject {
+    /// One of [`BOUND_KINDS`].
+    pub kind: String,
+    /// Its name.
+    pub name: String,
+    /// Its uid; empty for a Secret that holds the token itself.
+    pub uid: String,
+}
+
+/// Kinds of such objects, and how tokens name them.
+pub const BOUND_KINDS: [(&str, &str); 3] = [("Pod", "pod"), ("Secret", "secret"), ("Node", "node")];
+
+/// What a token says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    /// Namespace of the account.
+    pub namespace: String,
+    /// Its name.
+    pub account: String,
+    /// Its uid.
+    pub uid: String,
+    /// The object with which it ends.
+    pub bound: Option<BoundObject>,
+    /// Whom it is meant for; the API server where it is empty.
+    pub audiences: Vec<String>,
+    /// When it was made, in seconds since 1970.
+    pub issued_at: i64,
+    /// When it runs out.
+    pub expires_at: i64,
+}
+
+impl TokenKey {
+    /// Makes a token.
+    ///
+    /// # Errors
+    /// A sentence, without randomness.
+    pub fn sign(&self, claims: &Claims) -> Result<String, &'static str> {
+        let mut private_claims = json!({
+            "namespace": claims.namespace,
+            "serviceaccount": { "name": claims.account, "uid": claims.uid },
+        });
+        for (kind, field) in BOUND_KINDS {
+            if let Some(BoundObject { name, uid, .. }) =
+                claims.bound.as_ref().filter(|bound| bound.kind == kind)
+            {
+                private_claims[field] = json!({ "name": name, "uid": uid });
+            }
+        }
+        let default_audiences = [ISSUER.to_owned()];
+        let audiences =
+            if claims.audiences.is_empty() { &default_audiences[..] } else { &claims.audiences };
+        let payload = json!({
+            "iss": ISSUER, "aud": audiences, "iat": claims.issued_at, "nbf": claims.issued_at, "exp": claims.expires_at,
+            "sub": format!("system:serviceaccount:{}:{}", claims.namespace, claims.account), "kubernetes.io": private_claims,
+        });
+        let header = URL_SAFE_NO_PAD.encode(json!({ "alg": "ES256", "typ": "JWT" }).to_string());
+        let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload.to_string()));
+        let signature = self.pair.sign(&SystemRandom::new(), text.as_bytes());
+        let signature = signature.map_err(|_| "the system gives no randomness")?;
+        Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
+    }
+
+    /// What a token says, if it is ours and has not run out. Whom it is for is for the caller to ask.
+    #[must_use]
+    pub fn verify(&self, token: &str, now: i64) -> Option<Claims> {
+        let (text, signature) = token.rsplit_once('.')?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        let public =
+            UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key().as_ref());
+        public.verify(text.as_bytes(), &signature).ok()?;
+        let payload: Value =
+            serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text.split_once('.')?.1).ok()?).ok()?;
+        let expires_at = payload["exp"].as_i64()?;
+        let audiences: Vec<String> = payload["aud"]
+            .as_array()?
+            .iter()
+            .filter_map(|audience| audience.as_str().map(str::to_owned))
+            .collect();
+        if expires_at <= now {
+            return None;
+        }
+        let private_claims = &payload["kubernetes.io"];
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let bound = BOUND_KINDS.iter().find(|(_, field)| private_claims[field].is_object());
+        let bound = bound.map(|(kind, field)| BoundObject {
+            kind: (*kind).to_owned(),
+            name: text(&private_claims[field]["name"]),
+            uid: text(&private_claims[field]["uid"]),
+        });
+        Some(Claims {
+            namespace: text(&private_claims["namespace"]),
+            account: text(&private_claims["serviceaccount"]["name"]),
+            uid: text(&private_claims["serviceaccount"]["uid"]),
+            bound,
+            audiences,
+            issued_at: payload["iat"].as_i64()?,
+            expires_at,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_expired_and_foreign_tokens() {
+        let ca = ClusterCa::generate(0).unwrap();
+        let claims = Claims {
+            namespace: "a".into(),
+            account: "default".into(),
+            uid: "u".into(),
+            bound: Some(BoundObject { kind: "Pod".into(), name: "p".into(), uid: "v".into() }),
+            audiences: vec![ISSUER.into()],
+            issued_at: 100,
+            expires_at: 200,
+        };
+        let key = ca.token_key().unwrap();
+        let token = key.sign(&claims).unwrap();
+        assert_eq!(key.verify(&token, 150), Some(claims));
+        assert_eq!(key.verify(&token, 200), None);
+        assert_eq!(ClusterCa::generate(0).unwrap().token_key().unwrap().verify(&token, 150), None);
+    }
+
+    #[test]
+    fn signers_restrict_subjects() {
+        let ca = ClusterCa::generate(0).unwrap();
+        let request =
+            |name: &str, group: &str| generate_csr(name, &[group.to_owned()]).unwrap().certificate;
+        let node = request("system:node:a", "system:nodes");
+        assert_eq!(
+            csr_subject(&node).unwrap(),
+            ("system:node:a".to_owned(), vec!["system:nodes".to_owned()])
+        );
+        assert!(ca.sign(&node, NODE_SIGNER, None, 0).is_ok());
+        assert!(ca.sign("nothing", NODE_SIGNER, None, 0).is_err());
+        assert!(ca.sign(&request("eve", "system:nodes"), NODE_SIGNER, None, 0).is_err());
+        assert!(ca.sign(&request("eve", "writers"), CLIENT_SIGNER, None, 0).is_ok());
+        assert!(ca.sign(&request("eve", MASTERS_GROUP), CLIENT_SIGNER, None, 0).is_err());
+        assert!(ca.sign(&node, "example.com/mine", None, 0).is_err());
+    }
+}

@@ -1,0 +1,355 @@
+//! What every cluster has from its first moment: namespaces, roles, priorities, and the service of the API itself.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    kinds::Resource,
+    meta::{child_object_mut, items},
+};
+
+use crate::{
+    authz::roles::{cluster_role_bindings, cluster_roles, labels_and_aggregation},
+    cache::{Change, snapshot::Snapshot},
+    object::Key,
+    registry::{
+        Registry,
+        members::{LEASE_DURATION_S, advertised_address},
+    },
+    resources::{endpoint_slices, endpoints, kind, leases, namespaces, priority_classes, services},
+    runtime::controller::{Controller, Now, Plan, Write},
+    settings::Settings,
+};
+
+const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
+const RBAC: &str = "rbac.authorization.k8s.io/v1";
+/// The service through which pods reach the API.
+const SERVICE: &str = "kubernetes";
+/// The label of a slice that names its service.
+const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct BootstrapController {
+    /// The cluster's settings.
+    pub settings: Settings,
+    /// Where this member's API server answers, if it has one; the others say it in their leases.
+    pub local_address: Option<SocketAddr>,
+}
+
+fn singleton_key() -> Key {
+    Key::new("", "all")
+}
+
+impl Controller for BootstrapController {
+    fn name(&self) -> &'static str {
+        "foundation"
+    }
+
+    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        let object = change.object();
+        let kinds = [
+            "Namespace",
+            "ClusterRole",
+            "ClusterRoleBinding",
+            "PriorityClass",
+            "Service",
+            "Endpoints",
+            "Lease",
+        ];
+        // The leader's own lease is there before anything else. A renewed one may be of a member that was gone.
+        let is_renewed = object.resource.kind == "Lease" && advertised_address(object).is_some();
+        if kinds.contains(&object.resource.kind)
+            && (change.new.is_none() || change.old.is_none() || is_renewed)
+        {
+            vec![singleton_key()]
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let mut plan = Plan::default();
+        let mut ensure = |resource: &'static Resource, namespace: &str, object: Value| {
+            let name = tripod_kube_api::meta::name(&object).to_owned();
+            if snapshot.get(resource, &Key::new(namespace, &name)).is_none() {
+                plan.writes.push(Write::Create {
+                    resource,
+                    namespace: namespace.to_owned(),
+                    object,
+                });
+            }
+        };
+        for name in SYSTEM_NAMESPACES {
+            ensure(namespaces(), "", json!({ "metadata": { "name": name } }));
+        }
+        let roles = kind(RBAC, "ClusterRole");
+        let mut migrations = Vec::new();
+        for (name, rules) in cluster_roles() {
+            let (labels, aggregation_rule) = labels_and_aggregation(name);
+            let mut role =
+                json!({ "metadata": { "name": name, "labels": labels }, "rules": rules });
+            // What somebody added to a role before it gathered others' rules stays among these.
+            let aggregate_role = name.strip_prefix("system:aggregate-to-");
+            let aggregate_role =
+                aggregate_role.and_then(|name| snapshot.get(roles, &Key::new("", name)));
+            if let Some(value) = aggregate_role.map(|existing| existing.value())
+                && value["aggregationRule"].is_null()
+                && let Value::Array(merged) = &mut role["rules"]
+            {
+                let custom: Vec<Value> =
+                    items(&value, "rules").filter(|rule| !merged.contains(rule)).cloned().collect();
+                merged.extend(custom);
+            }
+            if !aggregation_rule.is_null() {
+                role["aggregationRule"] = aggregation_rule;
+                // Clusters from before have it without. It gathers once its own rules are among the others'.
+                let source_role = Key::new("", &format!("system:aggregate-to-{name}"));
+                let source_exists = snapshot.get(roles, &source_role).is_some();
+                let existing = snapshot
+                    .get(roles, &Key::new("", name))
+                    .map(|existing| (existing, existing.value()));
+                if let Some((existing, mut value)) = existing
+                    && value["aggregationRule"].is_null()
+                    && value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_string()
+                {
+                    value["aggregationRule"] = role["aggregationRule"].take();
+                    if let Value::Object(labels) = role["metadata"]["labels"].take() {
+                        child_object_mut(&mut value["metadata"], "labels").extend(labels);
+                    }
+                    migrations.extend(source_exists.then(|| Write::update(existing, value)));
+                    continue;
+                }
+            }
+            ensure(roles, "", role);
+        }
+        for (name, role, group) in cluster_role_bindings() {
+            let object = json!({
+                "metadata": { "name": name }, "roleRef": { "kind": "ClusterRole", "name": role },
+                "subjects": [{ "kind": "Group", "name": group }],
+            });
+            ensure(kind(RBAC, "ClusterRoleBinding"), "", object);
+        }
+        for (name, value) in
+            [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)]
+        {
+            ensure(priority_classes(), "", json!({ "metadata": { "name": name }, "value": value }));
+        }
+        if snapshot.get(namespaces(), &Key::new("", "default")).is_some() {
+            self.sync_kubernetes_service(snapshot, now, &mut plan);
+        }
+        plan.writes.extend(migrations);
+        plan
+    }
+}
+
+impl Registry {
+    /// Waits until the cluster has its first objects: a new one has none before it has a leader.
+    pub async fn wait_for_bootstrap(&self) {
+        let mut revisions = self.cache.revisions();
+        while self.cache.object(namespaces(), "", "default").is_none() {
+            if revisions.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+impl BootstrapController {
+    /// The service `kubernetes`, which leads to the members.
+    fn sync_kubernetes_service(&self, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
+        let key = Key::new("default", SERVICE);
+        if snapshot.get(services(), &key).is_none() {
+            let object = json!({
+                "metadata": { "name": SERVICE, "labels": { "component": "apiserver", "provider": "kubernetes" } },
+                "spec": { "clusterIP": self.settings.api_address().to_string(),
+                    "ports": [{ "name": "https", "port": 443, "targetPort": 6443, "protocol": "TCP" }] },
+            });
+            plan.writes.push(Write::Create {
+                resource: services(),
+                namespace: "default".to_owned(),
+                object,
+            });
+        }
+        let members = self.live_members(snapshot, now, plan);
+        let ports = |port: u16| json!([{ "name": "https", "port": port, "protocol": "TCP" }]);
+        let subsets = members.iter().map(|(port, ips)| {
+            let addresses: Vec<Value> = ips.iter().map(|ip| json!({ "ip": ip })).collect();
+            json!({ "addresses": addresses, "ports": ports(*port) })
+        });
+        let legacy = json!({
+            "metadata": { "name": SERVICE, "labels": { "endpointslice.kubernetes.io/skip-mirror": "true" } },
+            "subsets": subsets.collect::<Vec<_>>(),
+        });
+        create_or_update(endpoints(), legacy, &["subsets"], snapshot, plan);
+        // A slice has one set of ports: members that listen on different ones need several.
+        let mut names = BTreeSet::new();
+        for (port, ips) in &members {
+            let name =
+                if names.is_empty() { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") };
+            let ready =
+                ips.iter().map(|ip| json!({ "addresses": [ip], "conditions": { "ready": true } }));
+            let slice = json!({
+                "metadata": { "name": name, "labels": { SERVICE_NAME_LABEL: SERVICE } },
+                "addressType": "IPv4", "ports": ports(*port), "endpoints": ready.collect::<Vec<_>>(),
+            });
+            create_or_update(endpoint_slices(), slice, &["endpoints", "ports"], snapshot, plan);
+            names.insert(name);
+        }
+        let existing = snapshot
+            .in_namespace(endpoint_slices(), "default")
+            .filter(|slice| slice.label(SERVICE_NAME_LABEL) == Some(SERVICE));
+        let surplus =
+            existing.filter(|slice| !names.contains(&*slice.key.name) && !slice.is_terminating);
+        plan.writes.extend(surplus.map(|slice| Write::delete(slice)));
+    }
+
+    /// Where live members answer, by port: this leader, and those whose lease is fresh.
+    fn live_members(
+        &self,
+        snapshot: &Snapshot,
+        now: Now,
+        plan: &mut Plan,
+    ) -> BTreeMap<u16, BTreeSet<Ipv4Addr>> {
+        let mut members: BTreeMap<u16, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+        let mut add = |address: SocketAddr| {
+            if let IpAddr::V4(ip) = address.ip() {
+                members.entry(address.port()).or_default().insert(ip);
+            }
+        };
+        self.local_address.into_iter().for_each(&mut add);
+        for lease in snapshot.in_namespace(leases(), "kube-system") {
+            let Some(address) = advertised_address(lease) else { continue };
+            let remaining = (lease.observed_at + Duration::from_secs(LEASE_DURATION_S.into()))
+                .saturating_sub(now.monotonic);
+            if !remaining.is_zero() {
+                add(address);
+                plan.requeue_after(remaining);
+            }
+        }
+        members
+    }
+}
+
+/// Makes an object of the namespace `default`, or brings these fields of it up to date.
+fn create_or_update(
+    resource: &'static Resource,
+    object: Value,
+    fields: &[&str],
+    snapshot: &Snapshot,
+    plan: &mut Plan,
+) {
+    let namespace = "default".to_owned();
+    let Some(existing) =
+        snapshot.get(resource, &Key::new(&namespace, tripod_kube_api::meta::name(&object)))
+    else {
+        plan.writes.push(Write::Create { resource, namespace, object });
+        return;
+    };
+    let mut changed = existing.value();
+    for field in fields {
+        changed[*field] = object[*field].clone();
+    }
+    if changed != existing.value() {
+        plan.writes.push(Write::update(existing, changed));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tripod_storage::KeyValue;
+
+    use super::*;
+    use crate::object::Object;
+
+    fn lease(name: &str, address: &str, observed_s: u64) -> Arc<Object> {
+        let value = json!({ "metadata": {
+            "name": name, "namespace": "kube-system", "uid": name, "annotations": { "tripod.io/address": address },
+        } });
+        let kv =
+            KeyValue { value: value.to_string().into(), mod_revision: 3, ..KeyValue::default() };
+        let key = Key::new("kube-system", name);
+        Arc::new(Object::decode(leases(), &key, &kv, Duration::from_secs(observed_s)).unwrap())
+    }
+
+    #[test]
+    fn aggregation_migration_preserves_custom_rules() {
+        let bootstrap = BootstrapController {
+            settings: Settings::default(),
+            local_address: "10.0.0.1:6443".parse().ok(),
+        };
+        let rule = json!({ "verbs": ["get"], "apiGroups": ["x"], "resources": ["y"] });
+        let labels = json!({ "kubernetes.io/bootstrapping": "rbac-defaults", "mine": "1" });
+        let old = json!({ "metadata": { "name": "view", "uid": "v", "labels": labels }, "rules": [rule] });
+        let stored = |value: &Value| {
+            let key = Key::new("", tripod_kube_api::meta::name(value));
+            let value = value.to_string().into();
+            let kv = KeyValue { value, mod_revision: 3, ..KeyValue::default() };
+            Arc::new(Object::decode(kind(RBAC, "ClusterRole"), &key, &kv, Duration::ZERO).unwrap())
+        };
+        let now = Now { seconds: 0, monotonic: Duration::ZERO };
+        let written = |objects: &[&Value], name: &str| {
+            let snapshot = Snapshot::new(9, objects.iter().map(|value| stored(value)).collect());
+            let object = |write: Write| match write {
+                Write::Create { object, .. } | Write::Update { object, .. } => object,
+                _ => Value::Null,
+            };
+            let writes = bootstrap.reconcile(&singleton_key(), &snapshot, now).writes;
+            writes.into_iter().map(object).find(|value| value["metadata"]["name"] == name)
+        };
+        let source = written(&[&old], "system:aggregate-to-view").unwrap();
+        assert!(items(&source, "rules").any(|value| *value == rule));
+        assert_eq!(written(&[&old], "view"), None, "not before its rules are kept");
+        let view = written(&[&old, &source], "view").unwrap();
+        assert_eq!(view["metadata"]["labels"]["mine"], "1");
+        assert!(view["aggregationRule"].is_object());
+    }
+
+    #[test]
+    fn kubernetes_service_lists_live_members() {
+        let bootstrap = BootstrapController {
+            settings: Settings::default(),
+            local_address: "10.0.0.1:6443".parse().ok(),
+        };
+        let leases = vec![
+            lease("apiserver-a", "10.0.0.1:6443", 90),
+            lease("apiserver-b", "10.0.0.2:6443", 95),
+            lease("apiserver-c", "10.0.0.3:26443", 99),
+            lease("apiserver-dead", "10.0.0.4:6443", 60),
+            lease("somebody", "10.0.0.5:6443", 99),
+        ];
+        let (snapshot, mut plan) = (Snapshot::new(9, leases), Plan::default());
+        let now = Now { seconds: 0, monotonic: Duration::from_secs(100) };
+        bootstrap.sync_kubernetes_service(&snapshot, now, &mut plan);
+        assert_eq!(
+            plan.requeue_delay,
+            Some(Duration::from_secs(20)),
+            "when the first of them would be too old"
+        );
+        let created = |kind_name: &str| -> Vec<&Value> {
+            let objects = plan.writes.iter().filter_map(|write| match write {
+                Write::Create { resource, object, .. } if resource.kind == kind_name => {
+                    Some(object)
+                }
+                _ => None,
+            });
+            objects.collect()
+        };
+        let [legacy] = created("Endpoints")[..] else { panic!("one object: {plan:?}") };
+        assert_eq!(
+            legacy["subsets"][0]["addresses"],
+            json!([{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }])
+        );
+        assert_eq!(legacy["subsets"][1]["ports"][0]["port"], 26443);
+        let slices = created("EndpointSlice");
+        let names: Vec<_> = slices.iter().map(|slice| tripod_kube_api::meta::name(slice)).collect();
+        assert_eq!(names, ["kubernetes", "kubernetes-26443"]);
+        assert_eq!(slices[1]["endpoints"][0]["addresses"], json!(["10.0.0.3"]));
+    }
+}

@@ -1,0 +1,154 @@
+//! What nobody else cleans up: pods of nodes that are gone, and old events.
+
+use std::time::Duration;
+
+use tripod_kube_api::{
+    meta::{child_object_mut, set_disruption_target, text},
+    time,
+};
+
+use crate::{
+    cache::{Change, snapshot::Snapshot},
+    object::Key,
+    resources::{events, nodes, pods},
+    runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
+    strategy::DeleteOptions,
+};
+
+/// How long events are kept, in seconds.
+const EVENT_TTL_S: i64 = 3600;
+/// Time between two looks for old ones.
+const EVENT_GC_INTERVAL: Duration = Duration::from_secs(60);
+/// Events deleted in one step.
+const DELETE_BATCH_MAX: usize = 512;
+/// A pod may be seen before its new node.
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Pods whose node is gone.
+#[derive(Debug)]
+pub(super) struct PodGcController;
+
+impl Controller for PodGcController {
+    fn name(&self) -> &'static str {
+        "pod-garbage-collector"
+    }
+
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        if key_if_kind(change, nodes()).is_some() && change.new.is_none() {
+            return snapshot
+                .pods_on(&change.object().key.name)
+                .map(|pod| pod.key.clone())
+                .collect();
+        }
+        let is_orphaned = |key: &Key| {
+            let node =
+                snapshot.get(pods(), key).map(|pod| pod.pod().node.clone()).unwrap_or_default();
+            !node.is_empty() && snapshot.get(nodes(), &Key::new("", &node)).is_none()
+        };
+        key_if_kind(change, pods()).filter(is_orphaned).into_iter().collect()
+    }
+
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let Some(pod) = snapshot.get(pods(), key) else { return Plan::default() };
+        let node = &pod.pod().node;
+        if node.is_empty() || snapshot.get(nodes(), &Key::new("", node)).is_some() {
+            return Plan::default();
+        }
+        let age = now.monotonic.saturating_sub(pod.observed_at);
+        if age < ORPHAN_GRACE_PERIOD {
+            let mut plan = Plan::default();
+            plan.requeue_after(ORPHAN_GRACE_PERIOD.saturating_sub(age));
+            return plan;
+        }
+        // Deleted already: it waits for whoever has a finalizer on it.
+        if pod.is_blocked_by_finalizers() {
+            return Plan::default();
+        }
+        // Nobody is left who could end its containers.
+        let options =
+            DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
+        let mut marked = pod.value();
+        if !pod.pod().phase.is_terminal() {
+            child_object_mut(&mut marked, "status").insert("phase".to_owned(), "Failed".into());
+        }
+        set_disruption_target(
+            &mut marked,
+            "DeletionByPodGC",
+            "PodGC: node no longer exists",
+            now.seconds,
+        );
+        let delete =
+            Write::Delete { resource: pods(), key: key.clone(), uid: pod.uid.to_string(), options };
+        vec![Write::status(pod, marked), delete].into()
+    }
+}
+
+/// Events that are old enough.
+#[derive(Debug)]
+pub(super) struct EventGcController;
+
+impl Controller for EventGcController {
+    fn name(&self) -> &'static str {
+        "event-expiry"
+    }
+
+    fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
+        // The sweep requeues itself while any Event exists, so one Event is enough to start it.
+        // A new leader sees every stored Event as added, including the first in key order.
+        let added = key_if_kind(change, events()).filter(|_| change.old.is_none());
+        let is_first = added
+            .is_some_and(|key| snapshot.all(events()).next().is_some_and(|first| first.key == key));
+        if is_first { vec![Key::new("", "all")] } else { Vec::new() }
+    }
+
+    fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
+        let is_expired = |event: &&std::sync::Arc<crate::object::Object>| {
+            // Only what has been here for a while can be old: the rest need not be read.
+            if now.monotonic.saturating_sub(event.observed_at).as_secs() < 60
+                && now.monotonic.as_secs() > 120
+            {
+                return false;
+            }
+            let value = event.value();
+            let timestamp_fields = ["lastTimestamp", "eventTime", "metadata.creationTimestamp"];
+            let last = timestamp_fields
+                .into_iter()
+                .filter_map(|path| time::parse(text(&value, path)))
+                .max();
+            last.is_none_or(|last| now.seconds - last > EVENT_TTL_S)
+        };
+        let expired = snapshot.all(events()).filter(is_expired).take(DELETE_BATCH_MAX);
+        let mut plan = Plan::from(expired.map(|event| Write::delete(event)).collect::<Vec<_>>());
+        if snapshot.all(events()).next().is_some() {
+            plan.requeue_after(EVENT_GC_INTERVAL);
+        }
+        plan
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[test]
+    fn events_expire_after_a_cold_start() {
+        let mut memory = TestCluster::new(vec![Box::new(EventGcController)]);
+        for name in ["b", "a", "c"] {
+            let pod = json!({ "kind": "Pod", "namespace": "default", "name": "p" });
+            memory.create(
+                events(),
+                "default",
+                json!({ "metadata": { "name": name }, "involvedObject": pod }),
+            );
+        }
+        memory.restart();
+        memory.run_until_idle();
+        assert_eq!(memory.snapshot.all(events()).count(), 3);
+        memory.advance(Duration::from_secs(2 * EVENT_TTL_S.unsigned_abs()));
+        memory.run_until_idle();
+        assert_eq!(memory.snapshot.all(events()).count(), 0);
+    }
+}

@@ -1,0 +1,342 @@
+//! Smaller controllers, each with what it is there for.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tripod_kube_api::meta::items;
+
+use super::{
+    super::{
+        cleanup::PodGcController, daemon_set::DaemonSetController,
+        endpoints_mirroring::MirroringController, garbage_collector::GarbageCollector,
+        node_lifecycle::NodeLifecycleController, replica_set::ReplicaSetController,
+        role_aggregation::RoleAggregationController, stateful_set::StatefulSetController,
+    },
+    Key, Scheduler, TestCluster, converge, delete_first, node, template,
+};
+use crate::{
+    resources::{
+        claims, daemon_sets, endpoint_slices, endpoints, jobs, kind, leases, nodes, pods,
+        replica_sets, services, stateful_sets,
+    },
+    runtime::controller::Controller,
+};
+
+/// Everything that is said until all controllers are content.
+fn drain_events(cluster: &mut TestCluster) -> String {
+    let mut events = String::new();
+    while let Some((_, plan)) = cluster.reconcile_next(0) {
+        events += &format!("{:?}", plan.events);
+        plan.writes.into_iter().for_each(|write| _ = cluster.write(write));
+    }
+    events
+}
+
+#[test]
+fn honors_claim_retention_policy() {
+    for (when_deleted, when_scaled, scaled, deleted) in [
+        ("Retain", "Retain", 2, 2),
+        ("Retain", "Delete", 1, 1),
+        ("Delete", "Retain", 2, 0),
+        ("Delete", "Delete", 1, 0),
+    ] {
+        let mut cluster =
+            TestCluster::new(vec![Box::new(StatefulSetController), Box::new(GarbageCollector)]);
+        let claim = json!({ "metadata": { "name": "data" }, "spec": {} });
+        let policy = json!({ "whenDeleted": when_deleted, "whenScaled": when_scaled });
+        let key = cluster.create(
+            stateful_sets(),
+            "default",
+            json!({ "metadata": { "name": "s" }, "spec": {
+            "replicas": 2, "selector": { "matchLabels": { "app": "a" } }, "template": template(0),
+            "volumeClaimTemplates": [claim], "persistentVolumeClaimRetentionPolicy": policy,
+        } }),
+        );
+        assert!(
+            drain_events(&mut cluster)
+                .contains("create Claim data-s-0 Pod s-0 in StatefulSet s success")
+        );
+        converge(&mut cluster);
+        cluster.edit(stateful_sets(), &key, |set| set["spec"]["replicas"] = 1.into());
+        assert!(drain_events(&mut cluster).contains("delete Pod s-1 in StatefulSet s successful"));
+        converge(&mut cluster);
+        let count = |cluster: &TestCluster| cluster.snapshot.all(claims()).count();
+        assert_eq!(count(&cluster), scaled, "{when_deleted} {when_scaled}, scaled");
+        delete_first(&mut cluster, stateful_sets(), "Background");
+        converge(&mut cluster);
+        assert_eq!(count(&cluster), deleted, "{when_deleted} {when_scaled}, deleted");
+    }
+}
+
+/// The life of nodes, where every center answers.
+fn node_controller() -> Box<dyn Controller> {
+    Box::new(NodeLifecycleController(Box::new(|_| false)))
+}
+
+/// A heartbeat of a node.
+fn heartbeat(cluster: &mut TestCluster, name: &str) {
+    let key = Key::new("kube-node-lease", name);
+    if cluster.snapshot.get(leases(), &key).is_none() {
+        cluster.create(leases(), "kube-node-lease", json!({ "metadata": { "name": name } }));
+    }
+    let timestamp = cluster.now.seconds;
+    cluster.edit(leases(), &key, |lease| lease["spec"]["renewTime"] = timestamp.into());
+    cluster.run_until_idle();
+}
+
+/// A pod that is bound to a node, with the patience that all pods are given.
+fn bound_pod(cluster: &mut TestCluster, name: &str, node: &str) -> Key {
+    let tolerations = ["not-ready", "unreachable"].map(|key| {
+        let key = format!("node.kubernetes.io/{key}");
+        json!({ "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300 })
+    });
+    let spec = json!({ "nodeName": node, "containers": [], "tolerations": tolerations });
+    cluster.create(pods(), "default", json!({ "metadata": { "name": name }, "spec": spec }))
+}
+
+#[test]
+fn node_survives_leader_change_and_clock_jump() {
+    let mut cluster = TestCluster::new(vec![node_controller()]);
+    let key = node(&mut cluster, "a", json!([]));
+    heartbeat(&mut cluster, "a");
+    let is_unreachable = |cluster: &TestCluster| {
+        let node = cluster.snapshot.get(nodes(), &key).unwrap().value();
+        items(&node, "spec.taints").any(|entry| entry["key"] == "node.kubernetes.io/unreachable")
+    };
+    // The wall clock has moved on, this process has not: the machine slept.
+    cluster.now.seconds += 8 * 3600;
+    cluster.restart();
+    cluster.run_until_idle();
+    assert!(!is_unreachable(&cluster));
+    // Whoever leads now has seen the last heartbeat, too, and counts from there.
+    cluster.advance(Duration::from_secs(30));
+    cluster.restart();
+    cluster.run_until_idle();
+    assert!(!is_unreachable(&cluster));
+    let pod = bound_pod(&mut cluster, "p", "a");
+    cluster.set_ready(&pod, true);
+    let is_ready =
+        |cluster: &TestCluster| cluster.snapshot.get(pods(), &pod).unwrap().pod().is_ready;
+    cluster.run_until_idle();
+    assert!(is_ready(&cluster));
+    cluster.advance(Duration::from_secs(11));
+    cluster.run_until_idle();
+    assert!(is_unreachable(&cluster));
+    assert!(!is_ready(&cluster), "services do not wait until it is evicted");
+}
+
+#[test]
+fn evicts_immediately_from_lost_center() {
+    let controller = NodeLifecycleController(Box::new(|center| center == "lost"));
+    let mut cluster = TestCluster::new(vec![Box::new(controller)]);
+    for name in ["lost", "well"] {
+        node_in(&mut cluster, name, name);
+        bound_pod(&mut cluster, name, name);
+    }
+    let terminating = |cluster: &TestCluster| {
+        let matching = cluster.pods().into_iter().filter(|pod| pod.is_terminating);
+        matching.map(|pod| pod.key.name.to_string()).collect::<Vec<_>>()
+    };
+    cluster.advance(Duration::from_secs(39));
+    cluster.run_until_idle();
+    assert!(terminating(&cluster).is_empty(), "heartbeats are lost now and then");
+    cluster.advance(Duration::from_secs(2));
+    cluster.run_until_idle();
+    assert_eq!(terminating(&cluster), ["lost"]);
+    cluster.advance(Duration::from_secs(301));
+    cluster.run_until_idle();
+    assert_eq!(terminating(&cluster), ["lost", "well"]);
+}
+
+/// A node in a center.
+fn node_in(cluster: &mut TestCluster, name: &str, center: &str) {
+    let key = node(cluster, name, json!([]));
+    cluster.edit(nodes(), &key, |node| {
+        node["metadata"]["labels"]["topology.kubernetes.io/zone"] = center.into();
+    });
+    heartbeat(cluster, name);
+}
+
+#[test]
+fn reschedules_lost_center_pods_by_priority() {
+    let controller = NodeLifecycleController(Box::new(|center| center == "lost"));
+    let mut cluster = TestCluster::new(vec![
+        Box::new(controller),
+        Box::new(ReplicaSetController::for_replica_sets()),
+        Box::new(Scheduler),
+    ]);
+    for name in ["a", "b"] {
+        node_in(&mut cluster, name, "lost");
+    }
+    for (name, priority) in [("low", 0), ("high", 10)] {
+        let mut template = template(0);
+        template["metadata"]["labels"] = json!({ "app": name });
+        template["spec"]["priority"] = priority.into();
+        template["spec"]["containers"][0]["resources"] = json!({ "requests": { "cpu": "3" } });
+        let selector = json!({ "matchLabels": { "app": name } });
+        let spec = json!({ "replicas": 1, "selector": selector, "template": template });
+        let set = json!({ "metadata": { "name": name }, "spec": spec });
+        cluster.create(replica_sets(), "default", set);
+    }
+    converge(&mut cluster);
+    node_in(&mut cluster, "c", "well");
+    cluster.advance(Duration::from_secs(39));
+    heartbeat(&mut cluster, "c");
+    cluster.advance(Duration::from_secs(2));
+    cluster.run_until_idle();
+    let nodes_of = |app: &str| {
+        let matching = cluster.pods().into_iter().filter(|pod| !pod.is_terminating);
+        matching
+            .filter(|pod| pod.label("app") == Some(app))
+            .map(|pod| pod.pod().node.to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!((nodes_of("high"), nodes_of("low")), (vec!["c".to_owned()], vec![String::new()]));
+}
+
+#[test]
+fn deletes_pods_of_deleted_node() {
+    let mut cluster = TestCluster::new(vec![Box::new(PodGcController)]);
+    for name in ["gone", "there"] {
+        node(&mut cluster, name, json!([]));
+        bound_pod(&mut cluster, name, name);
+    }
+    cluster.run_until_idle();
+    cluster.advance(Duration::from_secs(60));
+    delete_first(&mut cluster, nodes(), "Background");
+    cluster.run_until_idle();
+    let remaining: Vec<String> =
+        cluster.pods().iter().map(|pod| pod.key.name.to_string()).collect();
+    assert_eq!(remaining, ["there"]);
+}
+
+#[test]
+fn taint_eviction_records_event() {
+    let mut cluster = TestCluster::new(vec![node_controller(), Box::new(Scheduler)]);
+    node(&mut cluster, "a", json!([]));
+    let pod = json!({ "metadata": { "name": "p" }, "spec": { "containers": [] } });
+    cluster.create(pods(), "default", pod);
+    cluster.run_until_idle();
+    let taint = json!([{ "key": "ill", "effect": "NoExecute" }]);
+    cluster.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
+    assert!(drain_events(&mut cluster).contains("Marking for deletion Pod default/p"));
+}
+
+#[test]
+fn parallel_stateful_set_updates_one_pod_at_a_time() {
+    let mut cluster = TestCluster::new(vec![Box::new(StatefulSetController)]);
+    let spec = json!({
+        "replicas": 3, "podManagementPolicy": "Parallel", "updateStrategy": { "type": "RollingUpdate" },
+        "selector": { "matchLabels": { "app": "a" } }, "template": template(0),
+    });
+    let set = json!({ "metadata": { "name": "s" }, "spec": spec });
+    let key = cluster.create(stateful_sets(), "default", set);
+    converge(&mut cluster);
+    cluster.edit(stateful_sets(), &key, |set| set["spec"]["template"] = template(1));
+    for _ in 0..20 {
+        cluster.run_until_idle();
+        let ready = super::ready(&cluster);
+        assert!(ready >= 2, "{ready} are left");
+        let Some(pod) = cluster.pods().into_iter().find(|pod| pod.is_terminating) else {
+            let Some(new) = cluster.pods().into_iter().find(|pod| !pod.pod().is_ready) else {
+                break;
+            };
+            super::run_pod(&mut cluster, &new, true);
+            continue;
+        };
+        cluster.force_delete_pod(&pod.key);
+    }
+    let image = |pod: &std::sync::Arc<crate::object::Object>| {
+        pod.value()["spec"]["containers"][0]["image"].take()
+    };
+    assert!(cluster.pods().iter().all(|pod| image(pod) == "image:1"));
+}
+
+#[test]
+fn daemon_set_surge_keeps_pods_available() {
+    let mut cluster = TestCluster::new(vec![Box::new(DaemonSetController), Box::new(Scheduler)]);
+    for name in ["a", "b"] {
+        node(&mut cluster, name, json!([]));
+    }
+    let rolling = json!({ "maxSurge": 1, "maxUnavailable": 0 });
+    let spec = json!({
+        "updateStrategy": { "type": "RollingUpdate", "rollingUpdate": rolling },
+        "selector": { "matchLabels": { "app": "a" } }, "template": template(0),
+    });
+    let set = json!({ "metadata": { "name": "s" }, "spec": spec });
+    let key = cluster.create(daemon_sets(), "default", set);
+    converge(&mut cluster);
+    cluster.edit(daemon_sets(), &key, |set| set["spec"]["template"] = template(1));
+    for _ in 0..20 {
+        cluster.run_until_idle();
+        assert!(super::ready(&cluster) >= 2 && super::active(&cluster).len() <= 3);
+        let is_pending =
+            |pod: &std::sync::Arc<crate::object::Object>| pod.is_terminating || !pod.pod().is_ready;
+        let Some(pod) = cluster.pods().into_iter().find(is_pending) else { break };
+        if pod.is_terminating {
+            cluster.force_delete_pod(&pod.key)
+        } else {
+            super::run_pod(&mut cluster, &pod, true)
+        }
+    }
+    let images: Vec<Value> = cluster
+        .pods()
+        .iter()
+        .map(|pod| pod.value()["spec"]["containers"][0]["image"].take())
+        .collect();
+    assert_eq!(images, ["image:1", "image:1"]);
+}
+
+#[test]
+fn exposes_field_selector_aliases() {
+    let mut cluster = TestCluster::new(Vec::new());
+    let successful_field = |cluster: &mut TestCluster, status: Value| {
+        let job = cluster.create(
+            jobs(),
+            "default",
+            json!({ "metadata": { "generateName": "j" }, "spec": {}, "status": status }),
+        );
+        cluster.snapshot.get(jobs(), &job).unwrap().field("status.successful").map(str::to_owned)
+    };
+    assert_eq!(successful_field(&mut cluster, json!({})).as_deref(), Some("0"));
+}
+
+#[test]
+fn aggregates_cluster_roles() {
+    let mut cluster = TestCluster::new(vec![Box::new(RoleAggregationController)]);
+    let roles = kind("rbac.authorization.k8s.io/v1", "ClusterRole");
+    let rule = |name: &str| json!({ "verbs": ["get"], "apiGroups": [""], "resources": [name] });
+    let selector = json!({ "matchLabels": { "to": "all" } });
+    let aggregate = cluster.create(roles, "", json!({
+        "metadata": { "name": "all" }, "aggregationRule": { "clusterRoleSelectors": [selector] }, "rules": [rule("old")],
+    }));
+    for (name, target) in [("a", "all"), ("b", "none"), ("c", "all")] {
+        let meta = json!({ "name": name, "labels": { "to": target } });
+        cluster.create(roles, "", json!({ "metadata": meta, "rules": [rule(name)] }));
+    }
+    cluster.run_until_idle();
+    let found = cluster.snapshot.get(roles, &aggregate).unwrap().value()["rules"].take();
+    assert_eq!(found, json!([rule("a"), rule("c")]));
+}
+
+#[test]
+fn mirrors_manual_endpoints() {
+    let mut cluster = TestCluster::new(vec![Box::new(MirroringController)]);
+    let key = cluster.create(endpoints(), "default", json!({ "metadata": { "name": "db" }, "subsets": [{
+        "addresses": [{ "ip": "192.0.2.1" }], "notReadyAddresses": [{ "ip": "192.0.2.2" }], "ports": [{ "port": 5432 }],
+    }] }));
+    let slices = |cluster: &mut TestCluster| -> Vec<Value> {
+        cluster.run_until_idle();
+        cluster.snapshot.all(endpoint_slices()).map(|slice| slice.value()).collect()
+    };
+    assert_eq!(slices(&mut cluster).len(), 0, "there is no such service");
+    cluster.create(services(), "default", json!({ "metadata": { "name": "db" }, "spec": {} }));
+    let found = slices(&mut cluster);
+    assert_eq!(found[0]["metadata"]["labels"]["kubernetes.io/service-name"], "db");
+    assert_eq!(found[0]["ports"][0]["port"], 5432);
+    let ready: Vec<_> =
+        items(&found[0], "endpoints").map(|entry| &entry["conditions"]["ready"]).collect();
+    assert_eq!(ready, [true, false]);
+    cluster.edit(endpoints(), &key, |entry| entry["subsets"] = json!([]));
+    assert_eq!(slices(&mut cluster).len(), 0);
+}

@@ -1,0 +1,176 @@
+//! Events: what happened to an object, for people. Equal ones are counted, not repeated.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tripod_kube_api::{
+    meta::{child_object_mut, text},
+    status::Status,
+};
+
+use super::Registry;
+use crate::{resources::events, strategy::Subresource};
+
+/// Events that are remembered, to count equal ones; beyond it all are forgotten.
+const CORRELATOR_ENTRIES_MAX: usize = 4096;
+
+/// Something that happened to an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The object, as events refer to it.
+    involved_object: Value,
+    /// Somebody should look at it.
+    is_warning: bool,
+    /// One word.
+    reason: &'static str,
+    /// A sentence.
+    message: String,
+    /// Who says it.
+    component: &'static str,
+}
+
+impl Event {
+    /// Something usual.
+    #[must_use]
+    pub fn normal(
+        object: &Value,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
+        let involved_object = json!({
+            "apiVersion": object["apiVersion"], "kind": object["kind"],
+            "namespace": text(object, "metadata.namespace"), "name": text(object, "metadata.name"),
+            "uid": text(object, "metadata.uid"),
+        });
+        Self { involved_object, is_warning: false, reason, message, component }
+    }
+
+    /// Something that somebody should look at.
+    #[must_use]
+    pub fn warning(
+        object: &Value,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
+        Self { is_warning: true, ..Self::normal(object, component, reason, message) }
+    }
+
+    /// Tells the owner of a pod that it was made.
+    #[must_use]
+    pub fn pod_created(pod: &Value) -> Option<Self> {
+        let owner = tripod_kube_api::meta::controller(pod).filter(|_| pod["kind"] == "Pod")?;
+        let component = match text(owner, "kind") {
+            "ReplicaSet" => "replicaset-controller",
+            "DaemonSet" => "daemonset-controller",
+            "Job" => "job-controller",
+            "StatefulSet" => "statefulset-controller",
+            _ => "replication-controller",
+        };
+        let mut involved_object = owner.clone();
+        involved_object["metadata"] = json!({
+            "namespace": text(pod, "metadata.namespace"), "name": owner["name"], "uid": owner["uid"],
+        });
+        let name = text(pod, "metadata.name");
+        let text = match text(owner, "kind") {
+            "StatefulSet" => {
+                format!("create Pod {name} in StatefulSet {} successful", text(owner, "name"))
+            }
+            _ => format!("Created pod: {name}"),
+        };
+        Some(Self::normal(&involved_object, component, "SuccessfulCreate", text))
+    }
+
+    /// What equal events have in common.
+    fn dedup_key(&self) -> String {
+        format!("{}{}{}{}", self.involved_object["uid"], self.reason, self.component, self.message)
+    }
+}
+
+/// Names of the events that were told lately, by what equal ones have in common.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EventCorrelator(Arc<Mutex<CorrelatorState>>);
+
+#[derive(Debug, Default)]
+struct CorrelatorState {
+    names: HashMap<String, String>,
+    /// Nanoseconds since 1970 in the last name.
+    last_nanos: u128,
+}
+
+impl EventCorrelator {
+    /// The name of an event: that of an equal one, or a new one. Lists are sorted by name, so names tell the time.
+    fn event_name(&self, event: &Event, unix_time: Duration) -> String {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.names.len() >= CORRELATOR_ENTRIES_MAX {
+            state.names.clear();
+        }
+        if let Some(existing) = state.names.get(&event.dedup_key()) {
+            return existing.clone();
+        }
+        state.last_nanos = unix_time.as_nanos().max(state.last_nanos + 1);
+        let name = format!("{}.{:016x}", text(&event.involved_object, "name"), state.last_nanos);
+        state.names.insert(event.dedup_key(), name.clone());
+        name
+    }
+}
+
+impl Registry {
+    /// Writes an event down. Nobody waits for it, and it may be lost.
+    pub async fn record_event(&self, event: &Event) {
+        if let Err(error) = self.write_event(event).await {
+            tracing::debug!(%error, reason = event.reason, "an event was not written");
+        }
+    }
+
+    async fn write_event(&self, event: &Event) -> Result<(), Status> {
+        let namespace = text(&event.involved_object, "namespace");
+        let namespace = if namespace.is_empty() { "default" } else { namespace };
+        let name = self.correlator.event_name(event, self.env.unix_time());
+        let now = tripod_kube_api::time::format(self.env.now());
+        if self.cache.object(events(), namespace, &name).is_some() {
+            let increment = |old: &Value| {
+                let mut new = old.clone();
+                let count = old["count"].as_i64().unwrap_or(1) + 1;
+                child_object_mut(&mut new, "metadata").remove("resourceVersion");
+                new["count"] = count.into();
+                new["lastTimestamp"] = now.clone().into();
+                Ok(new)
+            };
+            self.update(events(), namespace, &name, Subresource::Main, false, increment).await?;
+            return Ok(());
+        }
+        let object = json!({
+            "metadata": { "name": name }, "involvedObject": event.involved_object, "count": 1,
+            "type": if event.is_warning { "Warning" } else { "Normal" },
+            "reason": event.reason, "message": event.message,
+            "source": { "component": event.component }, "reportingComponent": event.component, "reportingInstance": "",
+            "firstTimestamp": now, "lastTimestamp": now, "eventTime": null,
+        });
+        self.create(events(), namespace, object, false).await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deduplicates_events_and_orders_names_by_time() {
+        let (correlator, pod) =
+            (EventCorrelator::default(), json!({ "metadata": { "name": "p", "uid": "u" } }));
+        let name = |reason, nanos| {
+            let event = Event::normal(&pod, "test", reason, "message".to_owned());
+            correlator.event_name(&event, Duration::from_nanos(nanos))
+        };
+        let names = [name("First", 90), name("Second", 90), name("Third", 7), name("First", 100)];
+        assert!(names[0] < names[1] && names[1] < names[2], "{names:?}");
+        assert_eq!(names[3], names[0]);
+    }
+}

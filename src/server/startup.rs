@@ -1,0 +1,220 @@
+//! Between the start and the ports: the log is replayed, consensus runs, and what runs beside it begins.
+
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+
+use futures::future::LocalBoxFuture;
+use tokio::sync::watch;
+use tripod_raft::{Bootstrap, Config as RaftConfig, FatalHook, Platform};
+use tripod_storage::engine::Engine;
+
+use super::{
+    EngineKind, MEMBER_DIR, Member, StartError, corruption, dirs,
+    guard::RaftGuard,
+    housekeeping, identity,
+    identity::LoadedIdentity,
+    initial_cluster::{initial_peers, named_peers},
+    join::Joined,
+    observe, peers, store,
+};
+use crate::{
+    auth,
+    auth::AuthService,
+    centers,
+    centers::{durability, watermark},
+    client::{
+        Client, Identity, LeaseService, Limits, overview, v2::V2Service,
+        watch::dispatcher::Dispatcher,
+    },
+    config::Config,
+    net::{
+        peer,
+        peer::{PeerSecurity, TcpTransport},
+    },
+};
+
+/// What opening leaves: consensus running, nothing served yet.
+pub(super) struct StartingMember {
+    node: RaftGuard,
+    engine: Arc<dyn Engine>,
+    identity: Arc<Identity>,
+    failed: watch::Receiver<Option<String>>,
+}
+
+impl StartingMember {
+    /// Blocks: replays the log.
+    pub(super) fn open(
+        config: &Config,
+        kind: EngineKind,
+        platform: Arc<dyn Platform>,
+        joined: Option<Joined>,
+        transport: Arc<TcpTransport>,
+        tls: Option<&Arc<dyn PeerSecurity>>,
+        dir_lock: fs::File,
+    ) -> Result<Self, StartError> {
+        let member_dir = config.data_dir.join(MEMBER_DIR);
+        let io = |source| StartError::Io { action: "make the log's directory".into(), source };
+        config.separate_wal_dir().map_or(Ok(()), dirs::create_private).map_err(io)?;
+        let is_restart = identity::exists(&member_dir);
+        let action = format!("open {}", member_dir.display());
+        let disk =
+            platform.disk(&member_dir).map_err(|source| StartError::Io { action, source })?;
+        let LoadedIdentity { identity, joined } = identity::load_or_create(config, &*disk, joined)?;
+        let identity = Arc::new(identity);
+        let mut raft = raft_config(config, &identity, member_dir);
+        raft.platform = platform;
+        let (failed_tx, failed) = watch::channel(None);
+        let fatal: FatalHook = Arc::new(move |reason: &str| {
+            failed_tx.send_replace(Some(reason.to_owned()));
+        });
+        // Bound before consensus starts, so that a port in use shows at once.
+        let listeners = peers::bind(config, tls)?;
+        let bootstrap = if config.force_new_cluster && is_restart {
+            Bootstrap::ForceNewCluster
+        } else if joined {
+            Bootstrap::Join
+        } else {
+            Bootstrap::New { members: initial_peers(config) }
+        };
+        let initial_members = initial_peers(config);
+        let start = store::RaftStarter { raft, bootstrap, initial_members, transport, fatal };
+        let (node, engine) = start.run(kind)?;
+        let node = RaftGuard { node, dir_lock: Some(dir_lock) };
+        for listener in listeners {
+            peer::serve(&node, listener, peers::timeouts(config))?;
+        }
+        Ok(Self { node, engine, identity, failed })
+    }
+
+    /// Starts what runs beside consensus.
+    pub(super) async fn start_services(self, config: &Config) -> Result<Member, StartError> {
+        let Self { node, engine, identity, failed } = self;
+        let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
+            Ok(auth) => auth,
+            Err(error) => {
+                node.shutdown().await;
+                return Err(error.into());
+            }
+        };
+        let election_timeout = Duration::from_millis(config.election_timeout_ms);
+        let leases = LeaseService::new(
+            node.clone(),
+            node.submitter(),
+            election_timeout,
+            config.lease_checkpoint,
+        );
+        let v2 = V2Service::new(node.clone(), node.submitter());
+        let limits = Limits {
+            quota_bytes: config.quota_bytes().map_or(0, |bytes| i64::try_from(bytes).unwrap_or(0)),
+            max_request_bytes: config.max_request_bytes as usize,
+            max_txn_ops: config.max_txn_ops as usize,
+        };
+        let (submitter, dispatcher) = (node.submitter(), Dispatcher::new(node.clone()));
+        let client = Client::new(
+            node.clone(),
+            submitter,
+            identity,
+            limits,
+            dispatcher,
+            leases.clone(),
+            engine,
+            auth.clone(),
+        );
+        let sites = Arc::new(durability::SitePolicy::from_config(config));
+        let client = client.with_site_policy(Arc::clone(&sites));
+        let compaction = config.effective_auto_compaction();
+        corruption::register_handler(&node);
+        let checks = corruption::Checks::from_config(config);
+        let learners = named_peers(config, &config.initial_learners);
+        let centers =
+            centers::run(&node, client.identity().member_id, config, learners, Arc::clone(&sites));
+        let task_client = client.clone();
+        watermark::register_handler(&node, Arc::clone(&sites));
+        durability::register_handler(&node, sites);
+        overview::register_handler(&node);
+        let task_v2 = Arc::clone(&v2);
+        let tasks = move || -> LocalBoxFuture<'static, ()> {
+            Box::pin(async move {
+                tokio::task::spawn_local(task_client.submitter().drive());
+                tokio::task::spawn_local(task_client.dispatcher().clone().run());
+                tokio::task::spawn_local(leases.submitter().drive());
+                tokio::task::spawn_local(leases.run());
+                tokio::task::spawn_local(corruption::run(task_client.clone(), checks));
+                tokio::task::spawn_local(auth.run());
+                tokio::task::spawn_local(task_v2.submitter().drive());
+                tokio::task::spawn_local(task_v2.run());
+                tokio::task::spawn_local(centers);
+                if let Some(retention) = compaction {
+                    tokio::task::spawn_local(housekeeping::compact(task_client, retention));
+                }
+            })
+        };
+        if node.spawn_on_consensus(tasks).is_err() {
+            tracing::debug!("the member has stopped already");
+        }
+        let source = observe::source(client.clone(), config);
+        let diagnostics = observe::Diagnostics { source, has_profiles: config.enable_pprof };
+        Ok(Member {
+            node,
+            client,
+            v2,
+            diagnostics,
+            frontends: Vec::new(),
+            client_addrs: Vec::new(),
+            metrics_addrs: Vec::new(),
+            orchestrator: None,
+            leader_preference: config.leader_preference.clone(),
+            failed,
+        })
+    }
+}
+
+/// What etcd and we advertise to peers without a flag.
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
+pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) -> RaftConfig {
+    let mut raft = RaftConfig::new(identity.member_id, identity.cluster_id, dir);
+    raft.heartbeat_interval_ms = config.heartbeat_interval_ms;
+    raft.election_timeout_ms = config.election_timeout_ms;
+    raft.pre_vote = config.pre_vote;
+    raft.snapshot_count = config.snapshot_count;
+    raft.snapshot_catchup_entries = config.snapshot_catch_up_entries;
+    raft.compact_keys = config.compaction_batch_limit as usize;
+    raft.compact_pause = config.compaction_sleep_interval;
+    raft.slow_apply = config.warning_apply_duration;
+    raft.learners_max = config.initial_learners.len().max(config.max_learners as usize);
+    raft.strict_reconfiguration = config.strict_reconfig_check;
+    raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);
+    // Where no flag says it, the default is not where others find this member.
+    let advertised = config.initial_advertise_peer_urls.iter_strs().map(str::to_owned);
+    raft.peer_urls = advertised.filter(|url| url != DEFAULT_PEER_URL).collect();
+    raft.state.quota_bytes =
+        config.quota_bytes().map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+    raft
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_and_peer_settings_are_propagated() {
+        let config = Config {
+            heartbeat_interval_ms: 20,
+            election_timeout_ms: 300,
+            compaction_batch_limit: 3,
+            compaction_sleep_interval: Duration::from_secs(4),
+            warning_apply_duration: Duration::from_secs(5),
+            max_learners: 6,
+            raft_read_timeout: Duration::from_secs(7),
+            raft_write_timeout: Duration::from_secs(8),
+            ..Config::default()
+        };
+        let identity = Identity { cluster_id: 1, member_id: 2, name: "a".to_owned() };
+        let raft = raft_config(&config, &identity, PathBuf::new());
+        assert_eq!((raft.heartbeat_interval_ms, raft.election_timeout_ms), (20, 300));
+        assert_eq!((raft.compact_keys, raft.compact_pause), (3, Duration::from_secs(4)));
+        assert_eq!((raft.slow_apply, raft.learners_max), (Duration::from_secs(5), 6));
+        let timeouts = peers::timeouts(&config);
+        assert_eq!((timeouts.read.as_secs(), timeouts.write.as_secs()), (7, 8));
+    }
+}
