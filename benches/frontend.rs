@@ -1,15 +1,13 @@
-//! Server CPU per unary gRPC request that does nothing, as a client with many streams sees it.
+//! Measures server CPU time per no-op unary gRPC request with many concurrent streams.
 //!
-//! The front end's threads are timed by the scheduler's own account (`schedstat`), so the load
-//! generator beside them does not count. It is a lean raw client on one thread: 256 streams over
-//! 26 connections, each stream sending its next request when its answer is complete.
+//! CPU time is read from `schedstat` for the front-end threads only, which excludes the load
+//! generator. The generator is a minimal single-threaded raw client with 256 streams over 26
+//! connections. Each stream sends its next request when the previous response is complete.
 //!
-//! `cargo bench --bench frontend -- [ready|batched] [seconds] [connections] [streams]
-//! [deadline]`
-//! - `ready`: the service answers in its first poll, as a serializable read does;
-//! - `batched`: answers come from a task that completes everything waiting at once, as the
-//!   consensus thread does;
-//! - `deadline`: each call has a `grpc-timeout` of its own, so that no two heads are equal.
+//! `cargo bench --bench frontend -- [ready|batched] [seconds] [connections] [streams] [deadline]`
+//! - `ready`: the service responds on the first poll, like a serializable read;
+//! - `batched`: a task completes all pending calls at once, like the consensus thread;
+//! - `deadline`: each call has a different `grpc-timeout`, so no two header blocks are equal.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its result")]
 
 use std::{
@@ -39,9 +37,9 @@ use tripod::net::{
 #[global_allocator]
 static ALLOCATOR: tripod_allocator::Allocator = tripod_allocator::Allocator;
 
-/// A put of a 16-byte key and a 256-byte value is about this long.
+/// Approximate size of a put with a 16-byte key and a 256-byte value.
 const REQUEST_BYTES: usize = 280;
-/// Its answer: header with ids, revision and term.
+/// Size of the put response: a header with IDs, revision and term.
 const RESPONSE_BYTES: usize = 30;
 const PATH: &str = "/etcdserverpb.KV/Put";
 
@@ -49,7 +47,7 @@ type Waiters = Rc<RefCell<Vec<oneshot::Sender<Result<Bytes, Status>>>>>;
 
 struct NoOp {
     response: Bytes,
-    /// Calls to answer together, and who does it.
+    /// Pending calls and the notifier of the task that completes them.
     batch: Option<(Waiters, Rc<Notify>)>,
 }
 
@@ -70,7 +68,7 @@ impl Services for NoOp {
         let (sender, receiver) = oneshot::channel();
         waiters.borrow_mut().push(sender);
         wake.notify_one();
-        Box::pin(async move { receiver.await.expect("the batch task answers everything") })
+        Box::pin(async move { receiver.await.expect("the batch task completes every call") })
     }
 
     fn streaming(
@@ -104,7 +102,7 @@ fn factory(batched: bool) -> HandlersFactory {
             tokio::task::spawn_local(async move {
                 loop {
                     wake.notified().await;
-                    // Let everything that is ready come in first.
+                    // Yield so that all ready requests join the batch.
                     tokio::task::yield_now().await;
                     for sender in waiters.take() {
                         let _ = sender.send(Ok(response.clone()));
@@ -140,7 +138,7 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]
     out.extend_from_slice(payload);
 }
 
-/// The header block of a call as common clients send it: first in full, then by index.
+/// Returns a call's header blocks as typical clients send them: literal first, then indexed.
 fn header_blocks() -> [Vec<u8>; 2] {
     let mut first = vec![0x83, 0x86];
     let fields = [(4, PATH), (1, "127.0.0.1:2379"), (58, "bench/1"), (31, "application/grpc")];
@@ -160,7 +158,7 @@ fn put_request(out: &mut Vec<u8>, stream: u32, block: &[u8]) {
     put_frame(out, 0, 1, stream, &message);
 }
 
-/// Keeps `streams` calls going on one connection until `until`; returns the answers counted.
+/// Keeps `streams` calls in flight on one connection until `until`. Returns the response count.
 async fn drive(
     address: SocketAddr,
     streams: usize,
@@ -171,7 +169,7 @@ async fn drive(
     socket.set_nodelay(true)?;
     let mut out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     put_frame(&mut out, 4, 0, 0, &[]);
-    // A window no run uses up.
+    // A window too large for any run to exhaust.
     put_frame(&mut out, 8, 0, 0, &0x7fff_0000_u32.to_be_bytes()[..]);
     let [first, repeated] = header_blocks();
     let repeated = |stream: u32| {
@@ -205,7 +203,7 @@ async fn drive(
                 break;
             }
             if head[3] == 3 || head[3] == 7 {
-                return Err(io::Error::other("the server refuses a request"));
+                return Err(io::Error::other("server rejected a request"));
             }
             if head[3] == 1 && head[4] & 1 != 0 {
                 responses += 1;
@@ -259,8 +257,8 @@ fn main() -> anyhow::Result<()> {
     let elapsed = started.elapsed();
     let cpu = server_cpu()? - before;
     println!(
-        "{mode}: {streams} streams over {connections} connections, {responses} answers in {elapsed:.1?}, \
-         {:.0}/s, server CPU {:.2} us per request",
+        "{mode}: {streams} streams over {connections} connections, {responses} responses \
+         in {elapsed:.1?}, {:.0}/s, server CPU {:.2} us per request",
         responses as f64 / elapsed.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / responses as f64,
     );

@@ -1,7 +1,7 @@
-//! A network client of any etcd-compatible server, from the wire definitions.
+//! Connects to any etcd-compatible server with the generated gRPC client.
 //!
-//! Run it: `cargo run --example client -- http://127.0.0.1:2379`
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! Run with `cargo run --example client -- http://127.0.0.1:2379`.
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use tripod::etcd::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 

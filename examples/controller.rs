@@ -1,7 +1,7 @@
-//! A controller of your own beside the orchestrator's: it gives a Service to every Deployment labelled `expose=PORT`.
+//! A custom controller that creates a Service for every Deployment labeled `expose=PORT`.
 //!
-//! Run it: `cargo run --example controller`
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! Run with `cargo run --example controller`.
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use tripod::{
     Tripod,
@@ -23,7 +23,7 @@ impl Controller for Expose {
         "expose"
     }
 
-    // A Deployment that changed, and the one whose Service changed: somebody may have deleted it.
+    // Reconcile a Deployment when it changes, or when its Service is changed or deleted.
     fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
         key_if_kind(change, deployments())
             .into_iter()
@@ -31,7 +31,8 @@ impl Controller for Expose {
             .collect()
     }
 
-    // A plain function of what is there. It is asked again after its writes, so it must find nothing left to do then.
+    // A pure function of the cluster state. It runs again after its own writes, so it must
+    // converge.
     fn reconcile(&self, key: &Key, snapshot: &Snapshot, _: Now) -> Plan {
         let Some(deployment) = snapshot.get(deployments(), key) else { return Plan::default() };
         let port = deployment.label("expose").and_then(|port| port.parse::<u16>().ok());
@@ -41,7 +42,7 @@ impl Controller for Expose {
         let service = json!({
             "metadata": {
                 "name": &*key.name,
-                // With its owner goes the Service.
+                // The Service is garbage-collected with its owner.
                 "ownerReferences": [{
                     "apiVersion": "apps/v1", "kind": "Deployment", "name": &*key.name,
                     "uid": &*deployment.uid, "controller": true,
@@ -65,9 +66,9 @@ async fn main() -> anyhow::Result<()> {
         .controller(|| Expose)
         .start()
         .await?;
-    let registry = tripod.registry().expect("a free port was asked for");
+    let registry = tripod.registry().expect("the orchestrator is enabled");
 
-    // What kubectl would send; everything it can do works here, too.
+    // The registry accepts the same objects and operations as the API that kubectl uses.
     let deployment = json!({
         "metadata": { "name": "shop", "labels": { "expose": "80" } },
         "spec": {
@@ -78,7 +79,7 @@ async fn main() -> anyhow::Result<()> {
             },
         },
     });
-    // An informer: the member's cache, and each change of it from a revision on.
+    // Like an informer: watch the member's cache from its current revision.
     let mut changes = registry.cache.watch(services(), registry.cache.revision());
     registry.create(deployments(), "default", deployment, false).await?;
 
@@ -97,7 +98,7 @@ async fn main() -> anyhow::Result<()> {
                     .delete(deployments(), "default", "shop", &options, &preconditions, false)
                     .await?;
             } else {
-                println!("{name} went with its Deployment");
+                println!("{name} was deleted with its Deployment");
             }
         }
     }

@@ -1,7 +1,7 @@
-//! A store inside your program: put, get, a transaction, a watch, a lease. No network.
+//! Embeds a store without networking and shows put, get, transactions, watches and leases.
 //!
-//! Run it: `cargo run --example embed`
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! Run with `cargo run --example embed`.
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use tripod::{
     Tripod,
@@ -22,10 +22,10 @@ async fn main() -> anyhow::Result<()> {
 
     let revision = client.set("greeting", "hello").await?;
     println!("put at revision {revision}");
-    let kv = client.get("greeting").await?.expect("it was just written");
+    let kv = client.get("greeting").await?.expect("the key was just written");
     println!("get: {}", String::from_utf8_lossy(&kv.value));
 
-    // Only if nobody wrote in between: compare, then put, in one revision.
+    // Compare-and-swap: put only if the key has not changed since the read.
     let txn = Txn {
         compare: vec![Compare {
             result: 0,

@@ -1,7 +1,7 @@
-//! Three members in one program, over loopback: a write through one, read through another.
+//! Runs a three-member cluster in one process, writes through one member and reads from all.
 //!
-//! Run it: `cargo run --example three_members`
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+//! Run with `cargo run --example three_members`.
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use tripod::Tripod;
 
@@ -19,12 +19,12 @@ async fn main() -> anyhow::Result<()> {
             anyhow::Ok(builder.cluster(url.parse()?, members.parse()?).start().await?)
         }
     });
-    // All at once: a member answers only when a quorum runs.
+    // Start the members concurrently, because `start` waits for a quorum.
     let members = futures::future::try_join_all(starting).await?;
     let revision = members[0].client().set("hello", "world").await?;
     println!("written through a at revision {revision}");
     for (name, member) in names.iter().zip(&members) {
-        let kv = member.client().get("hello").await?.expect("acknowledged writes are everywhere");
+        let kv = member.client().get("hello").await?.expect("reads are linearizable");
         println!("{name} reads {}", String::from_utf8_lossy(&kv.value));
     }
     for member in members {

@@ -1,21 +1,22 @@
-//! Who is calling: from a token or a client certificate to a [`Caller`].
+//! Authentication: resolves a token or client certificate to a [`Caller`].
 //!
-//! | room | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `tokens` | the simple tokens this member knows, and their deadlines |
-//! | `jwt` | signed tokens that prove themselves |
+//! | `tokens` | simple tokens and their expiry |
+//! | `jwt` | stateless signed tokens |
 //! | `password` | bcrypt on a few threads with a bounded queue |
 //!
-//! What a caller may do is decided by the replicated tables (`tripod_storage::auth`), at apply for
-//! writes and under the lock that reads for reads; nothing here grants anything.
+//! Authorization happens elsewhere: the replicated tables (`tripod_storage::auth`) are checked at
+//! apply time for writes, and under the read lock for reads.
 //!
 //! Invariants:
-//! - the auth revision of a caller is read before his token is looked up, so that a change in
-//!   between makes the revision old instead of the answer wrong;
-//! - the log holds SHA-256 digests of tokens: whoever reads it cannot log in;
-//! - a certificate names a user only on a connection that proved it, never through the gateway.
+//! - the auth revision is read before the token is looked up, so a concurrent change yields a stale
+//!   revision rather than a wrong result;
+//! - the log stores only SHA-256 digests of tokens, so reading it does not allow logging in;
+//! - a certificate identifies a user only on the connection that verified it, and never through the
+//!   gateway.
 //!
-//! Source: etcd's auth guide and the answers of etcd 3.5.1.
+//! Source: etcd's auth guide and the responses of etcd 3.5.1.
 
 mod jwt;
 mod password;
@@ -42,28 +43,28 @@ use tokens::Tokens;
 pub use jwt::KeyError;
 pub(crate) use password::Busy;
 
-/// Longest token looked at, in bytes.
+/// Maximum token length.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
-/// How long a token of another member's login waits here for that login to be applied.
+/// How long to wait for a login made on another member to be applied locally.
 const LOGIN_APPLY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two looks for login changes and expired tokens.
+/// Interval for applying login changes and expiring tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Settings of authentication.
+/// Authentication settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Kind of tokens.
+    /// Token type.
     pub token: AuthToken,
     /// Lifetime of a simple token after its last use.
     pub token_ttl: Duration,
     /// bcrypt's work factor.
     pub bcrypt_cost: u32,
-    /// The common name of a client certificate is its user.
+    /// Whether a client certificate's common name identifies the user.
     pub client_cert_auth: bool,
 }
 
 impl Options {
-    /// Those of a validated configuration.
+    /// Extracts the settings from a validated configuration.
     pub(crate) fn from_config(config: &Config) -> Self {
         Self {
             token: config.auth_token().unwrap_or(AuthToken::Simple),
@@ -74,36 +75,36 @@ impl Options {
     }
 }
 
-/// What a caller shows.
+/// The credentials presented with a call.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Credentials<'a> {
-    /// A token.
+    /// The auth token, if any.
     pub(crate) token: Option<&'a str>,
     /// Common name of the verified client certificate of the connection.
     pub(crate) certificate_cn: Option<&'a str>,
-    /// The call came through the JSON gateway, where certificates name nobody.
+    /// Whether the call came through the JSON gateway, where certificates do not authenticate.
     pub(crate) from_gateway: bool,
 }
 
-/// What proves a login that is still to be replicated.
+/// A token whose login has not been replicated yet.
 pub(crate) struct PendingToken {
-    /// What the log says about the token.
+    /// The digest to store in the log. JWTs have none.
     pub(crate) digest: Option<TokenDigest>,
     text: String,
 }
 
-/// Tokens cannot be made here.
+/// An error issuing a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Only a public key is configured. etcd's text.
+    /// Only a public key is configured. The message matches etcd's.
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
-    /// The system gives no randomness, or the key fails.
-    #[error("auth: a token cannot be made")]
+    /// Random number generation or signing failed.
+    #[error("auth: failed to generate token")]
     Failed,
 }
 
-/// One member's side of authentication; see the module.
+/// Issues and verifies tokens and hashes passwords for one member.
 #[derive(Debug)]
 pub struct AuthService {
     node: RaftNode,
@@ -121,10 +122,10 @@ enum TokenProvider {
 }
 
 impl AuthService {
-    /// A service beside `node`.
+    /// Creates the service for `node`.
     ///
     /// # Errors
-    /// [`KeyError`] where the keys of signed tokens cannot be used.
+    /// Returns [`KeyError`] if the JWT keys cannot be loaded.
     pub fn new(node: RaftNode, options: &Options) -> Result<Arc<Self>, KeyError> {
         let enabled = node.state().read().auth_enabled_flag();
         let provider = match &options.token {
@@ -141,8 +142,7 @@ impl AuthService {
         }))
     }
 
-    /// Takes in what happened to logins and lets go of expired tokens; returns when the node
-    /// stops.
+    /// Applies login changes and removes expired tokens until the member stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -163,12 +163,12 @@ impl AuthService {
         }
     }
 
-    /// Authentication is on, as far as this member has applied.
+    /// Returns whether authentication is enabled in this member's applied state.
     pub(crate) fn is_enabled(&self) -> bool {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// Passwords in, hashes out.
+    /// Returns the password hasher.
     pub(crate) fn hasher(&self) -> &Hasher {
         &self.hasher
     }
@@ -177,7 +177,7 @@ impl AuthService {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Who shows these credentials. A token goes before a certificate.
+    /// Resolves credentials to a caller. A token takes precedence over a certificate.
     pub(crate) async fn caller(&self, credentials: Credentials<'_>) -> Caller {
         if let Some(token) = credentials.token {
             return self.token_user(token).await.unwrap_or(Caller::InvalidToken);
@@ -218,7 +218,8 @@ impl AuthService {
         }
     }
 
-    /// A token may be shown here before this member has heard of the login.
+    /// Waits until `index` is applied, since a token can arrive before its login is replicated
+    /// here.
     async fn wait_applied(&self, index: u64) -> Option<()> {
         let mut next = self.node.applied();
         if *next.borrow() > index {
@@ -229,7 +230,7 @@ impl AuthService {
         Some(())
     }
 
-    /// Under the lock of the tokens, so that changes are taken in in their order.
+    /// Runs under the token lock so that changes are applied in order.
     fn apply_login_changes(&self, tokens: &mut Tokens) {
         if !self.node.state().read().has_login_changes() {
             return;
@@ -238,7 +239,7 @@ impl AuthService {
         tokens.apply(changes, self.now_ms());
     }
 
-    /// Makes the token of a user whose password was right at `auth_revision`.
+    /// Issues a token for a user whose password was verified at `auth_revision`.
     pub(crate) fn issue(&self, name: &str, auth_revision: u64) -> Result<PendingToken, TokenError> {
         match &self.provider {
             TokenProvider::Simple(_) => {
@@ -254,7 +255,7 @@ impl AuthService {
 }
 
 impl PendingToken {
-    /// The token, once the login is applied at `index`.
+    /// Returns the final token for a login applied at `index`.
     pub(crate) fn token(self, index: u64) -> String {
         if self.digest.is_some() { format!("{}.{index}", self.text) } else { self.text }
     }

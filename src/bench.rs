@@ -1,17 +1,17 @@
-//! Load generator and comparison: how many requests per second an etcd endpoint answers.
+//! Load generator and benchmarks for etcd-compatible endpoints.
 //!
-//! The server under test and this generator share the machine's cores, so the generator has to be
-//! lean: its own HTTP/2 and HTTP/1.1 clients (`wire`) cost one to a few microseconds of CPU per
-//! request, where ordinary client libraries cost seventy and hide the server. What it costs is measured and
-//! printed with each result.
+//! The load generator shares the machine's cores with the server under test, so it must be cheap.
+//! Its custom HTTP/2 and HTTP/1.1 clients (`wire`) use a few microseconds of CPU time per request;
+//! general-purpose client libraries use about 70 and would become the bottleneck. The generator's
+//! own cost is measured and printed with each result.
 //!
-//! - [`load`] drives one workload, closed loop: each client has one request in flight;
-//! - [`verify`] reads back what a run wrote;
-//! - [`compare`] runs the real etcd and a candidate in alternation;
-//! - [`watch`] measures the delivery of events to many watchers;
-//! - [`orchestrator`] measures how fast pods get their nodes.
+//! - [`load`] runs one closed-loop workload, with one request in flight per client;
+//! - [`verify`] reads back the data written by a run;
+//! - [`compare`] alternates between upstream etcd and a candidate;
+//! - [`watch`] measures event delivery to many watchers;
+//! - [`orchestrator`] measures pod scheduling throughput.
 //!
-//! Absent on purpose: authentication by password.
+//! Password authentication is intentionally not supported.
 
 pub mod compare;
 pub mod load;

@@ -1,6 +1,7 @@
-//! What a member does because its cluster stands in several data centers: it says where it stands, and as the leader it
-//! gives way to a better center, takes the votes of lost ones, brings in learners and knows who confirms writes for the
-//! other site.
+//! Background tasks for multi-center clusters.
+//!
+//! Every member publishes its location. The leader also applies leader preference, demotes the
+//! voters of failed centers, adds the configured learners and maintains the remote ack set.
 
 mod demotion;
 pub(crate) mod durability;
@@ -17,7 +18,7 @@ use tripod_raft::{Peer, RaftNode};
 
 use crate::{centers::durability::SitePolicy, config::Config};
 
-/// All of it, until the member stops. Costs next to nothing where no center is configured.
+/// Runs all tasks until the member stops. They are nearly free if no center is configured.
 pub(super) fn run(
     node: &RaftNode,
     member_id: u64,

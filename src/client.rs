@@ -1,8 +1,8 @@
-//! The in-process client: the store's API as typed async calls.
+//! The in-process client: the etcd v3 API as typed async calls.
 //!
-//! It has the same meaning as gRPC, which is a translation on top of it; embedders and the
-//! orchestrator use it directly. Cheap to clone; each front-end thread has one with its own
-//! submitter, so that answers of many requests arrive with one wake.
+//! The gRPC services are a thin layer on top of [`Client`], so the semantics are the same.
+//! Embedding applications and the orchestrator use it directly. Each front-end thread has a client
+//! with its own submitter, so one wakeup delivers many responses.
 
 mod auth;
 mod budget;
@@ -55,21 +55,21 @@ use watch::dispatcher::Dispatcher;
 
 use crate::{auth::AuthService, centers::durability::SitePolicy, durability::Durability};
 
-/// Bytes that etcd's log entry adds to a request, counted towards `max_request_bytes`.
+/// Overhead of an etcd log entry, which counts toward `max_request_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 20;
-/// Election timeouts without a leader after which streams that require one end, as etcd.
+/// Election timeouts without a leader before streams that require one are closed, as in etcd.
 const LEADERLESS_TIMEOUTS: u32 = 3;
-/// Pairs read under one lock by a range without sorting, so that writers are not held up.
+/// Keys that an unsorted range reads per lock acquisition, so that it does not block writers.
 const RANGE_PAGE_KEYS: usize = 10_000;
 
-/// Bounds of one request (etcd's flags of the same names).
+/// Request limits, named after the corresponding etcd flags.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Quota of the database in bytes, 0 for none; reported in the status.
+    /// Database quota in bytes, or 0 for none. Reported in [`Status`].
     pub quota_bytes: i64,
-    /// Most bytes of a request that goes through the log.
+    /// Maximum size of a write request.
     pub max_request_bytes: usize,
-    /// Most operations in one branch of a transaction.
+    /// Maximum number of operations in a transaction branch.
     pub max_txn_ops: usize,
 }
 
@@ -79,36 +79,40 @@ impl Default for Limits {
     }
 }
 
-/// Who a member is: fixed when it first starts.
+/// The identity of a member, assigned at first start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Id of the cluster.
+    /// Cluster ID.
     pub cluster_id: u64,
-    /// Id of this member; its Raft node id too.
+    /// Member ID, which is also the Raft node ID.
     pub member_id: u64,
-    /// Human name (`--name`).
+    /// Human-readable name (`--name`).
     pub name: String,
 }
 
-/// Who answered and how far it was (etcd `ResponseHeader`).
+/// Response metadata (etcd `ResponseHeader`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// Id of the cluster.
+    /// Cluster ID.
     pub cluster_id: u64,
-    /// Id of the member that answered.
+    /// ID of the member that served the request.
     pub member_id: u64,
     /// The store's revision.
     pub revision: Revision,
     /// Raft term.
     pub raft_term: u64,
-    /// What was waited for before this answer to a write.
+    /// Durability level that the write reached before it was acknowledged.
     pub durability: Durability,
 }
 
-/// An answer and its header.
+/// The result of a client call: a response with its [`Header`].
 pub type ClientResult<T> = Result<(Header, T), Error>;
 
-/// See the module's text.
+/// An in-process client for the KV, watch, lease, lock, election, auth, cluster and maintenance
+/// APIs.
+///
+/// Get one from [`Tripod::client`](crate::Tripod::client). It is cheap to clone. See [`Error`] for
+/// how calls fail when the cluster is unavailable.
 #[derive(Clone, Debug)]
 pub struct Client {
     node: RaftNode,
@@ -120,13 +124,13 @@ pub struct Client {
     engine: Arc<dyn Engine>,
     auth: Arc<AuthService>,
     caller: Caller,
-    /// What writes wait for; else what the configuration says.
+    /// Durability of writes, or `None` for the configured default.
     durability: Option<Durability>,
     site_policy: Arc<SitePolicy>,
     workloads: overview::Workloads,
-    /// The orchestrator's keys are kept from callers without proof; see `reserved`.
+    /// Whether the orchestrator's keys are protected from anonymous callers (see `reserved`).
     protect_reserved: bool,
-    /// It belongs to the member itself: a learner answers it, too.
+    /// Whether this is the member's internal client, which also works on a learner.
     is_internal: bool,
     snapshots: snapshot::Slots,
     metrics: metrics::ClientMetrics,
@@ -135,9 +139,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client over a running node that acts as the system. The caller drives `submitter` and runs `dispatcher`.
+    /// Creates a client with system privileges. The caller must drive `submitter` and run
+    /// `dispatcher`.
     #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "one caller, the composition root")]
+    #[expect(clippy::too_many_arguments, reason = "called only during server startup")]
     pub(crate) fn new(
         node: RaftNode,
         submitter: Submitter,
@@ -172,32 +177,32 @@ impl Client {
         }
     }
 
-    /// A client with a submitter and a watch dispatcher of its own, for another thread; the caller drives
-    /// the one and runs the other.
+    /// Returns a client for another thread, with its own submitter and watch dispatcher. The caller
+    /// must drive both.
     pub(crate) fn fork(&self) -> Self {
         let dispatcher = Dispatcher::new(self.node.clone());
         let metrics = self.metrics.fork(Arc::clone(&dispatcher));
         Self { submitter: self.node.submitter(), dispatcher, metrics, ..self.clone() }
     }
 
-    /// The same client for a part of this member, which works on learners as everywhere: they pass on what
-    /// only others can decide.
+    /// Returns a client for the member's own components. It also works on a learner, which forwards
+    /// requests to the leader.
     pub(crate) fn internal(&self) -> Self {
         Self { is_internal: true, ..self.clone() }
     }
 
-    /// What this member's clients have counted, on all threads.
+    /// Returns this member's client statistics, summed over all threads.
     #[must_use]
     pub fn stats(&self) -> ClientStats {
         self.metrics.read()
     }
 
-    /// How maintenance went that was asked of this member.
+    /// Returns the metrics of maintenance operations.
     pub(crate) fn maintenance_metrics(&self) -> &MaintenanceMetrics {
         &self.metrics.maintenance
     }
 
-    /// Leases that this member renewed while it led.
+    /// Returns the number of leases that this member has renewed as leader.
     pub(crate) fn lease_renewals(&self) -> u64 {
         self.leases.renewals()
     }
@@ -210,13 +215,13 @@ impl Client {
         &self.dispatcher
     }
 
-    /// Who this member is.
+    /// Returns this member's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Ends when no leader was known for three election timeouts.
+    /// Resolves once there has been no leader for three election timeouts.
     pub(crate) async fn leader_lost(&self) {
         let timeout = self.node.config().election_timeout();
         let mut leaderless = 0;
@@ -226,29 +231,29 @@ impl Client {
         }
     }
 
-    /// The consensus node under this client.
+    /// Returns the underlying Raft node.
     pub(crate) fn node(&self) -> &RaftNode {
         &self.node
     }
 
-    /// Bounds in force.
+    /// Returns the request limits.
     #[must_use]
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// A header at `revision`, with the present term.
+    /// Returns a header with `revision` and the current term.
     #[must_use]
     pub fn header(&self, revision: Revision) -> Header {
         header(&self.node, &self.identity, revision)
     }
 
-    /// Makes headers like [`Client::header`], for those who outlive the client.
+    /// Returns a handle that builds headers like [`Client::header`] and may outlive the client.
     pub(crate) fn header_factory(&self) -> HeaderFactory {
         HeaderFactory { node: self.node.clone(), identity: Arc::clone(&self.identity) }
     }
 
-    /// A header at the store's present revision.
+    /// Returns a header with the store's current revision.
     #[must_use]
     pub fn current_header(&self) -> Header {
         self.header(self.node.state().read().revision())
@@ -256,12 +261,12 @@ impl Client {
 
     /// Reads a key or range.
     ///
-    /// `serializable` reads this member's present state; otherwise a majority first confirms
-    /// that nothing newer was acknowledged (one round trip, shared by all waiting reads).
+    /// Reads are linearizable by default, which costs one quorum round trip shared by all pending
+    /// reads. With `serializable`, they use this member's local state and may be stale.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for an empty key, [`Error::Rejected`] for a compacted or future
-    /// revision, the availability errors without a leader.
+    /// Returns [`Error::Invalid`] for an empty key and [`Error::Rejected`] for a compacted or
+    /// future revision. A linearizable read also fails if the cluster is unavailable.
     ///
     /// Source: etcd `RangeRequest`.
     pub async fn range(&self, range: Range, serializable: bool) -> ClientResult<RangeResponse> {
@@ -269,8 +274,8 @@ impl Client {
         Ok((header, response))
     }
 
-    /// Whether a read would be answered now, on a learner too, which answers linearizable ones to
-    /// nobody else. A member that is to vote is not well before it does.
+    /// Performs a read for a health check. Unlike client reads, it may be linearizable on a
+    /// learner. A new voter that is still catching up fails the check.
     pub(crate) async fn check_read(&self, serializable: bool) -> Result<(), Error> {
         self.check_running()?;
         if !serializable {
@@ -283,8 +288,7 @@ impl Client {
         self.read_range(&range).await.map(drop)
     }
 
-    /// As [`Client::range`]; a long answer waits for its part of the memory that long answers may
-    /// take together, and keeps that part until the share is dropped.
+    /// Like [`Client::range`], but also returns the memory permit of a large response.
     pub(crate) async fn range_budgeted(
         &self,
         range: Range,
@@ -302,8 +306,8 @@ impl Client {
         Ok((self.header(response.response.revision), response))
     }
 
-    /// Whole answer at once where it is small or sorted by the state machine; page by page at
-    /// one revision where it is a long plain range.
+    /// Reads small, sorted or filtered ranges in one step, and other ranges in pages at a fixed
+    /// revision.
     async fn read_range(&self, range: &Range) -> Result<Budgeted<RangeResponse>, Error> {
         let unsorted = range.sort_order == 0 && range.sort_target == 0;
         let bounded = range.limit > 0 && range.limit <= RANGE_PAGE_KEYS as i64;
@@ -332,7 +336,7 @@ impl Client {
         let bytes = budget::estimate(&response, range.limit);
         let mut permit = self.response_budget.try_acquire(bytes);
         if permit.is_none() {
-            // Whoever waits holds nothing.
+            // Free the first page while waiting for the permit.
             drop(response);
             permit = Some(self.response_budget.acquire(bytes).await);
             response = self.read_unpaged(&first)?;
@@ -354,7 +358,8 @@ impl Client {
                 ..range.clone()
             };
             let page = match self.read_unpaged(&page) {
-                // Compacted between two pages: the newest state is as good an answer.
+                // The revision was compacted between pages. The latest state is an equally valid
+                // result.
                 Err(Error::Rejected(Rejected::Compacted { .. })) if !pinned => {
                     return Ok(Budgeted { response: self.read_unpaged(range)?, permit });
                 }
@@ -384,8 +389,8 @@ impl Client {
     /// Writes one key.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for an empty key or contradictory options, [`Error::Rejected`] for an
-    /// unknown lease, the availability errors without a quorum.
+    /// Returns [`Error::Invalid`] for an empty key or conflicting options, and [`Error::Rejected`]
+    /// for an unknown lease. Also fails if the cluster is unavailable.
     ///
     /// Source: etcd `PutRequest`.
     pub async fn put(&self, put: Put) -> ClientResult<PutResponse> {
@@ -398,11 +403,11 @@ impl Client {
         }
     }
 
-    /// Forgets history below `revision`; with `physical` answers once it is gone from memory
-    /// and the engine.
+    /// Discards the history before `revision`. With `physical`, waits until it has been removed
+    /// from memory and the storage engine.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for a revision that is compacted already or in the future.
+    /// Returns [`Error::Rejected`] for an already compacted or future revision.
     ///
     /// Source: etcd `CompactionRequest`.
     pub async fn compact(&self, revision: Revision, physical: bool) -> ClientResult<()> {
@@ -414,17 +419,17 @@ impl Client {
         Ok((header, ()))
     }
 
-    /// Refuses a request of more bytes than one may have.
+    /// Rejects a request that exceeds `max_request_bytes`.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         if bytes + ENTRY_OVERHEAD_BYTES <= self.limits.max_request_bytes {
             return Ok(());
         }
-        // Who shows a bad token hears of that first.
+        // Authentication errors take precedence.
         self.check_permission(&AccessRequest::Authenticated)?;
         Err(Error::TooLarge)
     }
 
-    /// Sends a command through the log; the answer comes after this member has applied it.
+    /// Proposes a command and waits until this member has applied it.
     async fn propose(&self, command: Command) -> ClientResult<Response> {
         self.check_not_learner()?;
         let requested = self.effective_durability(&command)?;
@@ -440,7 +445,7 @@ impl Client {
         Ok((Header { raft_term: term, durability, ..header }, response))
     }
 
-    /// Refuses what needs space while there is none, and everything while the cluster is corrupt.
+    /// Fails if `command` would exceed the quota, or if a NOSPACE or CORRUPT alarm is active.
     async fn check_alarms(&self, command: &Command) -> Result<(), Error> {
         if self.is_over_quota(command) {
             return Err(self.raise_no_space().await);
@@ -458,14 +463,14 @@ impl Client {
         cost_bytes > 0 && self.node.state().read().is_over_quota(cost_bytes)
     }
 
-    /// Over the quota: the alarm is raised for all members, and what needs space is refused.
+    /// Raises the cluster-wide NOSPACE alarm and returns the error for the request.
     async fn raise_no_space(&self) -> Error {
         let (action, member_id) = (AlarmAction::Activate, self.identity.member_id);
         let alarm = Command::Alarm { action, member_id, alarm: AlarmKind::NoSpace };
         if let Err(error) = self.propose_as_system(alarm).await {
             return error;
         }
-        tracing::warn!(member_id, "database space exceeded: raised the alarm NOSPACE");
+        tracing::warn!(member_id, "database space exceeded; raised NOSPACE alarm");
         Rejected::NoSpace.into()
     }
 
@@ -478,7 +483,7 @@ impl Client {
     }
 }
 
-/// See [`Client::headers`].
+/// Builds response headers without holding a [`Client`].
 #[derive(Clone, Debug)]
 pub(crate) struct HeaderFactory {
     node: RaftNode,
@@ -486,7 +491,7 @@ pub(crate) struct HeaderFactory {
 }
 
 impl HeaderFactory {
-    /// A header at `revision`, with the present term.
+    /// Returns a header with `revision` and the current term.
     pub(crate) fn at_revision(&self, revision: Revision) -> Header {
         header(&self.node, &self.identity, revision)
     }
@@ -503,7 +508,8 @@ fn header(node: &RaftNode, identity: &Identity, revision: Revision) -> Header {
     }
 }
 
-/// The exclusive end of the keys that start with `prefix`: `\0` (no end) if there is none.
+/// Returns the `range_end` that selects all keys with `prefix`, or `\0` (unbounded) if there is no
+/// upper bound.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
@@ -516,10 +522,10 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// The state machine answered another kind of command: it is broken, and the request's fate is
-/// unknown. What it answered may hold values, so the log gets its kind alone.
+/// Handles a response that does not match the command, which is a state machine bug and leaves the
+/// outcome unknown. Only the variant is logged, because the response may contain values.
 fn unexpected<T>(response: &Response) -> ClientResult<T> {
     let kind = std::mem::discriminant(response);
-    tracing::error!(?kind, "the state machine answered another kind of command");
+    tracing::error!(?kind, "state machine returned an unexpected response type");
     Err(Error::Stopped)
 }

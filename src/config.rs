@@ -1,13 +1,13 @@
-//! The whole configuration of a member: one struct, the same for embedders and the program.
+//! Member configuration, shared by embedders and the `tripod` binary.
 //!
-//! Names and defaults are etcd 3.6's; the serde form is the shape of etcd's YAML file, so a file
-//! is read straight into it. The program lays defaults, file, environment and flags over each
-//! other (`flags` of `tripod-cli`); this crate reads no environment and no arguments.
+//! Names and defaults follow etcd 3.6. The serde representation matches etcd's YAML file, so a file
+//! deserializes directly into [`Config`]. The CLI merges defaults, file, environment and flags;
+//! this module reads neither the environment nor arguments.
 //!
 //! Invariants:
-//! - [`Config::complete`] fills what follows from other values; [`Config::validate`] judges a
-//!   completed configuration; a member starts only from one that passed both;
-//! - units end the field names where the type does not carry them.
+//! - [`Config::complete`] fills in derived values and [`Config::validate`] checks the result; a
+//!   member starts only after both have run;
+//! - field names end with the unit if the type does not imply it.
 //!
 //! Source: etcd `--help` of 3.5.1 and 3.6 (`server/embed`, `server/etcdmain`).
 
@@ -42,27 +42,27 @@ pub use validate::ConfigError;
 
 use crate::durability::{Durability, WhenSiteLost};
 
-/// Name of a member that was given none.
+/// Default member name.
 pub const DEFAULT_NAME: &str = "default";
-/// Quota that `quota-backend-bytes: 0` stands for: 2 GiB.
+/// Default storage quota (2 GiB), selected by `quota-backend-bytes: 0`.
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
-/// Where a member without other orders listens for peers.
+/// Default peer URL.
 pub const DEFAULT_PEER_URL: &str = "http://localhost:2380";
-/// Where a member without other orders listens for clients.
+/// Default client URL.
 pub const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
-/// Whether `initial-cluster` is being founded or joined.
+/// Whether to bootstrap a new cluster or join an existing one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClusterState {
-    /// Found the cluster together with the other initial members.
+    /// Bootstrap the cluster together with the other initial members.
     #[default]
     New,
     /// Join a cluster that has already added this member.
     Existing,
 }
 
-/// Detail of exported metrics.
+/// Level of detail of exported metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MetricsLevel {
@@ -77,9 +77,9 @@ pub enum MetricsLevel {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct SocketOptions {
-    /// `SO_REUSEPORT` towards other processes.
+    /// Sets `SO_REUSEPORT`, so that other processes can bind the same ports.
     pub reuse_port: bool,
-    /// Listeners always set `SO_REUSEADDR`, so this has no effect; etcd's file has the key.
+    /// Accepted for etcd compatibility. Listeners always set `SO_REUSEADDR`.
     pub reuse_address: bool,
 }
 
@@ -90,13 +90,13 @@ pub struct Config {
     // ---- member
     /// Name of this member, unique in the cluster.
     pub name: String,
-    /// Directory of all data. Empty: `NAME.etcd` (see [`Config::complete`]).
+    /// Data directory. Defaults to `NAME.etcd` if empty (see [`Config::complete`]).
     pub data_dir: PathBuf,
-    /// Directory of the log. Empty: inside `data_dir`.
+    /// WAL directory. If empty, the WAL is stored in `data_dir`.
     pub wal_dir: PathBuf,
-    /// Applied entries after which a snapshot is taken and the log cut.
+    /// Number of applied entries that triggers a snapshot and log purge.
     pub snapshot_count: u64,
-    /// Entries kept behind a snapshot for slow followers.
+    /// Number of entries retained after a snapshot so that slow followers can catch up.
     #[serde(rename = "snapshot-catchup-entries")]
     pub snapshot_catch_up_entries: u64,
     /// Time between leader heartbeats, in milliseconds.
@@ -105,170 +105,175 @@ pub struct Config {
     /// Time without a heartbeat before a follower campaigns, in milliseconds.
     #[serde(rename = "election-timeout")]
     pub election_timeout_ms: u64,
-    /// Addresses for peers.
+    /// URLs to listen on for peer traffic.
     pub listen_peer_urls: Urls,
-    /// Addresses for clients: gRPC, and HTTP unless `listen_client_http_urls` is given.
+    /// URLs to listen on for gRPC clients, and for HTTP clients unless `listen_client_http_urls` is
+    /// set.
     pub listen_client_urls: Urls,
-    /// Addresses for HTTP clients only.
+    /// URLs to listen on for HTTP clients only.
     pub listen_client_http_urls: Urls,
-    /// Additional addresses for `/metrics` and `/health`.
+    /// Additional URLs that serve `/metrics` and `/health`.
     pub listen_metrics_urls: Urls,
-    /// Size in bytes above which writes are refused: 0 is [`DEFAULT_QUOTA_BYTES`], negative none.
+    /// Storage size in bytes above which writes are rejected. Zero selects [`DEFAULT_QUOTA_BYTES`],
+    /// and a negative value disables the quota.
     pub quota_backend_bytes: i64,
-    /// Operations in one transaction.
+    /// Maximum number of operations in a transaction.
     pub max_txn_ops: u32,
-    /// Bytes of one client request.
+    /// Maximum size of a client request.
     pub max_request_bytes: u32,
-    /// Concurrent HTTP/2 streams of one client.
+    /// Maximum number of concurrent HTTP/2 streams per client connection.
     pub max_concurrent_streams: u32,
-    /// Shortest time a client must leave between its pings.
+    /// Minimum interval between client keepalive pings.
     #[serde(with = "go_duration")]
     pub grpc_keepalive_min_time: Duration,
-    /// Time after which a silent client is pinged; zero never.
+    /// Idle time before the server pings a client. Zero disables pings.
     #[serde(with = "go_duration")]
     pub grpc_keepalive_interval: Duration,
-    /// Time a pinged client has to answer; zero waits for ever.
+    /// How long to wait for a ping response. Zero waits indefinitely.
     #[serde(with = "go_duration")]
     pub grpc_keepalive_timeout: Duration,
     /// Socket options of listeners.
     pub socket_options: SocketOptions,
-    /// Time a peer connection may stay silent.
+    /// Read timeout of peer connections.
     #[serde(with = "go_duration")]
     pub raft_read_timeout: Duration,
-    /// Time one write to a peer may take.
+    /// Write timeout of peer connections.
     #[serde(with = "go_duration")]
     pub raft_write_timeout: Duration,
-    /// Learners the cluster may have at once.
+    /// Maximum number of learners in the cluster.
     pub max_learners: u32,
-    /// Data center this member stands in.
+    /// Data center in which this member runs.
     pub center: String,
-    /// City of that data center.
+    /// Site (city) of the data center.
     pub site: String,
-    /// Centers that should lead, the first before all others. Empty: whoever is elected.
+    /// Preferred centers for the leader, in descending priority. Empty means no preference.
     pub leader_preference: Vec<String>,
-    /// Time after which a center whose voters are all silent has no votes until it is back; zero never.
+    /// How long all voters of a center may be unreachable before they are demoted to learners until
+    /// it recovers. Zero disables demotion.
     #[serde(with = "go_duration")]
     pub lost_center_timeout: Duration,
-    /// What writes wait for that do not say it themselves.
+    /// Durability of writes that do not specify one.
     pub default_durability: Durability,
-    /// What becomes of writes for the other site while it does not confirm any.
+    /// How site-durable writes behave while the other site is unavailable.
     pub when_site_lost: WhenSiteLost,
-    /// Kubernetes' API beside the store, and what belongs to it.
+    /// Settings of the Kubernetes API and control plane.
     pub orchestrator: Orchestrator,
 
     // ---- clustering
-    /// Peer URLs told to the other members.
+    /// Peer URLs advertised to other members.
     pub initial_advertise_peer_urls: Urls,
-    /// Client URLs told to clients and members.
+    /// Client URLs advertised to clients and other members.
     pub advertise_client_urls: Urls,
-    /// The first members. Empty: those of `discovery_srv`, else this one alone (see
-    /// [`Config::complete`]).
+    /// The initial members. If empty, they come from `discovery_srv` or default to this member only
+    /// (see [`Config::complete`]).
     pub initial_cluster: InitialCluster,
-    /// Members that only keep the data: the leader adds each once, and they wait for it.
+    /// Initial non-voting members. The leader adds each one once, and they wait until it does.
     pub initial_learners: InitialCluster,
-    /// Domain whose DNS SRV records name the first members, instead of `initial_cluster`.
+    /// Domain for DNS SRV discovery, as an alternative to `initial_cluster`.
     pub discovery_srv: String,
-    /// Suffix of the SRV services of `discovery_srv`.
+    /// Service name suffix for `discovery_srv`.
     pub discovery_srv_name: String,
-    /// DNS server to ask, instead of the system's. Neither flag nor key of a file.
+    /// Overrides the system DNS server for discovery. Has no flag or file key.
     #[serde(skip)]
     pub dns_resolver: Option<SocketAddr>,
-    /// Found or join.
+    /// Whether to bootstrap a cluster or join one.
     pub initial_cluster_state: ClusterState,
-    /// Part of all ids, keeps clusters with equal URLs apart.
+    /// Mixed into cluster and member IDs, to distinguish clusters with the same URLs.
     pub initial_cluster_token: String,
-    /// Refuse membership changes that would lose the quorum.
+    /// Reject membership changes that would cause a loss of quorum.
     pub strict_reconfig_check: bool,
-    /// Ask for votes without raising the term first.
+    /// Run Raft's pre-vote phase before incrementing the term.
     pub pre_vote: bool,
-    /// How `auto_compaction_retention` is read.
+    /// How `auto_compaction_retention` is interpreted.
     pub auto_compaction_mode: CompactionMode,
-    /// What automatic compaction keeps; "0" turns it off, and so does silence, but for a member that serves
-    /// Kubernetes' API. See [`Config::auto_compaction`].
+    /// History retained by automatic compaction. "0" disables it, as does `None` unless the member
+    /// serves the Kubernetes API. See [`Config::auto_compaction`].
     pub auto_compaction_retention: Option<String>,
     /// Serve the v2 keys API.
     pub enable_v2: bool,
-    /// Serve HTTP+JSON.
+    /// Serve the HTTP/JSON gateway.
     pub enable_grpc_gateway: bool,
-    /// Serve the page of the cluster under `/ui`.
+    /// Serve the cluster dashboard at `/ui`.
     pub enable_ui: bool,
 
     // ---- security
-    /// Certificates of the client port.
+    /// TLS settings for client connections.
     pub client_transport_security: TlsFiles,
-    /// Certificates between peers.
+    /// TLS settings for peer connections.
     pub peer_transport_security: TlsFiles,
     /// Lifetime of generated certificates, in years.
     #[serde(rename = "self-signed-cert-validity")]
     pub self_signed_cert_validity_years: u32,
-    /// TLS 1.2 cipher suites by IANA name, in order of preference. Empty: our default.
+    /// TLS 1.2 cipher suites by IANA name, in order of preference. Empty selects the defaults.
     pub cipher_suites: Vec<String>,
-    /// Lowest TLS version.
+    /// Minimum TLS version.
     pub tls_min_version: TlsVersion,
-    /// Highest TLS version; none is the highest known.
+    /// Maximum TLS version, or `None` for the latest supported.
     pub tls_max_version: Option<TlsVersion>,
-    /// Origins for cross-origin requests, `*` any.
+    /// Allowed CORS origins; `*` allows any.
     #[serde(with = "comma_list")]
     pub cors: Vec<String>,
-    /// Host names a cleartext HTTP request may be for, `*` any.
+    /// Allowed `Host` values for plaintext HTTP requests; `*` allows any.
     #[serde(with = "comma_list")]
     pub host_whitelist: Vec<String>,
 
     // ---- auth
-    /// Kind of tokens: `simple`, or `jwt` with options. See [`Config::auth_token`].
+    /// Token type: `simple`, or `jwt` with options. See [`Config::auth_token`].
     #[serde(rename = "auth-token")]
     pub auth_token: String,
-    /// Work factor of password hashes.
+    /// bcrypt cost for password hashes.
     pub bcrypt_cost: u32,
     /// Lifetime of a simple token after its last use, in seconds.
     #[serde(rename = "auth-token-ttl")]
     pub auth_token_ttl_s: u64,
 
     // ---- monitoring
-    /// Detail of metrics.
+    /// Level of detail of exported metrics.
     pub metrics: MetricsLevel,
-    /// Serve reports about the process under `/debug/pprof/`.
+    /// Serve process diagnostics at `/debug/pprof/`.
     pub enable_pprof: bool,
-    /// Warn when applying an entry takes longer.
+    /// Log a warning if applying an entry takes longer than this.
     #[serde(with = "go_duration")]
     pub warning_apply_duration: Duration,
-    /// Warn when a unary request takes longer.
+    /// Log a warning if a unary request takes longer than this.
     #[serde(with = "go_duration")]
     pub warning_unary_request_duration: Duration,
 
     // ---- logging
-    /// Least severe level written.
+    /// Minimum log level.
     pub log_level: LogLevel,
-    /// Form of a line.
+    /// Log format.
     pub log_format: LogFormat,
-    /// Where lines go.
+    /// Log destinations.
     pub log_outputs: LogOutputs,
 
     // ---- watch, lease, compaction, integrity
-    /// Time between progress notifications of an idle watcher; zero is etcd's ten minutes.
+    /// Interval between progress notifications for idle watchers. Zero selects etcd's default of
+    /// ten minutes.
     #[serde(with = "go_duration")]
     pub watch_progress_notify_interval: Duration,
-    /// Revisions one step of a compaction deletes; 0 is etcd's 1000.
+    /// Maximum number of revisions deleted per compaction batch. Zero selects etcd's default of
+    /// 1000.
     pub compaction_batch_limit: u32,
-    /// Pause between steps of a compaction; zero is etcd's 10 ms.
+    /// Delay between compaction batches. Zero selects etcd's default of 10 ms.
     #[serde(with = "go_duration")]
     pub compaction_sleep_interval: Duration,
-    /// Time between comparisons of the members' hashes; zero never.
+    /// Interval between corruption checks across members. Zero disables them.
     #[serde(with = "go_duration")]
     pub corrupt_check_time: Duration,
-    /// Time between comparisons of the members' compaction hashes.
+    /// Interval between compaction hash checks across members.
     #[serde(with = "go_duration")]
     pub compact_hash_check_time: Duration,
     /// Compare hashes with the peers before serving (feature gate `InitialCorruptCheck`).
     pub initial_corrupt_check: bool,
     /// Compare compaction hashes (feature gate `CompactHashCheck`).
     pub compact_hash_check: bool,
-    /// Replicate remaining TTLs, so a new leader does not restart leases in full (feature gate
-    /// `LeaseCheckpoint`).
+    /// Replicate remaining TTLs, so that a leader change does not reset leases to their full TTL
+    /// (feature gate `LeaseCheckpoint`).
     pub lease_checkpoint: bool,
 
     // ---- recovery
-    /// Start a one-member cluster from this member's data.
+    /// Start a new single-member cluster from this member's data.
     pub force_new_cluster: bool,
 }
 
@@ -352,16 +357,16 @@ impl Default for Config {
     }
 }
 
-/// What zero stands for in [`Config::watch_progress_notify_interval`].
+/// Default for [`Config::watch_progress_notify_interval`].
 const DEFAULT_WATCH_PROGRESS: Duration = Duration::from_secs(600);
-/// What zero stands for in [`Config::compaction_batch_limit`].
+/// Default for [`Config::compaction_batch_limit`].
 const DEFAULT_COMPACTION_BATCH: u32 = 1_000;
-/// What zero stands for in [`Config::compaction_sleep_interval`].
+/// Default for [`Config::compaction_sleep_interval`].
 const DEFAULT_COMPACTION_SLEEP: Duration = Duration::from_millis(10);
 
 impl Config {
-    /// Where it listens on all addresses and says nothing about where it is found, it is found at `host`, with the port
-    /// that is listened on. To be called before [`Config::complete`]. As in etcd.
+    /// Advertises `host` and the listen port for each listener that binds 0.0.0.0 and still has the
+    /// default advertise URL, as etcd does. Must be called before [`Config::complete`].
     pub fn advertise_host(&mut self, host: impl FnOnce() -> Option<IpAddr>) {
         let pairs = [
             (&self.listen_peer_urls, &mut self.initial_advertise_peer_urls, DEFAULT_PEER_URL),
@@ -383,9 +388,8 @@ impl Config {
         }
     }
 
-    /// Fills what follows from other values: the data directory from the name, the initial
-    /// cluster from name and advertised peer URLs, and the zeros that stand for a default.
-    /// Doing it twice changes nothing.
+    /// Fills in derived values: the data directory from the name, the initial cluster from the name
+    /// and advertised peer URLs, and defaults for zero values. Idempotent.
     pub fn complete(&mut self) {
         if self.data_dir.as_os_str().is_empty() {
             self.data_dir = PathBuf::from(format!("{}.etcd", self.name));
@@ -409,13 +413,13 @@ impl Config {
         }
     }
 
-    /// This member is one of `initial_learners`.
+    /// Returns whether this member is listed in `initial_learners`.
     #[must_use]
     pub fn is_initial_learner(&self) -> bool {
         self.initial_learners.peer_urls(&self.name).is_some()
     }
 
-    /// Bytes of data above which writes are refused; none if there is no limit.
+    /// Returns the storage quota, or `None` if it is disabled.
     #[must_use]
     pub fn quota_bytes(&self) -> Option<u64> {
         match self.quota_backend_bytes {
@@ -424,13 +428,13 @@ impl Config {
         }
     }
 
-    /// Directory of the log, if it is not inside the data directory.
+    /// Returns the WAL directory if it is separate from the data directory.
     #[must_use]
     pub fn separate_wal_dir(&self) -> Option<&Path> {
         (!self.wal_dir.as_os_str().is_empty()).then_some(self.wal_dir.as_path())
     }
 
-    /// Automatic compaction, none if it is off.
+    /// Returns the configured auto-compaction policy, or `None` if it is disabled.
     ///
     /// # Errors
     /// [`ConfigError::CompactionRetention`] if the retention is neither number nor duration.
@@ -439,7 +443,8 @@ impl Config {
         AutoCompaction::parse(self.auto_compaction_mode, retention)
     }
 
-    /// The same, or what Kubernetes' API needs where nobody has said anything.
+    /// Like [`Config::auto_compaction`], but uses the Kubernetes API's default if no retention is
+    /// set.
     pub fn effective_auto_compaction(&self) -> Option<AutoCompaction> {
         if self.auto_compaction_retention.is_none() {
             return self.orchestrator.compaction();
@@ -447,16 +452,16 @@ impl Config {
         self.auto_compaction().ok().flatten()
     }
 
-    /// Kind and options of auth tokens.
+    /// Parses the auth token type and options.
     ///
     /// # Errors
-    /// [`ConfigError::AuthToken`].
+    /// Returns [`ConfigError::AuthToken`] if the value is invalid.
     pub fn auth_token(&self) -> Result<AuthToken, ConfigError> {
         self.auth_token.parse().map_err(ConfigError::AuthToken)
     }
 }
 
-/// Serde form of a list that etcd's file writes as one text with commas.
+/// Serde adapter for lists that etcd's file stores as comma-separated strings.
 mod comma_list {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -466,7 +471,7 @@ mod comma_list {
         let text = String::deserialize(deserializer)?;
         let items: Vec<String> =
             text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect();
-        // Empty means all, as `*` does.
+        // An empty list is equivalent to `*`.
         Ok(if items.is_empty() { vec!["*".to_owned()] } else { items })
     }
 

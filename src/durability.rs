@@ -3,35 +3,36 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a caller wants to wait for.
+/// The replicas that must persist a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
     /// A majority of the voters.
     #[default]
     Quorum,
-    /// Also a majority of the members outside the home site.
+    /// A majority of the voters, and a majority of the members outside the primary site.
     Site,
-    /// He asked for something else. Refused: nobody may believe to have what he has not.
+    /// An unrecognized level. The request is rejected instead of silently getting a weaker
+    /// guarantee.
     #[serde(skip)]
     Unknown,
 }
 
-/// What becomes of writes for the other site while it does not confirm any.
+/// How site-durable writes behave while the remote site is unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum WhenSiteLost {
-    /// They fail, after the alarm is raised before they change anything.
+    /// Writes fail. Once the alarm is raised, they are rejected before being applied.
     #[default]
     Fail,
-    /// They wait for as long as their callers do.
+    /// Writes block until the caller gives up.
     Block,
-    /// They are answered as safe as a quorum makes them, and say so.
+    /// Writes succeed with quorum durability, and the response reports the downgrade.
     FallBack,
 }
 
 impl Durability {
-    /// Reads `tripod-durability`, a header or metadata.
+    /// Parses the `tripod-durability` header or gRPC metadata value.
     #[must_use]
     pub fn parse(value: &[u8]) -> Self {
         if value.eq_ignore_ascii_case(b"quorum") {

@@ -1,4 +1,4 @@
-//! The store inside another program.
+//! Runs a Tripod member inside an application.
 
 use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, thread::JoinHandle};
 
@@ -13,7 +13,8 @@ use crate::{
     server::{Dependencies, EngineKind, Member, StartError},
 };
 
-/// Starts a [`Tripod`]. Everything has a default but the place of the data.
+/// Configures and starts a [`Tripod`]. Choose [`Builder::data_dir`] or [`Builder::in_memory`];
+/// everything else is optional.
 #[derive(Clone)]
 pub struct Builder {
     config: Config,
@@ -27,23 +28,23 @@ impl std::fmt::Debug for Builder {
     }
 }
 
-/// A member of a cluster inside this program: alone, or together with members elsewhere.
+/// An embedded member, running standalone or as part of a cluster.
 ///
-/// Stop it with [`Tripod::shutdown`]; dropped, it begins to stop and nobody waits for it. What was acknowledged is on
-/// disk in any case.
+/// Stop it with [`Tripod::shutdown`]. Dropping it starts a shutdown without waiting for it.
+/// Acknowledged writes are on disk either way.
 #[derive(Debug)]
 pub struct Tripod {
     member: Member,
     client: Client,
     registry: Option<Registry>,
-    /// Carries the client's answers and events.
+    /// Delivers the client's responses and watch events.
     client_thread: JoinHandle<()>,
-    /// Of a store in memory.
+    /// Holds the log of an in-memory store.
     temp_dir: Option<TempDir>,
 }
 
 impl Tripod {
-    /// Describes a member: alone, without network ports.
+    /// Returns a builder for a single member that listens on no ports.
     #[must_use]
     pub fn builder() -> Builder {
         let config = Config {
@@ -56,46 +57,47 @@ impl Tripod {
         Builder { config, in_memory: false, controllers: Vec::new() }
     }
 
-    /// A client of this member. Clone it freely.
+    /// Returns the in-process client, which is cheap to clone.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Kubernetes' objects: reads and writes them, and follows them by its `hub`, this member's cache of all of them.
-    /// `None` without [`Builder::orchestrator`].
+    /// Returns the registry for reading, writing and watching Kubernetes objects, or `None` unless
+    /// [`Builder::orchestrator`] was called.
     #[must_use]
     pub fn registry(&self) -> Option<&Registry> {
         self.registry.as_ref()
     }
 
-    /// Where Kubernetes' API is served, as [`Tripod::registry`] has it.
+    /// Returns the address of the Kubernetes API, if it is enabled.
     #[must_use]
     pub fn kubernetes_addr(&self) -> Option<std::net::SocketAddr> {
         self.member.kubernetes_addr()
     }
 
-    /// Where the member serves network clients; empty without such.
+    /// Returns the addresses on which the member serves etcd clients, if any.
     #[must_use]
     pub fn client_addrs(&self) -> Vec<std::net::SocketAddr> {
         self.member.client_addrs()
     }
 
-    /// Ends when the member stops by itself (a disk error, say), with the reason.
+    /// Resolves with the reason if the member stops on its own, for example after a disk error.
     pub async fn failed(&self) -> String {
         self.member.failed().await
     }
 
-    /// Stops the member in order: another one leads first, if this one does.
+    /// Shuts down gracefully, first transferring leadership if this member is the leader.
     ///
     /// # Errors
-    /// [`StartError::Io`] if the scratch directory of a store in memory cannot be removed.
+    /// Returns [`StartError::Io`] if the temporary directory of an in-memory store cannot be
+    /// removed.
     pub async fn shutdown(self) -> Result<(), StartError> {
         self.member.transfer_leadership().await;
         self.member.shutdown().await;
         let client_thread = self.client_thread;
         if let Ok(Err(_)) = tokio::task::spawn_blocking(move || client_thread.join()).await {
-            tracing::error!("the thread of the clients inside the process did not end well");
+            tracing::error!("in-process client thread panicked");
         }
         let Some(temp_dir) = self.temp_dir else { return Ok(()) };
         fs::remove_dir_all(&temp_dir.0).map_err(|source| StartError::Io {
@@ -106,28 +108,29 @@ impl Tripod {
 }
 
 impl Builder {
-    /// Directory of all data.
+    /// Sets the data directory.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.config.data_dir = dir.into();
         self
     }
 
-    /// Keeps the data in memory; a log in a scratch directory goes at shutdown.
+    /// Keeps the data in memory. Unless a data directory is set, the Raft log goes to a temporary
+    /// directory that is removed on shutdown.
     #[must_use]
     pub fn in_memory(mut self) -> Self {
         self.in_memory = true;
         self
     }
 
-    /// Name of the member, unique in its cluster.
+    /// Sets the member name, which must be unique in the cluster.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.config.name = name.into();
         self
     }
 
-    /// Serves network clients at these URLs too, such as `http://127.0.0.1:2379`.
+    /// Serves etcd clients on these URLs, such as `http://127.0.0.1:2379`.
     #[must_use]
     pub fn client_urls(mut self, urls: Urls) -> Self {
         self.config.listen_client_urls = urls.clone();
@@ -135,8 +138,8 @@ impl Builder {
         self
     }
 
-    /// Founds a cluster with other members: this member's peer URL, and all members as
-    /// `name=url,name=url`, itself among them.
+    /// Bootstraps a multi-member cluster. `peer_urls` are this member's URLs, and `members` is the
+    /// initial cluster (`name=url,name=url`), including this member.
     #[must_use]
     pub fn cluster(mut self, peer_urls: Urls, members: crate::config::InitialCluster) -> Self {
         self.config.listen_peer_urls = peer_urls.clone();
@@ -145,30 +148,33 @@ impl Builder {
         self
     }
 
-    /// Certificates of the client port, for `https` URLs in [`Builder::client_urls`]. With
-    /// authorities in `trusted_ca_file` clients must show a certificate of theirs.
+    /// Configures TLS for `https` URLs in [`Builder::client_urls`]. If `trusted_ca_file` is set,
+    /// clients must present a certificate signed by one of its CAs.
     #[must_use]
     pub fn client_tls(mut self, files: TlsFiles) -> Self {
         self.config.client_transport_security = files;
         self
     }
 
-    /// Certificates between peers, for `https` URLs in [`Builder::cluster`].
+    /// Configures TLS for `https` peer URLs in [`Builder::cluster`].
     #[must_use]
     pub fn peer_tls(mut self, files: TlsFiles) -> Self {
         self.config.peer_transport_security = files;
         self
     }
 
-    /// Runs the orchestrator too, and serves Kubernetes' API there (`HOST:PORT`; a port of 0 is any free one).
+    /// Enables the orchestrator and serves the Kubernetes API on `listen` (`HOST:PORT`; port 0
+    /// picks a free port).
     #[must_use]
     pub fn orchestrator(mut self, listen: impl Into<String>) -> Self {
         self.config.orchestrator.listen = listen.into();
         self
     }
 
-    /// Adds a controller to the orchestrator's own, which [`Builder::orchestrator`] starts. It runs on the member that
-    /// leads, made anew each time; so every member of a cluster should have it.
+    /// Adds a custom controller. Requires [`Builder::orchestrator`].
+    ///
+    /// Controllers run on the leader, and `factory` is called each time this member becomes the
+    /// leader, so add the controller on every member.
     #[must_use]
     pub fn controller<C: Controller + 'static>(
         mut self,
@@ -178,28 +184,29 @@ impl Builder {
         self
     }
 
-    /// Every other setting: the same struct that the program fills from its flags. As there, a store takes 2 GiB
-    /// unless `quota_backend_bytes` says otherwise, and keeps all history unless `auto_compaction_retention` does.
+    /// Edits the full [`Config`], which mirrors the command-line flags. By default the quota is 2
+    /// GiB (`quota_backend_bytes`) and history is never compacted (`auto_compaction_retention`).
     #[must_use]
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
         self
     }
 
-    /// Starts the member; returns once it answers, for which a quorum must run.
+    /// Starts the member and waits until it serves requests, which requires a quorum.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Returns [`StartError`] if the configuration is invalid or the member fails to start.
     pub async fn start(mut self) -> Result<Tripod, StartError> {
         let kubernetes = self.config.orchestrator.listen.clone();
         if kubernetes.is_empty() && !self.controllers.is_empty() {
-            let reason = "controllers run in the orchestrator: give it an address with Builder::orchestrator";
+            let reason =
+                "controllers require the orchestrator; enable it with Builder::orchestrator";
             return Err(StartError::Unsupported(reason));
         }
         let mut temp_dir = None;
         if self.in_memory && self.config.data_dir.as_os_str().is_empty() {
             let dir = TempDir::create().map_err(|source| {
-                let action = format!("make a directory in {}", std::env::temp_dir().display());
+                let action = format!("create a directory in {}", std::env::temp_dir().display());
                 StartError::Io { action, source }
             })?;
             dir.0.clone_into(&mut self.config.data_dir);
@@ -212,8 +219,9 @@ impl Builder {
         let member = Member::start_with(self.config, dependencies).await?;
         if !kubernetes.is_empty() && member.kubernetes_addr().is_none() {
             member.shutdown().await;
-            let reason =
-                format!("Kubernetes' API cannot be served on {kubernetes}: is the port taken?");
+            let reason = format!(
+                "failed to serve the Kubernetes API on {kubernetes}; the port may be in use"
+            );
             return Err(StartError::Failed(reason));
         }
         match member.client().spawn_thread() {
@@ -226,13 +234,13 @@ impl Builder {
             }
             Err(source) => {
                 member.shutdown().await;
-                Err(StartError::Io { action: "start the clients' thread".to_owned(), source })
+                Err(StartError::Io { action: "start the client thread".to_owned(), source })
             }
         }
     }
 }
 
-/// A directory that no other store has ever used. It goes with this, whatever becomes of the start.
+/// A unique temporary directory that is removed on drop, even if startup fails.
 #[derive(Debug)]
 struct TempDir(PathBuf);
 
@@ -240,7 +248,7 @@ impl TempDir {
     fn create() -> io::Result<Self> {
         use ring::rand::SecureRandom as _;
         let mut random = [0; 8];
-        let random_failed = |_| io::Error::other("the system gives no random numbers");
+        let random_failed = |_| io::Error::other("system random number generator failed");
         ring::rand::SystemRandom::new().fill(&mut random).map_err(random_failed)?;
         let name = format!("tripod-{:016x}", u64::from_ne_bytes(random));
         let dir = std::env::temp_dir().join(name);
@@ -251,7 +259,7 @@ impl TempDir {
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        // After a shutdown it is gone.
+        // `shutdown` may already have removed it.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -355,19 +363,19 @@ mod tests {
         }
     }
 
-    /// It fails at every Deployment.
+    /// Panics on every Deployment.
     struct Panicking(Arc<AtomicU32>);
 
     impl Controller for Panicking {
         fn name(&self) -> &'static str {
-            "careless"
+            "panicking"
         }
         fn keys_to_reconcile(&self, change: &Change, _: &Snapshot) -> Vec<Key> {
             key_if_kind(change, deployments()).into_iter().collect()
         }
         fn reconcile(&self, _: &Key, _: &Snapshot, _: Now) -> Plan {
             self.0.fetch_add(1, Ordering::SeqCst);
-            panic!("as the test wants it")
+            panic!("intentional test panic")
         }
     }
 
@@ -411,7 +419,7 @@ mod tests {
         };
         for (case, files) in [
             ("no certificate", TlsFiles::default()),
-            ("nobody to verify clients", TlsFiles { client_cert_auth: true, ..generated.clone() }),
+            ("client auth without a CA", TlsFiles { client_cert_auth: true, ..generated.clone() }),
         ] {
             let error = builder(files).start().await.unwrap_err();
             assert!(matches!(error, StartError::Config(_)), "{case}: {error}");

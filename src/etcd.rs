@@ -1,5 +1,5 @@
-//! The client port: gRPC and HTTP+JSON translated to and from the in-process client. Connections are the
-//! business of [`transport`](crate::net::transport).
+//! The etcd APIs (gRPC and HTTP/JSON), implemented on the in-process client.
+//! [`transport`](crate::net::transport) handles the connections.
 
 mod convert;
 pub mod descriptors;

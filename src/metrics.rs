@@ -1,9 +1,9 @@
-//! Metrics of a member in the Prometheus text format, under etcd's names where the value has
-//! etcd's meaning and as `tripod_*` where only we have it.
+//! Member metrics in the Prometheus text format. Metrics with etcd's semantics use etcd's names,
+//! and the rest are named `tripod_*`.
 //!
-//! Nothing is registered anywhere: counters live where things happen, and a scrape reads them.
-//! Many members in one process are told apart that way. A metric that could only be filled with
-//! something untrue is left out; `docs/metrics.md` lists all, and those that are missing.
+//! There is no global registry. Each component owns its counters and a scrape reads them, which
+//! keeps members in the same process separate. etcd metrics that have no accurate equivalent are
+//! omitted. `docs/metrics.md` lists both.
 
 pub mod calls;
 mod components;

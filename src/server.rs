@@ -1,8 +1,8 @@
-//! Composition root: makes a running member of a [`Config`], and owns everything it starts.
+//! Composition root: builds a running member from a [`Config`] and owns everything it starts.
 //!
-//! Start order: identity, engine, consensus (which replays the log), peer port, leases and other
-//! housekeeping, membership attributes, client port. Stop order is the reverse; whatever a step
-//! started ends with [`Member::shutdown`].
+//! Startup order: identity, engine, Raft (which replays the log), peer port, leases and other
+//! background tasks, member attributes, client port. [`Member::shutdown`] stops them in reverse
+//! order.
 
 mod clients;
 mod compactor;
@@ -56,29 +56,30 @@ use crate::{
     },
 };
 
-/// Folder of a member inside its data directory, as in etcd.
+/// Name of the member directory inside the data directory, as in etcd.
 const MEMBER_DIR: &str = "member";
-/// What gRPC adds to the largest request, as in etcd.
+/// Headroom for gRPC framing above the request size limit, as in etcd.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Where the state machine's data goes behind the log.
+/// The storage engine behind the state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
-    /// The data directory.
+    /// Stores data in the data directory.
     #[default]
     Disk,
-    /// Memory: gone at the end.
+    /// Stores data in memory, where it is lost at shutdown.
     Memory,
 }
 
-/// What a member is made with besides its settings.
+/// The injectable dependencies of a member.
 pub struct Dependencies {
-    /// Where the state goes behind the log.
+    /// The storage engine.
     pub engine: EngineKind,
-    /// Wall time, randomness and threads of consensus and clients; the files of log, received snapshots and identity. The
-    /// data directory is found and locked on the real file system, where [`EngineKind::Disk`] has its store too.
+    /// Provides the wall clock, randomness, threads, and the files for the log, snapshots and
+    /// identity. The data directory lock and the [`EngineKind::Disk`] store always use the real
+    /// file system.
     pub platform: Arc<dyn Platform>,
-    /// They run beside the orchestrator's own.
+    /// Custom controllers that run alongside the built-in ones.
     pub controllers: Vec<ControllerFactory>,
 }
 
@@ -92,18 +93,18 @@ impl Default for Dependencies {
     }
 }
 
-/// A running member. Dropped, it begins to stop; [`Member::shutdown`] waits until it has.
+/// A running member. Dropping it starts a shutdown; [`Member::shutdown`] also waits for completion.
 pub struct Member {
     node: RaftGuard,
     client: Client,
     v2: Arc<V2Service>,
     diagnostics: observe::Diagnostics,
-    /// All that is served, each API with its ports; the last one ends first.
+    /// The running front ends, which are stopped in reverse order.
     frontends: Vec<FrontendHandle>,
     client_addrs: Vec<SocketAddr>,
     metrics_addrs: Vec<SocketAddr>,
     orchestrator: Option<orchestrator::OrchestratorHandle>,
-    /// Centers that should lead.
+    /// Centers in leader preference order.
     leader_preference: Vec<String>,
     failed: watch::Receiver<Option<String>>,
 }
@@ -115,25 +116,27 @@ impl std::fmt::Debug for Member {
 }
 
 impl Member {
-    /// Starts the member that `config` (completed and validated) describes, and returns once it
-    /// serves clients, for which a quorum must run.
+    /// Starts a member from a completed and validated `config`. Returns once it serves clients,
+    /// which requires a quorum.
     ///
     /// # Errors
-    /// [`StartError`]; nothing of the member is left running.
+    /// Returns a [`StartError`] after stopping everything that was started.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         Self::start_with(config, Dependencies::default()).await
     }
 
-    /// As [`Member::start`], with other equipment. Without client URLs it serves only the program it is in.
+    /// Like [`Member::start`], with custom dependencies. Without client URLs, the member serves
+    /// only in-process clients.
     ///
     /// # Errors
-    /// As [`Member::start`].
+    /// See [`Member::start`].
     pub async fn start_with(
         mut config: Config,
         dependencies: Dependencies,
     ) -> Result<Self, StartError> {
         let Dependencies { engine, platform, controllers } = dependencies;
-        // A program that embeds a member may not have asked; half a setting must not serve.
+        // An embedding application may have skipped validation. Never serve with incomplete
+        // settings.
         config.validate_tls()?;
         config.auto_compaction()?;
         let frontend = bind_clients(&config)?;
@@ -208,50 +211,52 @@ impl Member {
         Ok(member)
     }
 
-    /// A client inside this process.
+    /// Returns the in-process client.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Where it serves clients.
+    /// Returns the addresses of the client listeners.
     #[must_use]
     pub fn client_addrs(&self) -> Vec<SocketAddr> {
         self.client_addrs.clone()
     }
 
-    /// Where it serves metrics besides.
+    /// Returns the addresses of the dedicated metrics listeners.
     #[must_use]
     pub fn metrics_addrs(&self) -> Vec<SocketAddr> {
         self.metrics_addrs.clone()
     }
 
-    /// All metrics in the Prometheus text format, as `/metrics` serves them. Blocks briefly.
+    /// Returns all metrics in the Prometheus text format, as served at `/metrics`. Blocks briefly.
     #[must_use]
     pub fn metrics(&self) -> String {
         self.diagnostics.source.render()
     }
 
-    /// Ends when the member stops by itself, with the reason.
+    /// Waits until the member fails and returns the cause.
     pub async fn failed(&self) -> String {
         let mut failed = self.failed.clone();
         let reason = failed.wait_for(Option::is_some).await;
         reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "stopped".to_owned())
     }
 
-    /// Where it serves Kubernetes' API; none without the orchestrator, or where its port was taken.
+    /// Returns the Kubernetes API address, or `None` if the orchestrator is disabled or its port
+    /// was in use.
     #[must_use]
     pub fn kubernetes_addr(&self) -> Option<SocketAddr> {
         self.orchestrator.as_ref()?.address()
     }
 
-    /// Kubernetes' objects for the program around, over a client of its own.
+    /// Returns in-process access to Kubernetes objects through `client`, if the orchestrator is
+    /// enabled.
     #[must_use]
     pub fn registry(&self, client: &Client) -> Option<Registry> {
         self.orchestrator.as_ref().map(|started| started.registry(client.clone()))
     }
 
-    /// Stops the member: no more requests, everything acknowledged is on disk.
+    /// Stops serving requests and shuts down. All acknowledged writes are on disk.
     pub async fn shutdown(mut self) {
         let orchestrator =
             self.orchestrator.take().and_then(orchestrator::OrchestratorHandle::stop_serving);
@@ -259,21 +264,22 @@ impl Member {
         while let Some(frontend) = self.frontends.pop() {
             let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
             if let Ok(Err(error)) = joined {
-                tracing::error!(%error, "the front end did not end well");
+                tracing::error!(%error, "failed to stop the front end cleanly");
             }
         }
         self.node.shutdown().await;
     }
 
-    /// What comes between running and serving.
+    /// Runs the steps between starting Raft and serving clients.
     async fn wait_ready(&self, config: &Config) -> Result<(), StartError> {
         if config.initial_corrupt_check {
             corruption::check_at_start(&self.node).await?;
         }
         publish(self, config).await?;
-        // Whoever is told that this member is ready sends it everything.
+        // Clients send any request to a ready member, so wait until a pending voter is promoted.
         self.node.wait_joined().await;
-        // Beside an empty store a lost log would look like a first start, and what was acknowledged would be gone unnoticed.
+        // With an empty store, a lost log would look like a first start and acknowledged writes
+        // would vanish silently.
         if !self.node.flush().await {
             return Err(StartError::Failed(self.failed().await));
         }
@@ -329,18 +335,18 @@ impl Member {
     }
 }
 
-/// Runs some of the client connections on the consensus thread, so that a lone client pays for
-/// no change of thread.
+/// Returns an executor that runs client connections on the consensus thread, which saves a single
+/// client a thread handoff.
 fn consensus_executor(node: &RaftNode) -> frontend::HomeExecutor {
     let node = node.clone();
     Arc::new(move |task: LocalTask| {
         if node.spawn_on_consensus(task).is_err() {
-            tracing::debug!("the member has stopped; it takes no more connections");
+            tracing::debug!("member has stopped; not accepting connections");
         }
     })
 }
 
-/// A client whose answers arrive on this thread. Its submitter and watch dispatcher run here.
+/// Creates a client whose submitter and watch dispatcher run on the current thread.
 fn thread_local_client(base: &Client) -> Client {
     let client = base.fork();
     tokio::task::spawn_local(client.submitter().drive());

@@ -1,6 +1,6 @@
-//! Which etcd we are, and our own version.
+//! Version constants.
 
-/// The etcd release whose behaviour and flag names we present.
+/// The etcd release whose behavior and flags Tripod implements.
 pub const ETCD: &str = "3.6.0";
-/// Tripod's own.
+/// The Tripod version.
 pub const TRIPOD: &str = env!("CARGO_PKG_VERSION");

@@ -1,4 +1,5 @@
-//! A database file with changed bytes behind its meta pages: taken in or refused, never a panic.
+//! Imports a database file that is corrupted past its meta pages. Import may succeed or fail, but
+//! must not panic.
 
 use std::{
     io::Cursor,
@@ -12,14 +13,15 @@ use tripod_storage::{
     etcd::{file_status, import},
 };
 
-/// Bytes of the meta pages, which are guarded by checksums.
+/// Size of the checksummed meta pages.
 const META_BYTES: usize = 2 * 4096;
 
 static SAMPLE: OnceLock<Vec<u8>> = OnceLock::new();
 
-/// `changes` are places behind the meta pages and what is there instead.
+/// Each entry of `changes` is an offset past the meta pages and the byte to write there.
 pub(crate) fn run(changes: &[(u16, u8)]) {
-    let mut bytes = SAMPLE.get_or_init(|| sample().expect("a sample in memory")).clone();
+    let mut bytes =
+        SAMPLE.get_or_init(|| sample().expect("failed to build the sample file")).clone();
     for &(offset, value) in changes {
         if let Some(byte) = bytes.get_mut(META_BYTES + usize::from(offset)) {
             *byte = value;

@@ -1,11 +1,11 @@
-//! Any JSON body for any message; what is accepted must print again and read back the same.
+//! Decodes arbitrary JSON as an arbitrary message type. Accepted input must round-trip.
 
 use tripod::etcd::json::{Documents, Schema};
 
 /// Size limit of one document in these runs, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// `choice` decides about the message.
+/// `choice` selects the message type.
 pub(crate) fn run(choice: u8, text: &[u8]) {
     let schema = Schema::etcd();
     let messages: Vec<_> = schema.messages().collect();
@@ -21,9 +21,9 @@ pub(crate) fn run(choice: u8, text: &[u8]) {
 
     let Ok(decoded) = schema.decode(message, text) else { return };
     let mut encoded = Vec::new();
-    schema.encode(message, &decoded.wire, &mut encoded).expect("what was read prints");
-    let redecoded = schema.decode(message, &encoded).expect("what was printed reads");
+    schema.encode(message, &decoded.wire, &mut encoded).expect("decoded message should encode");
+    let redecoded = schema.decode(message, &encoded).expect("encoded message should decode");
     let mut reencoded = Vec::new();
-    schema.encode(message, &redecoded.wire, &mut reencoded).expect("what was read prints");
+    schema.encode(message, &redecoded.wire, &mut reencoded).expect("decoded message should encode");
     assert_eq!(encoded, reencoded);
 }

@@ -1,4 +1,5 @@
-//! A received snapshot of any chunks: refused or taken, never a panic.
+//! Receives arbitrary snapshot chunks. They may be accepted or rejected, but must not cause a
+//! panic.
 
 pub(crate) fn run(chunks: &[&[u8]]) {
     tripod_storage::snapshot::fuzz_chunks(chunks);

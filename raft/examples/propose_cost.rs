@@ -1,9 +1,10 @@
-//! Measures what a replicated put costs: one and three members in this process, real syncs.
+//! Measures the cost of a replicated put, with all members in this process and real fsyncs.
 //!
-//! `cargo run --release -p tripod-raft --example propose_cost -- [members] [clients] [seconds]
-//! [batches-in-flight] [consensus]` with `consensus` the clients run on the consensus thread.
-//! Clients put 256-byte values over 100,000 keys and wait for each answer. CPU is that of the
-//! whole process: members and clients.
+//! Usage: `cargo run --release -p tripod-raft --example propose_cost -- [members] [clients]
+//! [seconds] [batches-in-flight] [consensus]`
+//!
+//! With `consensus`, the clients run on the consensus thread. Clients put 256-byte values over
+//! 100,000 keys and wait for each response. CPU time covers the whole process, including clients.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
@@ -105,7 +106,7 @@ fn main() {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
-/// Runs clients for `span` and collects their latencies in microseconds.
+/// Runs the clients for `duration` and collects their latencies in microseconds.
 fn load(
     runtime: &tokio::runtime::Runtime,
     node: &RaftNode,
@@ -175,7 +176,7 @@ fn run_clients(
     }
 }
 
-/// User and system time of this process.
+/// Returns the user and system CPU time of this process.
 fn cpu_seconds() -> f64 {
     // Fields 14 and 15 of /proc/self/stat, in ticks of a hundredth of a second.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();

@@ -1,11 +1,11 @@
-//! Where each member is reached: one table for every lane, fed by the membership.
+//! The peer address table, shared by all lanes and derived from the membership.
 //!
-//! Nobody keeps an address: each dial asks here, so a member that moves is found again without a change
-//! of the leader. An address has an edition, by which whoever waits before the next attempt sees that
-//! there is a reason not to.
+//! Every dial looks up the address here, so a URL change takes effect without a leader change. Each
+//! address has a generation; a dialer that is backing off retries immediately when it changes.
 //!
-//! What a member itself says of its address counts less: it is tried where the membership's fails. So a member
-//! that was moved is found, as from etcd, which sends over connections that the member has opened.
+//! The URLs that a peer advertises itself are a fallback for when the membership's URLs fail. This
+//! keeps a moved member reachable, as it is in etcd, which sends over connections that the member
+//! opened.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,22 +13,22 @@ use parking_lot::Mutex;
 
 use crate::types::{Membership, NodeId, Peer};
 
-/// Where a member is reached now.
+/// The current address of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Address {
     pub(crate) urls: Arc<[String]>,
-    /// Where else it says that it is reached.
+    /// URLs that the member advertises, if they differ from the membership's.
     pub(crate) advertised: Option<Arc<[String]>>,
-    /// Differs from that of every earlier address of the member.
+    /// Changes on every update of the address.
     pub(crate) generation: u64,
 }
 
-/// The same URLs, in any order.
+/// Returns whether both lists hold the same URLs, in any order.
 pub(crate) fn same_urls(left: &[String], right: &[String]) -> bool {
     left.len() == right.len() && left.iter().all(|url| right.contains(url))
 }
 
-/// See the module.
+/// Addresses of all members.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     table: Mutex<Table>,
@@ -37,7 +37,7 @@ pub(crate) struct Addresses {
 #[derive(Debug, Default)]
 struct Table {
     members: BTreeMap<NodeId, Address>,
-    /// Editions given so far.
+    /// The most recently assigned generation.
     last_generation: u64,
 }
 
@@ -51,7 +51,7 @@ impl Table {
 }
 
 impl Addresses {
-    /// Takes over `membership`; members that are reached elsewhere than before.
+    /// Applies `membership` and returns the members whose URLs changed.
     pub(crate) fn update(&self, membership: &Membership) -> Vec<NodeId> {
         let mut table = self.table.lock();
         table.members.retain(|id, _| membership.get_node(id).is_some());
@@ -69,7 +69,7 @@ impl Addresses {
         moved
     }
 
-    /// Makes a member known that consensus calls before it has published the membership with it.
+    /// Adds a member that openraft contacts before it publishes the membership that contains it.
     pub(crate) fn insert_if_absent(&self, id: NodeId, peer: &Peer) {
         let mut table = self.table.lock();
         if !table.members.contains_key(&id) {
@@ -77,7 +77,7 @@ impl Addresses {
         }
     }
 
-    /// Member `id` has called: whoever waits before dialing it need not.
+    /// Cancels the dial backoff for member `id`, which has just connected to this member.
     pub(crate) fn reset_backoff(&self, id: NodeId) {
         let mut table = self.table.lock();
         if let Some(urls) = table.members.get(&id).map(|address| address.urls.clone()) {
@@ -85,7 +85,8 @@ impl Addresses {
         }
     }
 
-    /// Member `id` says that it is reached at `urls`; true where that is news and not what the membership says.
+    /// Records the URLs that member `id` advertises. Returns `true` if they are new and differ from
+    /// the membership's.
     pub(crate) fn set_advertised(&self, id: NodeId, urls: Vec<String>) -> bool {
         let mut table = self.table.lock();
         let Some(address) = table.members.get_mut(&id) else { return false };
@@ -102,7 +103,7 @@ impl Addresses {
         true
     }
 
-    /// Where member `id` is reached, if it is one.
+    /// Returns the address of `id`, or `None` if it is not a member.
     pub(crate) fn get(&self, id: NodeId) -> Option<Address> {
         self.table.lock().members.get(&id).cloned()
     }
@@ -131,7 +132,7 @@ mod tests {
         assert_eq!(addresses.update(&membership(&[(1, "http://a"), (2, "http://b")])), []);
         assert_eq!(addresses.get(2), Some(second.clone()), "nothing changed");
         addresses.insert_if_absent(2, &Peer::from_url("http://older"));
-        assert_eq!(addresses.get(2), Some(second.clone()), "it is known");
+        assert_eq!(addresses.get(2), Some(second.clone()), "already present");
         addresses.reset_backoff(2);
         let third = addresses.get(2).unwrap();
         assert_eq!(third.urls, second.urls);
@@ -146,9 +147,9 @@ mod tests {
         );
         assert_ne!(third.generation, fourth.generation);
         addresses.update(&membership(&[(1, "http://a"), (2, "http://c")]));
-        assert_eq!(addresses.get(2).unwrap().advertised, None, "the membership says so now");
+        assert_eq!(addresses.get(2).unwrap().advertised, None, "the membership has the URL now");
         addresses.update(&membership(&[(1, "http://a")]));
         addresses.reset_backoff(2);
-        assert_eq!(addresses.get(2), None, "it has left");
+        assert_eq!(addresses.get(2), None, "member was removed");
     }
 }

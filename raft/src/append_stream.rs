@@ -1,10 +1,11 @@
-//! Log entries on their way to another member; to a distant one the next message leaves before the last is answered.
+//! Streams AppendEntries requests to a peer, pipelining them on high-latency links.
 //!
-//! One message at a time is best nearby: what comes meanwhile goes with the next, which costs one sync for all of it.
-//! Over a long way it would make every write wait for up to two round trips. So there a message leaves at the latest a
-//! little after the one before, answered or not. Which way is long is measured all the time. The member takes them in order; its answers come in order, too.
+//! On a low-latency link, one request at a time is best: entries that arrive in the meantime share
+//! the next request and its fsync. On a high-latency link that would delay each write by up to two
+//! round trips, so the next request is sent shortly after the previous one without waiting for a
+//! response. The RTT is measured continuously. The peer processes requests and responds in order.
 //!
-//! A message that is not answered in time ends the connection, and openraft begins anew with what the member has.
+//! A timeout closes the connection, and openraft restarts replication from the peer's log position.
 
 use std::{
     collections::VecDeque,
@@ -30,27 +31,28 @@ use crate::{
     wire::{self, AppendRequest},
 };
 
-/// A member whose answers take at least this long is distant.
+/// Minimum round-trip time at which requests are pipelined.
 const PIPELINE_RTT_MIN: Duration = Duration::from_millis(5);
-/// What comes within this time goes together.
+/// Entries that arrive within this time share a request.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
-/// Messages without an answer. Times [`BATCH_DELAY`] this covers a round trip around the world.
+/// Maximum number of requests in flight. Multiplied by [`BATCH_DELAY`], it covers an
+/// intercontinental RTT.
 const IN_FLIGHT_MAX: usize = 128;
 
-/// Answers in the order of the messages; the last one may be an error.
+/// Responses in request order. The last one may be an error.
 pub(crate) type AppendResponses<'s> =
     BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// One message on its way.
+/// A request that awaits its response.
 struct InFlight {
-    /// The entry before its first one.
+    /// The entry that precedes the request's first entry.
     prev: Option<LogId>,
-    /// Its last entry, or that before where it has none.
+    /// The request's last entry, or `prev` if it is empty.
     last: Option<LogId>,
     sent_at: Instant,
 }
 
-/// See the module.
+/// A replication stream to one peer.
 pub(crate) struct AppendStream<'s, S> {
     pipeline: Pipeline<'s>,
     metrics: Arc<PeerMetrics>,
@@ -58,7 +60,7 @@ pub(crate) struct AppendStream<'s, S> {
     input_closed: bool,
     in_flight: VecDeque<InFlight>,
     timeout: Duration,
-    /// Index of the last entry that the log has.
+    /// Index of the last entry in the local log.
     last_log_index: Arc<AtomicU64>,
 }
 
@@ -74,7 +76,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         Self { pipeline, metrics, input, input_closed, in_flight, timeout, last_log_index }
     }
 
-    /// Sends what comes for as long as its answers are taken.
+    /// Returns the response stream. Requests are sent only while it is polled.
     pub(crate) fn into_responses(self) -> AppendResponses<'s> {
         let next = |stream: Option<Self>| async move {
             let mut stream = stream?;
@@ -84,7 +86,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         Box::pin(futures_util::stream::unfold(Some(self), next))
     }
 
-    /// The next answer, and whether others may follow.
+    /// Returns the next response and whether the stream continues.
     async fn next(
         &mut self,
     ) -> Option<(Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool)> {
@@ -102,8 +104,8 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             let deadline = first.sent_at + self.timeout;
             let last = self.in_flight.back().map_or(first.sent_at, |last| last.sent_at);
             let round_trip = self.metrics.last_round_trip();
-            // What only tells of a commit holds the answers before it back ([`AppendStream::is_ambiguous`]): where these are
-            // due, they come first.
+            // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
+            // not send one when that response is about to arrive.
             let sent =
                 self.in_flight.back().and_then(|last| last.last).map_or(0, |last| last.index);
             let (has_more, due) = (
@@ -127,7 +129,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                     }
                 }
                 () = sleep_until(deadline) => {
-                    let error = self.pipeline.abort("no answer in time");
+                    let error = self.pipeline.abort("request timed out");
                     return Some((Err(error.into()), false));
                 }
                 () = sleep_until(last + BATCH_DELAY), if is_batching => {}
@@ -144,9 +146,11 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         }
     }
 
-    /// The next message ends with the same entry: one that only tells of a commit. openraft knows messages by their last
-    /// entries, and would take this answer for that message's, too, and so for newer than it is. A read could then trust a
-    /// leader that has been replaced. The answer to that message says all that this one does.
+    /// Returns whether the next in-flight request is commit-only, and so ends at the same entry.
+    ///
+    /// openraft identifies requests by their last entry. It would credit this response to the later
+    /// request too, and a read could then trust a deposed leader. The later response supersedes
+    /// this one.
     fn is_ambiguous(&self, matched: Option<&LogId>) -> bool {
         self.in_flight.front().is_some_and(|next| next.last.as_ref() <= matched)
     }
@@ -159,13 +163,13 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         Ok(())
     }
 
-    /// What an answer says of the oldest message.
+    /// Matches a response to the oldest in-flight request.
     fn handle_response(
         &mut self,
         response: Result<bytes::Bytes, LinkError>,
     ) -> (Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool) {
         let Some(InFlight { prev, last, .. }) = self.in_flight.pop_front() else {
-            return (Err(self.pipeline.abort("an answer to nothing").into()), false);
+            return (Err(self.pipeline.abort("unsolicited response").into()), false);
         };
         let response = response.map_err(RPCError::from);
         let response =
@@ -174,7 +178,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             Ok(response) => response,
             Err(error) => return (Err(error), false),
         };
-        // Where a member took only a part, what follows does not fit.
+        // After a partial success, the requests that follow no longer match the peer's log.
         let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
         let result = response.into_stream_result(prev, last);
         let should_continue = result.is_ok() && is_complete;

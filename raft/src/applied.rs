@@ -1,4 +1,4 @@
-//! How far the state is, and with whom: stored beside the data, in the same batch.
+//! The last applied log ID and membership, stored in the same atomic batch as the data.
 
 use std::collections::BTreeSet;
 
@@ -10,37 +10,37 @@ use crate::{
     types::{Entry, LogId, Membership, NodeId, Payload, SnapshotMeta, StoredMembership},
 };
 
-/// The last applied log id and membership, as stored beside the data.
+/// The decoded contents of a [`LastApplied`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AppliedState {
     pub(crate) log_id: Option<LogId>,
     pub(crate) membership: StoredMembership,
-    /// Ids that were members once and must not come back.
+    /// IDs of removed members, which must not be reused.
     pub(crate) removed: BTreeSet<NodeId>,
-    /// Encoding of membership and removed ids, which most marks share.
+    /// Cached encoding of `membership` and `removed`, which rarely change.
     encoded: Bytes,
 }
 
-/// A mark that is not what this crate writes.
+/// A mark that failed to decode.
 #[derive(Debug, thiserror::Error)]
 #[error("applied mark is corrupt: {0}")]
 pub(crate) struct MalformedMark(String);
 
 impl AppliedState {
-    /// The mark of a state to which nothing but `membership` was applied.
+    /// Returns the mark of a state to which only `membership` has been applied.
     pub(crate) fn initial(initial: LogId, membership: Membership) -> LastApplied {
         let mut applied = Self::default();
         applied.set_membership(StoredMembership::new(Some(initial), membership));
         applied.mark(initial)
     }
 
-    /// What is known where the log was cut.
+    /// Returns the state at the log's purge point.
     pub(crate) fn at_purge_point(log_id: Option<LogId>, membership: Membership) -> Self {
         let membership = StoredMembership::new(log_id, membership);
         Self { log_id, membership, ..Self::default() }
     }
 
-    /// Reads a mark back.
+    /// Decodes a mark.
     pub(crate) fn from_mark(mark: Option<&LastApplied>) -> Result<Self, MalformedMark> {
         let malformed = |error: &dyn std::fmt::Display| MalformedMark(error.to_string());
         let Some(mark) = mark else {
@@ -64,7 +64,7 @@ impl AppliedState {
         self.encoded = codec::encode(&(&self.membership, &self.removed)).into();
     }
 
-    /// Takes over an applied membership; whoever is no longer in it never comes back.
+    /// Sets the applied membership and records the members it drops as permanently removed.
     pub(crate) fn set_membership(&mut self, membership: StoredMembership) {
         for (id, _) in self.membership.membership().nodes() {
             if membership.membership().get_node(id).is_none() {
@@ -75,7 +75,7 @@ impl AppliedState {
         self.encode();
     }
 
-    /// The mark of `log_id` with the present membership.
+    /// Returns the mark for `log_id` and the current membership.
     pub(crate) fn mark(&self, log_id: LogId) -> LastApplied {
         let header = record::encode(&Entry { log_id, payload: Payload::Blank }).header;
         let mut payload = Vec::with_capacity(header.len() + self.encoded.len());

@@ -1,4 +1,4 @@
-//! Timing and limits of one member, validated once.
+//! Timeouts and limits of a member.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -8,97 +8,95 @@ use crate::{
     types::NodeId,
 };
 
-/// Room above etcd's limit of a request for what the command around it adds, such as the name
-/// of the user it is made for.
+/// Headroom above etcd's request size limit for the command envelope, such as the user name.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
-/// Settings of a member. Names and defaults are etcd's where it has them.
+/// Raft configuration of a member. Names and defaults follow etcd where possible.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This member's id. Never that of a member removed before.
+    /// This member's ID. Must not be the ID of a removed member.
     pub node_id: NodeId,
-    /// Peers of another cluster are refused.
+    /// The cluster ID. Peers with a different one are rejected.
     pub cluster_id: u64,
-    /// Folder of the write-ahead log and of snapshots on their way in.
+    /// Directory for the write-ahead log and incoming snapshots.
     pub data_dir: PathBuf,
-    /// Folder of the write-ahead log, where it is not inside `data_dir`.
+    /// Directory for the write-ahead log, if it is not inside `data_dir`.
     pub wal_dir: Option<PathBuf>,
-    /// Where this member says that it is reached. It is tried where the membership's URLs fail: a member that
-    /// has moved serves until the membership says so, too.
+    /// Advertised peer URLs. Peers fall back to them if the membership's URLs fail, so a member
+    /// that has moved keeps serving until the membership is updated.
     pub peer_urls: Vec<String>,
     /// Time between leader heartbeats, in milliseconds. Set it near the longest round trip
     /// between members.
     pub heartbeat_interval_ms: u64,
-    /// Time without a heartbeat before a follower campaigns, in milliseconds. At least five
-    /// heartbeats. Writes go on about 1 to 1.4 of these after the leader's death.
+    /// Time without a heartbeat before a follower campaigns, in milliseconds. Must be at least five
+    /// heartbeat intervals. Writes resume about 1 to 1.4 election timeouts after the leader fails.
     pub election_timeout_ms: u64,
-    /// Ask whether one could win before campaigning, so that a member that was cut off does not
-    /// disturb a healthy leader.
+    /// Enables PreVote, which keeps a partitioned member from disrupting a healthy leader.
     pub pre_vote: bool,
-    /// Log entries between two checks that the log may be cut.
+    /// Number of log entries between attempts to purge the log.
     pub snapshot_count: u64,
-    /// Log entries kept behind the durable state for slow followers.
+    /// Number of entries retained before the durable state, for slow followers.
     pub snapshot_catchup_entries: u64,
-    /// Most bytes of one request.
+    /// Maximum request size in bytes.
     pub request_bytes_max: usize,
-    /// Raft entries under way at a time; what a leader appends for others gathers behind them too.
+    /// Maximum number of Raft entries in flight. On the leader, forwarded proposals also wait for
+    /// them.
     pub batches_in_flight: usize,
     /// Bytes of recent log entries kept in memory for replication.
     pub log_cache_bytes: usize,
     /// Size of one segment file of the write-ahead log.
     pub wal_segment_bytes: u64,
-    /// The state machine's own limits.
+    /// State machine limits.
     pub state: tripod_storage::apply::Options,
-    /// Changes applied but not yet in the engine that start a flush, in bytes.
+    /// Bytes of applied but unflushed changes that trigger a flush.
     pub flush_bytes: u64,
-    /// Changes applied but not yet in the engine at which proposals wait, in bytes.
+    /// Bytes of applied but unflushed changes at which proposals block.
     pub flush_bytes_max: u64,
-    /// Longest time a change stays out of the engine, in milliseconds.
+    /// Maximum time before a change is flushed to the engine, in milliseconds.
     pub flush_interval_ms: u64,
-    /// Longest time written data stays without an engine sync, in milliseconds. Only after it
-    /// may the log be cut; nothing acknowledged depends on it.
+    /// Maximum time before flushed data is synced, in milliseconds. The log is purged only after an
+    /// engine sync; the durability of acknowledged writes does not depend on it.
     pub engine_sync_interval_ms: u64,
-    /// Keys of compacted history pruned in one step, during which nothing is applied.
+    /// Number of keys pruned per compaction step. Each step blocks apply.
     pub compact_keys: usize,
-    /// Pause between two such steps.
+    /// Pause between compaction steps.
     pub compact_pause: Duration,
-    /// Applying an entry for longer is said in the log and counts as slow.
+    /// Threshold above which an apply is logged and counted as slow.
     pub slow_apply: Duration,
-    /// Most learners in the cluster (etcd: 1; more are needed for a remote center).
+    /// Maximum number of learners. etcd allows 1; a remote center needs more.
     pub learners_max: usize,
-    /// Refuse membership changes that put the quorum at risk (etcd's strict reconfiguration
-    /// check).
+    /// Rejects membership changes that risk losing quorum (etcd's strict reconfiguration check).
     pub strict_reconfiguration: bool,
-    /// How long the consensus thread looks for the next request of a lone client instead of sleeping; zero
-    /// where the client may need the processor.
+    /// How long the consensus thread busy-polls for a single client's next request before it
+    /// sleeps. Use zero if the client may need the same CPU.
     pub spin: Duration,
-    /// The machine.
+    /// Operating system services.
     pub platform: Arc<dyn Platform>,
 }
 
-/// Time from an answer to the next request within which a lone client is worth waiting for awake.
+/// Default time to busy-poll for a single client's next request.
 const DEFAULT_SPIN: Duration = Duration::from_micros(200);
 
-/// A lone client has another processor than the consensus thread.
+/// Returns whether a client can run in parallel with the consensus thread.
 fn has_multiple_cpus() -> bool {
     std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 1)
 }
 
-/// Folder of the write-ahead log inside the data directory.
+/// Name of the write-ahead log directory inside the data directory.
 const WAL_DIR: &str = "wal";
 
-/// Least heartbeats in an election timeout, as etcd.
+/// Minimum number of heartbeats per election timeout, as in etcd.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 
-/// Longest election timeout, as etcd.
+/// Maximum election timeout, as in etcd.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 
-/// A follower this close to the leader, in entries, is in sync: it is sent no snapshot, and a learner may be promoted.
-/// etcd promotes at 90 % of the leader's index; this is a fixed distance.
+/// Maximum lag, in entries, at which a follower counts as in sync: it needs no snapshot and, if it
+/// is a learner, can be promoted. etcd requires 90% of the leader's index instead.
 pub(crate) const LEARNER_LAG_MAX: u64 = 1_000;
 
 impl Config {
-    /// etcd's defaults for member `node_id` of cluster `cluster_id` with its log in `data_dir`.
+    /// Creates a configuration with etcd's defaults.
     pub fn new(node_id: NodeId, cluster_id: u64, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             node_id,
@@ -133,10 +131,10 @@ impl Config {
         }
     }
 
-    /// Checks the settings against each other.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// [`Error::Config`] with the values.
+    /// Returns [`Error::Config`] with the invalid values.
     pub fn validate(&self) -> Result<(), Error> {
         let reject = |message: String| Err(Error::Config(message));
         if self.node_id == 0 {
@@ -159,7 +157,9 @@ impl Config {
             ));
         }
         if self.batches_in_flight == 0 || self.request_bytes_max == 0 {
-            return reject("batches in flight and request bytes must be above 0".into());
+            return reject(
+                "batches in flight and request size limit must be greater than 0".into(),
+            );
         }
         if self.request_bytes_max > crate::types::BATCH_BYTES_LIMIT / 4 {
             return reject(format!(
@@ -171,37 +171,38 @@ impl Config {
         Ok(())
     }
 
-    /// Where the write-ahead log lies.
+    /// Returns the write-ahead log directory.
     pub fn wal_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join(WAL_DIR))
     }
 
-    /// How long a proposal may wait: etcd's 5 s plus two election timeouts.
+    /// Returns the proposal timeout: 5 s plus two election timeouts, as in etcd.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_millis(5_000 + 2 * self.election_timeout_ms)
     }
 
-    /// The election timeout.
+    /// Returns the election timeout.
     pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.election_timeout_ms)
     }
 
-    /// The heartbeat interval.
+    /// Returns the heartbeat interval.
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.heartbeat_interval_ms)
     }
 
-    /// openraft's settings.
+    /// Builds the openraft configuration.
     ///
-    /// A voter honours a leader for `election_timeout_max` after its last message and campaigns
-    /// a random `min..max` later (openraft `engine_config.rs`). The two add up to the configured timeout, so
-    /// nobody campaigns before it, as in etcd; candidates are spread over three tenths of it, where etcd
-    /// takes up to another whole one. `min` stays above a heartbeat because the timeout is at least five; it
-    /// is also how long a voter may take to answer, its disk included.
+    /// A voter honors the leader lease for `election_timeout_max` after the last message, then
+    /// campaigns after a random delay in `min..max` (openraft `engine_config.rs`). `min + max`
+    /// equals the configured timeout, so no member campaigns earlier, as in etcd. Campaigns are
+    /// spread over 30% of the timeout, compared with 100% in etcd. `min` exceeds one heartbeat
+    /// interval because the timeout is at least five. It is also the vote RPC timeout, including
+    /// the voter's fsync.
     ///
-    /// openraft gives up a heartbeat that is not answered within its interval. Over a long way every answer would come too
-    /// late, and the leader would lose its lease. So that interval is as long as it may be, and
-    /// `heartbeats` sends more of them.
+    /// openraft uses its heartbeat interval as the heartbeat RPC timeout. On a high-latency link
+    /// every response would be late and the leader would lose its lease. The interval is therefore
+    /// set to its maximum, and the `heartbeats` module triggers additional heartbeats.
     pub(crate) fn openraft(&self) -> Result<Arc<openraft::Config>, Error> {
         let campaign_min = (self.election_timeout_ms * 7 / 20).max(self.heartbeat_interval_ms + 1);
         let config = openraft::Config {
@@ -211,10 +212,11 @@ impl Config {
             election_timeout_min: campaign_min,
             election_timeout_max: self.election_timeout_ms - campaign_min,
             enable_pre_vote: Some(self.pre_vote),
-            // A restored leader may serve a state machine older than what it answered before the
-            // restart, because the committed index is not synced. A real election never does.
+            // The commit index is not synced, so a restored leader could serve state older than
+            // what it acknowledged before the restart. An elected leader cannot.
             enable_leader_restore: Some(false),
-            // A member that comes back with an older copy of its data is brought up to date. It must not end its leader.
+            // A member that restarts from an older copy of its data must catch up, not crash the
+            // leader.
             allow_log_reversion: Some(true),
             broadcast_submitted_on_append: Some(true),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_count),

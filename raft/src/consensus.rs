@@ -1,4 +1,4 @@
-//! The consensus thread: builds a member's parts, runs its tasks, ends them in order.
+//! The consensus thread: builds a member's components, runs its tasks and shuts them down in order.
 
 mod preflight;
 
@@ -43,7 +43,7 @@ use crate::{
     types::{Membership, NodeId, Peer},
 };
 
-/// Everything of a member that its handle needs.
+/// The components that a member's handle needs.
 pub(crate) struct Started {
     pub(crate) raft: Raft,
     pub(crate) progress: Arc<Progress>,
@@ -59,13 +59,13 @@ pub(crate) struct Started {
     pub(crate) thread: JoinHandle<()>,
 }
 
-/// How long the store may take nothing while proposals wait for it.
+/// How long the store may stall while proposals wait for it.
 const STORE_STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Tasks that may wait for the thread to begin them. It takes one at each turn.
+/// Maximum number of tasks queued for the thread, which spawns one per loop iteration.
 const JOBS_MAX: usize = 1 << 16;
 
-/// What the thread is given.
+/// Inputs of the consensus thread.
 struct Parts {
     config: Config,
     bootstrap: Bootstrap,
@@ -80,7 +80,7 @@ struct Parts {
     stop: oneshot::Receiver<StopMode>,
 }
 
-/// What the thread gives back once consensus runs.
+/// Handles that the thread returns once Raft is running.
 struct Running {
     raft: Raft,
     routes: Routes,
@@ -96,13 +96,17 @@ pub(crate) fn start(
     transport: Arc<dyn PeerTransport>,
     fatal: Fatal,
 ) -> Result<Started, Error> {
-    // First: what an earlier run received in part may hold the space that the log needs.
+    // Open this first: a partial snapshot from an earlier run may occupy disk space that the log
+    // needs.
     let snapshots = SnapshotDir::open(config)?;
     let durable = DurableIndex::default();
     let log = LogStore::open(config, durable.clone(), fatal.clone())?;
     let needs_log = matches!(bootstrap, Bootstrap::Existing | Bootstrap::ForceNewCluster);
     if needs_log && log.is_pristine() {
-        return Err(Error::Bootstrap(format!("{} holds no log", config.wal_dir().display())));
+        return Err(Error::Bootstrap(format!(
+            "no Raft log found in {}",
+            config.wal_dir().display()
+        )));
     }
     log.claim(config.cluster_id, config.node_id)?;
     snapshots.recover(&engine).map_err(Error::from_state_error)?;
@@ -164,7 +168,7 @@ pub(crate) fn start(
         .platform
         .spawn("tripod-consensus", Box::new(move || run(parts, &ready)))
         .map_err(|source| Error::Io { action: "start the consensus thread".into(), source })?;
-    let running = ready_rx.recv().unwrap_or_else(|_| Err(Error::Stopped("at start".into())));
+    let running = ready_rx.recv().unwrap_or_else(|_| Err(Error::Stopped("during startup".into())));
     match running {
         Ok(Running { raft, routes, server, members }) => Ok(Started {
             raft,
@@ -181,7 +185,7 @@ pub(crate) fn start(
             thread,
         }),
         Err(error) => {
-            // The reason is in `error`; a panic was printed by the thread.
+            // `error` has the cause, and a panic has already been printed.
             let _ = thread.join();
             flusher.stop();
             Err(error)
@@ -189,7 +193,7 @@ pub(crate) fn start(
     }
 }
 
-/// Body of the thread.
+/// Entry point of the consensus thread.
 fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
     // Unlike a `LocalSet`, a local runtime wakes its tasks without a system call.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -198,8 +202,8 @@ fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(source) => {
-            let error = Error::Io { action: "make the consensus runtime".into(), source };
-            // The starter waits for this.
+            let error = Error::Io { action: "create the consensus runtime".into(), source };
+            // `start` is blocked on this channel.
             let _ = ready.send(Err(error));
             return;
         }
@@ -207,12 +211,12 @@ fn run(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running, Error>>) {
     let (progress, fatal) = (parts.progress.clone(), parts.fatal.clone());
     let guard = ExitGuard { progress, fatal };
     runtime.block_on(consensus(parts, ready));
-    // Connections and tasks that are left end here.
+    // Drops the remaining connections and tasks.
     runtime.shutdown_background();
     drop(guard);
 }
 
-/// Tells everybody who waits, also after a panic.
+/// Notifies all waiters when the thread exits, even on a panic.
 struct ExitGuard {
     progress: Arc<Progress>,
     fatal: Fatal,
@@ -248,7 +252,8 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
             return;
         }
     };
-    // Also after a restart: whoever lost its data is started again and again.
+    // This also holds after a restart, since a member that lost its data may be restarted
+    // repeatedly.
     let is_new = matches!(bootstrap, Bootstrap::New { .. }) && log.has_only_initial_entry();
     tokio::spawn(log.clone().run_deferred_sync());
     tokio::spawn(release_idle_memory());
@@ -298,20 +303,20 @@ async fn consensus(parts: Parts, ready: &std::sync::mpsc::Sender<Result<Running,
             }
         }
     };
-    tracing::info!(node_id = config.node_id, ?mode, "member stops");
+    tracing::info!(node_id = config.node_id, ?mode, "stopping member");
     if mode == StopMode::Kill {
         return;
     }
     progress.stop();
     if let Err(error) = raft.shutdown().await {
-        tracing::warn!(%error, "consensus did not end cleanly");
+        tracing::warn!(%error, "failed to shut down Raft cleanly");
     }
-    // Acknowledges what is written; an error is fatal and was reported.
+    // Acknowledges pending writes. Errors are fatal and have already been reported.
     let _ = log.finish();
 }
 
-/// Starts the member's own tasks.
-#[expect(clippy::too_many_arguments, reason = "called once, where the parts are made")]
+/// Spawns the member's background tasks.
+#[expect(clippy::too_many_arguments, reason = "called once, during startup")]
 fn spawn_tasks(
     config: &Config,
     initial_peer_urls: Vec<String>,
@@ -403,13 +408,14 @@ fn spawn_tasks(
         route,
         leader: None,
     };
-    // At once: requests may come as soon as this returns.
+    // Done synchronously because requests may arrive as soon as this function returns.
     watcher.update_voter_status(raft.metrics().borrow_watched().membership_config.membership());
     tokio::spawn(watcher.run());
     (routes, server, members)
 }
 
-/// Tells a member that it is not where its cluster has it: others find it for now.
+/// Warns if the advertised peer URLs differ from the membership's. Peers fall back to the
+/// advertised ones.
 fn warn_if_moved(config: &Config, raft: &Raft) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -421,14 +427,15 @@ fn warn_if_moved(config: &Config, raft: &Raft) {
         tracing::warn!(
             registered,
             advertised,
-            "this member has moved: run 'member update {:x} --peer-urls={advertised}' once it serves",
+            "this member has moved: run 'member update {:x} --peer-urls={advertised}' once \
+             it is ready",
             config.node_id
         );
     }
 }
 
-/// Waits until openraft has published the membership it recovered. Until then a member that starts
-/// again would seem to be alone, and what asks the others would ask nobody.
+/// Waits until openraft publishes the recovered membership. Until then, a restarted member appears
+/// to have no peers, and checks that query them would be skipped.
 async fn wait_for_recovery(raft: &Raft) {
     if !matches!(raft.is_initialized().await, Ok(true)) {
         return;
@@ -443,9 +450,9 @@ async fn wait_for_recovery(raft: &Raft) {
     }
 }
 
-/// Makes the first membership of a new cluster. Every member writes the same one. The lowest id
-/// does it at once and campaigns; the others give it an election timeout to reach them, so that
-/// a cluster started together does not begin with a split vote.
+/// Writes the initial membership, which is identical on all members. The member with the lowest ID
+/// does so immediately and campaigns. The others wait for one election timeout, to avoid a split
+/// vote when all members start together.
 async fn initialize(config: Config, bootstrap: Bootstrap, raft: Raft) {
     let Bootstrap::New { members } = bootstrap else { return };
     if members.keys().next() != Some(&config.node_id) {
@@ -456,11 +463,11 @@ async fn initialize(config: Config, bootstrap: Bootstrap, raft: Raft) {
     }
     let members: BTreeMap<NodeId, Peer> = members;
     if let Err(error) = raft.initialize(members).await {
-        tracing::info!(%error, "the cluster is initialized already");
+        tracing::info!(%error, "cluster is already initialized");
     }
 }
 
-/// Follows what consensus says about leader and membership.
+/// Tracks leader and membership changes reported by openraft.
 struct StateWatcher {
     node_id: NodeId,
     raft: Raft,
@@ -481,7 +488,7 @@ impl StateWatcher {
             let membership = current.membership_config.membership();
             let moved = self.addresses.update(membership);
             if !moved.is_empty() {
-                // Consensus waits before it sends anew, too. It ends with the loop below.
+                // Reset openraft's backoff too. If Raft has stopped, the loop exits below.
                 let _ = self.raft.trigger().reset_backoff(moved).await;
             }
             self.update_voter_status(membership);
@@ -495,8 +502,8 @@ impl StateWatcher {
                 _ => Route::None,
             };
             self.update_leader(&route, &current.vote.to_string());
-            // A leader puts entries on the wire before it syncs them; a follower applies and answers
-            // what was committed before.
+            // Defer the fsync so that a leader can first send the entries, and a follower can first
+            // apply and respond to those already committed.
             self.log.set_deferred(membership.nodes().count() > 1);
             if !is_leader {
                 self.sole_voter.disable();
@@ -521,9 +528,9 @@ impl StateWatcher {
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         match state {
             Err(openraft::errors::Fatal::Stopped) => {}
-            // It was not stopped, and has no last word: its task panicked.
+            // Raft exited without a shutdown request or an error, so its task panicked.
             Ok(()) if !self.progress.queues.is_closed() => {
-                self.fatal.report_message("consensus ended by itself");
+                self.fatal.report_message("Raft task exited unexpectedly");
             }
             Ok(()) => {}
             Err(error) => {
@@ -532,7 +539,7 @@ impl StateWatcher {
         }
     }
 
-    /// Notes whether this member votes.
+    /// Records whether this member is a voter.
     fn update_voter_status(&self, membership: &Membership) {
         let is_voter = membership.get_joint_config().iter().any(|ids| ids.contains(&self.node_id));
         let will_vote = membership.get_node(&self.node_id).is_some_and(|peer| peer.promote);
@@ -557,10 +564,10 @@ impl StateWatcher {
                 leader,
                 vote,
                 committed = last,
-                "leader is known"
+                "leader elected"
             );
         } else {
-            tracing::info!(node_id = self.node_id, vote, "no leader is known");
+            tracing::info!(node_id = self.node_id, vote, "lost leader");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What a member counts while it works, for its metrics.
+//! Counters behind a member's metrics.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
 use crate::metrics::{Histogram, Peers};
 
-/// See the module.
+/// Counters and histograms shared by a member's tasks.
 #[derive(Debug)]
 pub(crate) struct Counters {
     pub(crate) proposals_failed: AtomicU64,

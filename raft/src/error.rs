@@ -1,114 +1,114 @@
-//! What callers of this crate can be told, split by what they may do next.
+//! Error types, grouped by how the caller can recover.
 
 use std::io;
 
 use crate::types::NodeId;
 
-/// A failure of this member: it could not start, or it must stop.
+/// An error that prevents the member from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Storage failed or holds what it must not.
+    /// Storage failed or contains invalid data.
     #[error(transparent)]
     Storage(#[from] tripod_storage::Error),
-    /// The applied state is damaged, or lacks what the log was cut for. The log is whole: a peer's
-    /// state can take the place of this one ([`crate::fetch_snapshot`]).
+    /// The applied state is corrupt or behind the log's purge point. The log is intact, so a peer's
+    /// snapshot can replace the state ([`crate::fetch_snapshot`]).
     #[error("{0}")]
     CorruptState(String),
-    /// There is no other member that could have this one's state.
+    /// There is no peer to fetch a snapshot from.
     #[error("no other member is known")]
     NoPeers,
-    /// The log is another member's: the ids that this one was started with are wrong.
+    /// The log belongs to another member, so the configured IDs are wrong.
     #[error(
-        "the log is of member {:x} of cluster {:x}, not of {:x} of {:x}",
+        "the log belongs to member {:x} of cluster {:x}, not to member {:x} of cluster {:x}",
         log.1, log.0, identity.1, identity.0
     )]
     ForeignLog {
         /// Cluster and member that the log belongs to.
         log: (u64, NodeId),
-        /// Cluster and member that were to start.
+        /// The configured cluster and member IDs.
         identity: (u64, NodeId),
     },
-    /// A setting that cannot work.
+    /// The configuration is invalid.
     #[error("invalid raft configuration: {0}")]
     Config(String),
-    /// The member cannot start as asked.
+    /// The member cannot start in the requested bootstrap mode.
     #[error("cannot start member: {0}")]
     Bootstrap(String),
-    /// The operating system refused something that is no storage.
+    /// An operating system error unrelated to storage.
     #[error("cannot {action}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         action: String,
-        /// The system's reason.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Consensus stopped by itself; the fatal hook has the reason.
+    /// Raft stopped unexpectedly. The fatal hook receives the cause.
     #[error("consensus stopped: {0}")]
     Stopped(String),
 }
 
 impl Error {
-    /// Tells a state that a peer can replace from a disk that refuses.
+    /// Distinguishes corruption, which a peer's snapshot can repair, from I/O errors.
     pub(crate) fn from_state_error(error: tripod_storage::Error) -> Self {
         if error.is_corruption() { Self::CorruptState(error.to_string()) } else { error.into() }
     }
 }
 
-/// Why a proposal has no answer.
+/// The reason a proposal failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Over [`crate::Config::request_bytes_max`]; not applied.
+    /// The request exceeds [`crate::Config::request_bytes_max`]. It was not applied.
     #[error("request is too large")]
     TooLarge,
-    /// Too many proposals wait here; not applied.
+    /// The proposal queue is full. The request was not applied.
     #[error("too many requests")]
     Overloaded,
-    /// No leader was known in time; not applied.
+    /// No leader was elected before the deadline. The request was not applied.
     #[error("no leader")]
     NoLeader,
-    /// Not answered in time; it may still be applied.
+    /// The request timed out. It may still be applied.
     #[error("request timed out")]
     Timeout,
-    /// The leader changed while it was on its way; it may have been applied.
+    /// The leader changed while the request was in flight. It may have been applied.
     #[error("request timed out, possibly due to previous leader failure")]
     LeaderLost,
-    /// This member stops; it may have been applied.
+    /// The member is stopping. The request may have been applied.
     #[error("server stopped")]
     Stopped,
 }
 
-/// Why a read cannot be linearizable now. Reading again is always safe.
+/// The reason a linearizable read failed. Retrying is always safe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// Too many reads wait here.
+    /// The read queue is full.
     #[error("too many requests")]
     Overloaded,
-    /// No leader was known in time.
+    /// No leader was elected before the deadline.
     #[error("no leader")]
     NoLeader,
     /// No quorum confirmed the leader in time.
     #[error("request timed out")]
     Timeout,
-    /// This member stops.
+    /// The member is stopping.
     #[error("server stopped")]
     Stopped,
 }
 
-/// Why a change of the membership or of the leader did not happen.
+/// The reason a membership change or leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// Ask the leader.
+    /// The request must be sent to the leader.
     #[error("not leader")]
     NotLeader {
-        /// The leader known here.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// A member of that id is or was in the cluster.
+    /// The ID belongs to a current or removed member.
     #[error("member ID already exist")]
     IdExists,
     /// Another member has one of these peer URLs.
@@ -126,49 +126,49 @@ pub enum MemberError {
     /// The remaining voters could not reach a quorum.
     #[error("re-configuration failed due to not enough started members")]
     NotEnoughStarted,
-    /// A voter has not been heard of lately, so that the quorum would hang on the others.
+    /// A voter is unresponsive, so the change would put quorum at risk.
     #[error("unhealthy cluster")]
     Unhealthy,
-    /// The cluster has as many learners as it may.
+    /// The learner limit has been reached.
     #[error("too many learner members in cluster")]
     TooManyLearners,
-    /// Another change is under way.
+    /// Another change is in progress.
     #[error("another membership change is in progress")]
     InProgress,
     /// The target of a leader transfer cannot take over now.
     #[error("leader transferee is not ready: {0}")]
     TransfereeNotReady(String),
-    /// Leadership did not arrive at the target in time.
+    /// The leadership transfer timed out.
     #[error("request timed out, leader transfer took too long")]
     TransferTimeout,
-    /// Not finished in time; the change may still happen.
+    /// The request timed out. The change may still be applied.
     #[error("request timed out")]
     Timeout,
-    /// This member stops.
+    /// The member is stopping.
     #[error("server stopped")]
     Stopped,
-    /// What is known of all members has a limit.
+    /// The encoded membership would exceed its size limit.
     #[error("names and URLs of the members are too long")]
     TooLong,
 }
 
-/// Why a call to the leader has no answer.
+/// The reason a call to the leader failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// No leader was known in time.
+    /// No leader was elected before the deadline.
     #[error("no leader")]
     NoLeader,
-    /// Not answered in time; the leader may have acted.
+    /// The call timed out. The leader may have handled it.
     #[error("request timed out")]
     Timeout,
     /// The leader has no handler of that kind.
     #[error("unknown request kind {0}")]
     UnknownKind(u8),
-    /// Request or answer is over the limit.
+    /// The request or response exceeds the size limit.
     #[error("request is too large")]
     TooLarge,
-    /// This member stops.
+    /// The member is stopping.
     #[error("server stopped")]
     Stopped,
 }

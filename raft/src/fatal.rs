@@ -1,4 +1,4 @@
-//! What happens when this member must stop: report once, then never acknowledge again.
+//! Fatal errors. The first one is reported, and the member acknowledges nothing afterward.
 
 use std::{
     fmt,
@@ -8,15 +8,14 @@ use std::{
     },
 };
 
-/// Called once with the reason when this member must stop serving at once: a disk error, a
-/// corrupt record, consensus that stopped by itself. May be called on any thread; it should log
-/// and end the process, and must not block.
+/// Called once, with the cause, when the member must stop serving immediately: a disk error, a
+/// corrupt record or an unexpected Raft exit. May be called on any thread and must not block. It
+/// should log the cause and exit the process.
 pub type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// The reason of a member that finds itself removed: nothing is wrong with it.
-pub const REMOVED: &str = "the member has been permanently removed from the cluster: \
-                                  its data is of no use any more; to bring the machine back, \
-                                  add it as a new member and start it with an empty data directory";
+/// The message passed to the hook when the member learns that it was removed. This is not a fault.
+pub const REMOVED: &str = "the member has been permanently removed from the cluster: its data can no longer be used; \
+ to rejoin, add it as a new member and start it with an empty data directory";
 
 /// The hook and whether it was called.
 #[derive(Clone)]
@@ -29,8 +28,8 @@ impl Fatal {
         Self { inner: Arc::new((hook, AtomicBool::new(false))) }
     }
 
-    /// Reports `error` unless something was reported before; gives it back as the I/O error that
-    /// openraft's storage traits ask for.
+    /// Reports `error` if it is the first, and converts it to the I/O error that openraft's storage
+    /// traits require.
     pub(crate) fn report(&self, error: &(dyn std::error::Error + 'static)) -> std::io::Error {
         let mut message = error.to_string();
         let mut cause = error.source();
@@ -43,15 +42,15 @@ impl Fatal {
         std::io::Error::other(message)
     }
 
-    /// As [`Fatal::report`], for what is no error value.
+    /// Like [`Fatal::report`], but takes a message.
     pub(crate) fn report_message(&self, message: &str) {
         if !self.inner.1.swap(true, Ordering::SeqCst) {
-            tracing::error!(error = message, "this member must stop");
+            tracing::error!(error = message, "fatal error, stopping member");
             (self.inner.0)(message);
         }
     }
 
-    /// Something fatal happened.
+    /// Returns whether a fatal error has been reported.
     pub(crate) fn tripped(&self) -> bool {
         self.inner.1.load(Ordering::SeqCst)
     }

@@ -1,7 +1,7 @@
-//! Write-behind: one thread that moves applied changes from memory into the engine.
+//! The write-behind thread, which flushes applied changes from memory to the engine.
 //!
-//! Nothing acknowledged depends on it, the write-ahead log has everything. It decides how long
-//! recovery takes and how far the log may be cut: only behind a finished `Engine::sync`.
+//! Acknowledged writes are already durable in the write-ahead log. Flushing determines the recovery
+//! time and how far the log can be purged: only up to the last completed `Engine::sync`.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -26,10 +26,10 @@ use tripod_storage::{
 
 use crate::{Error, Platform, fatal::Fatal, log_store::DurableIndex, metrics::Histogram};
 
-/// Bytes written to the engine without a sync after which one is made. Few: a sync of the write-ahead
-/// log, which clients wait for, queues behind this one on the same disk.
+/// Unsynced bytes that trigger an engine sync. Kept small because WAL fsyncs, which clients wait
+/// for, queue behind it on the same disk.
 const SYNC_BYTES: u64 = 1 << 20;
-/// Bytes written in one turn from which on the thread has worked.
+/// Bytes written in one iteration for the thread to count as busy.
 const BUSY_BYTES: u64 = 64 << 10;
 
 /// When to flush and sync.
@@ -42,15 +42,15 @@ pub(crate) struct FlushSettings {
     pub(crate) compact_keys: usize,
     /// Pause between two pruning steps, so that readers get the lock.
     pub(crate) compact_pause: Duration,
-    /// Longest time for one flush while proposals wait for it.
+    /// Maximum duration of a flush while proposals wait for it.
     pub(crate) stall_max: Duration,
 }
 
 #[derive(Debug, Default)]
 struct Requests {
-    /// Pending bytes went over the threshold.
+    /// Pending bytes exceeded the threshold.
     flush: bool,
-    /// Answered once everything applied before is synced.
+    /// Completed once all previously applied changes are synced.
     sync: Vec<oneshot::Sender<Option<LastApplied>>>,
     stop: bool,
 }
@@ -65,20 +65,20 @@ struct Shared {
     fatal: Fatal,
     requests: Mutex<Requests>,
     wake: Condvar,
-    /// Held while the thread uses state and engine, and while a snapshot replaces them.
+    /// Held while the thread uses the state and engine, and while a snapshot replaces them.
     busy: Mutex<()>,
     pending: AtomicU64,
     flushed: Notify,
-    /// Told after each pruning step that left nothing to prune.
+    /// Notified after each pruning step that leaves nothing to prune.
     pruned: Notify,
     abandoned: AtomicBool,
     metrics: FlushMetrics,
 }
 
-/// What the thread measures.
+/// Latency metrics of the flush thread.
 #[derive(Debug)]
 pub(crate) struct FlushMetrics {
-    /// A batch for the engine, its sync included where one was made.
+    /// Time to write a batch to the engine, including the sync if there was one.
     pub(crate) commit: Histogram,
     pub(crate) sync: Histogram,
 }
@@ -91,7 +91,7 @@ pub(crate) struct Flusher {
 }
 
 impl Flusher {
-    /// Starts the thread. The state's present mark counts as durable: it was read from there.
+    /// Starts the thread. The current mark was read from the engine, so it counts as durable.
     pub(crate) fn start(
         state: Arc<RwLock<StateMachine>>,
         engine: Arc<dyn Engine>,
@@ -119,7 +119,7 @@ impl Flusher {
             pruned: Notify::new(),
             abandoned: AtomicBool::new(false),
             metrics: FlushMetrics {
-                // etcd's bounds.
+                // Same buckets as etcd.
                 commit: Histogram::for_durations(Duration::from_millis(1), 14),
                 sync: Histogram::for_durations(Duration::from_millis(1), 14),
             },
@@ -131,7 +131,7 @@ impl Flusher {
         Ok(Self { shared, thread: Arc::new(Mutex::new(Some(thread))) })
     }
 
-    /// Notes how much is pending after an apply.
+    /// Records the unflushed bytes after an apply and triggers a flush if needed.
     pub(crate) fn set_pending(&self, bytes: u64) {
         self.shared.pending.store(bytes, Ordering::Relaxed);
         if bytes >= self.shared.settings.bytes {
@@ -143,18 +143,19 @@ impl Flusher {
         }
     }
 
-    /// What was measured since the start.
+    /// Returns the metrics collected since startup.
     pub(crate) fn metrics(&self) -> &FlushMetrics {
         &self.shared.metrics
     }
 
-    /// Bytes applied and not in the engine, about.
+    /// Returns the approximate size of applied but unflushed changes.
     pub(crate) fn pending_bytes(&self) -> u64 {
         self.shared.pending.load(Ordering::Relaxed)
     }
 
-    /// Waits while more than `bytes_max` is pending, and calls `flushed_some` before and whenever it is less. An engine that takes nothing for too long stops the
-    /// member: sled's threads may wait for ever after an error of the disk.
+    /// Waits until fewer than `bytes_max` bytes are pending, calling `on_progress` initially and
+    /// after each flush. A stalled engine is fatal, because sled's threads can block forever after
+    /// a disk error.
     pub(crate) async fn wait_below(&self, bytes_max: u64, on_progress: impl Fn()) {
         loop {
             on_progress();
@@ -165,7 +166,7 @@ impl Flusher {
                 return;
             }
             if tokio::time::timeout(self.shared.settings.stall_max, flushed).await.is_err() {
-                let message = "the store takes nothing any more: its disk hangs or has failed";
+                let message = "timed out flushing to the store: the disk is hung or has failed";
                 self.shared.fatal.report_message(message);
                 return;
             }
@@ -187,7 +188,7 @@ impl Flusher {
         receiver.await.ok().flatten()
     }
 
-    /// Waits for a pruning step that begins from now on and leaves nothing to prune.
+    /// Waits for a later pruning step that leaves nothing to prune.
     pub(crate) async fn wait_pruned(&self) {
         let pruned = self.shared.pruned.notified();
         {
@@ -206,8 +207,8 @@ impl Flusher {
         self.shared.durable_mark.lock().clone()
     }
 
-    /// Keeps the thread away from state and engine while `replace` runs, which must leave the
-    /// engine synced at the mark it returns.
+    /// Runs `replace` with exclusive access to the state and engine. It must leave the engine
+    /// synced at the mark it returns.
     pub(crate) fn exclusive<E>(
         &self,
         replace: impl FnOnce() -> Result<Option<LastApplied>, E>,
@@ -222,12 +223,12 @@ impl Flusher {
         Ok(())
     }
 
-    /// Lets the thread end without writing anything more, as a crash would.
+    /// Makes the thread exit without further writes, to simulate a crash.
     pub(crate) fn abandon(&self) {
         self.shared.abandoned.store(true, Ordering::SeqCst);
     }
 
-    /// Flushes and syncs everything, then ends the thread and closes the engine.
+    /// Flushes and syncs all changes, then stops the thread and closes the engine.
     pub(crate) fn stop(&self) {
         self.shared.requests.lock().stop = true;
         self.shared.wake.notify_one();
@@ -236,7 +237,7 @@ impl Flusher {
         {
             tracing::error!("the flush thread panicked");
         }
-        // An installation that outlives its task still has the engine.
+        // A snapshot installation can outlive its task and still be using the engine.
         drop(self.shared.busy.lock());
         self.shared.engine.close();
     }
@@ -251,7 +252,7 @@ impl Shared {
             }
             Err(_) => self.fatal.report_message("the flush thread panicked"),
         }
-        // Whoever waits is told, also after an error.
+        // Wake all waiters, even after an error.
         let mut requests = self.requests.lock();
         requests.stop = true;
         requests.sync.clear();
@@ -286,7 +287,7 @@ impl Shared {
                 }
                 (*self.durable_mark.lock()).clone_from(&mark);
                 for sender in syncs {
-                    // A requester that is gone needs no answer.
+                    // The receiver may have been dropped.
                     let _ = sender.send(mark.clone());
                 }
             }
@@ -328,8 +329,7 @@ impl Shared {
         (std::mem::take(&mut requests.sync), requests.stop)
     }
 
-    /// Writes what is pending; returns about how many bytes, and the mark that is then in the
-    /// engine.
+    /// Writes pending changes. Returns their approximate size and the mark now in the engine.
     fn flush(&self) -> Result<(u64, Option<LastApplied>), tripod_storage::Error> {
         let (flush, mark, bytes) = {
             let mut state = self.state.write();
@@ -337,7 +337,7 @@ impl Shared {
             (state.begin_flush(), state.last_applied().cloned(), bytes)
         };
         let Some(flush) = flush else {
-            // Whoever waits may have noted more than there still is.
+            // A waiter may have stored a stale, higher value.
             self.pending.store(bytes, Ordering::Relaxed);
             self.flushed.notify_waiters();
             return Ok((0, mark));
@@ -365,7 +365,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk that hangs at the first write, until the test is over.
+    /// An engine whose writes block until the test ends.
     #[derive(Debug)]
     struct HangingEngine(MemoryEngine, Mutex<mpsc::Receiver<()>>);
 
@@ -387,7 +387,7 @@ mod tests {
             self.0.last_at_or_below(key)
         }
         fn write(&self, batch: WriteBatch) -> Result<(), tripod_storage::Error> {
-            // Ends with an error once the other side is gone.
+            // Returns an error once the sender is dropped.
             let _ = self.1.lock().recv();
             self.0.write(batch)
         }
@@ -402,7 +402,7 @@ mod tests {
         }
     }
 
-    /// A flusher with one put of `value_bytes` to write, and no sync that is due by the clock.
+    /// Starts a flusher with one pending put of `value_bytes` and no periodic sync due.
     fn start_flusher(engine: Arc<dyn Engine>, value_bytes: usize, fatal: Fatal) -> Flusher {
         let state = StateMachine::open(engine.clone(), Default::default()).unwrap();
         let state = Arc::new(RwLock::new(state));
@@ -446,7 +446,7 @@ mod tests {
         for (value_bytes, is_synced) in [(1 << 20, true), (1 << 10, false)] {
             let fatal = Fatal::new(Arc::new(|_: &str| {}));
             let flusher = start_flusher(Arc::new(MemoryEngine::new()), value_bytes, fatal);
-            // Pruning ends a turn of the thread.
+            // Pruning is the last step of each iteration.
             flusher.wait_pruned().await;
             assert_eq!(flusher.pending_bytes(), 0);
             assert_eq!(flusher.durable_mark().is_some(), is_synced, "{value_bytes} bytes");

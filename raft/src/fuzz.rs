@@ -1,4 +1,4 @@
-//! The door for fuzzing: what peers send, decoded, and examples of it to start from.
+//! Fuzzing entry point and seed corpus for the peer protocol decoders.
 
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
@@ -18,8 +18,8 @@ use crate::{
     },
 };
 
-/// Valid greetings, bodies and frames of every kind. Bodies stand alone as well, as a changed frame
-/// seldom passes its checksum.
+/// Returns valid handshakes, bodies and frames of every kind. Bodies are also included unframed,
+/// because a mutated frame rarely passes its checksum.
 #[must_use]
 pub fn sample_frames() -> Vec<Vec<u8>> {
     let vote = Vote::new_committed(2, 1);
@@ -63,8 +63,8 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
     samples
 }
 
-/// Feeds `bytes` to every decoder that faces the network. Never panics, never allocates much
-/// more than `bytes`: the door for fuzzing.
+/// Feeds `bytes` to every network-facing decoder. Must not panic or allocate much more than the
+/// input size.
 pub fn decode_untrusted(bytes: &[u8]) {
     if let Some(hello) = bytes.first_chunk::<HELLO_BYTES>() {
         let _ = Hello::decode(hello);
@@ -76,7 +76,7 @@ pub fn decode_untrusted(bytes: &[u8]) {
     while let Ok(Some(frame)) = wire::take_frame(&mut buffer) {
         decode_body(&frame.body);
     }
-    // Also without a valid checksum in front, which a fuzzer seldom finds.
+    // Also bypass the checksum, which a fuzzer rarely gets right.
     decode_body(&Bytes::copy_from_slice(bytes));
 }
 
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn sample_bodies_decode() {
         let samples = sample_frames();
-        // Two greetings, two of each body, one batch.
+        // Two handshake messages, two samples per body, and one batch.
         assert_eq!(samples.len(), 2 + 2 * 9 + 1);
         let body = |index: usize| Bytes::copy_from_slice(&samples[2 + 2 * index]);
         assert!(wire::decode_vote(&body(0)).is_ok());

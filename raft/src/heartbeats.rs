@@ -1,4 +1,5 @@
-//! The leader's heartbeats, as often as the settings say; [`crate::Config`] tells why openraft sends fewer itself.
+//! Triggers leader heartbeats at the configured interval. `Config::openraft` explains why
+//! openraft's own interval is longer.
 
 use std::time::Duration;
 

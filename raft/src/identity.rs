@@ -1,17 +1,18 @@
-//! Whether a peer's certificate is one of a member.
+//! Checks that a peer's certificate belongs to a cluster member.
 //!
-//! An authority signs clients and other servers too, so a good signature alone must not let
-//! anybody speak Raft. Source: Consul CVE-2021-37219.
+//! The CA also signs certificates for clients and other servers, so a valid signature alone must
+//! not grant access to Raft. Source: Consul CVE-2021-37219.
 
 use std::net::IpAddr;
 
 use crate::transport::PeerCertificate;
 
-/// Addresses of one host name that are looked at.
+/// Maximum number of resolved addresses checked per host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Whether the proof is for the host of one of `urls`, or for an address of such a host. Without
-/// URLs nothing is known about the members, and the signature has to do.
+/// Returns whether the certificate is valid for the host of one of `urls`, or for an address it
+/// resolves to. If `urls` is empty, the membership is not known yet and any verified certificate is
+/// accepted.
 pub(crate) async fn matches_any_url(certificate: &dyn PeerCertificate, urls: &[String]) -> bool {
     if urls.is_empty()
         || urls.iter().any(|url| url_host(url).is_some_and(|host| certificate.is_valid_for(host)))
@@ -29,7 +30,7 @@ pub(crate) async fn matches_any_url(certificate: &dyn PeerCertificate, urls: &[S
     false
 }
 
-/// Host of a peer URL, without brackets.
+/// Returns the host of a peer URL, without IPv6 brackets.
 fn url_host(url: &str) -> Option<&str> {
     let (_, rest) = url.split_once("://")?;
     let authority = rest.split('/').next()?;
@@ -69,6 +70,6 @@ mod tests {
             let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
             assert_eq!(matches_any_url(&Names(sans), &urls).await, want, "{name}");
         }
-        assert!(matches_any_url(&Names(&[]), &[]).await, "nothing is known of the members yet");
+        assert!(matches_any_url(&Names(&[]), &[]).await, "membership not known yet");
     }
 }

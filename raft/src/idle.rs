@@ -1,17 +1,17 @@
-//! Threads that come to rest after work give back the memory they hold and do not use.
+//! Returns unused allocator memory to the operating system when a thread becomes idle.
 
 use std::time::Duration;
 
 use tokio::{runtime::Handle, time};
 use tripod_allocator::{IdleTracker, release_memory};
 
-/// How often a thread looks back at what it did.
+/// Interval between utilization checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Part of that time above which it worked: heartbeats and ticks are less.
+/// Utilization above which the thread counts as busy. Heartbeats and ticks stay below it.
 const BUSY_PERCENT: u32 = 5;
 
-/// Looks after the memory of the calling thread for as long as its runtime lives, which must be a
-/// runtime of this one thread.
+/// Releases the calling thread's unused memory whenever it becomes idle. Must run on a
+/// current-thread runtime, and never returns.
 pub async fn release_idle_memory() {
     let metrics = Handle::current().metrics();
     let mut idle = IdleTracker::default();

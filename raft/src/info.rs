@@ -1,7 +1,7 @@
-//! What a member asks before it has an identity: which cluster runs at these peer URLs?
+//! Lets a joining member that has no ID yet discover the cluster behind a set of peer URLs.
 //!
-//! The question is a greeting on a lane of its own, from member 0 of cluster 0; the answer is one
-//! frame. It gives away no more than the member list does.
+//! The request is a handshake on a dedicated lane, with member and cluster ID 0. The response is a
+//! single frame that reveals no more than the member list.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,32 +19,32 @@ use crate::{
     wire::{self, FrameReader, Hello, Status, WELCOME_BYTES, WIRE_VERSION, kind},
 };
 
-/// Longest time for question and answer.
+/// Timeout for the whole request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cluster as one of its members sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInfo {
-    /// Its id.
+    /// The cluster ID.
     pub cluster_id: u64,
-    /// Everybody in it.
+    /// The current members.
     pub members: BTreeMap<NodeId, ClusterMember>,
-    /// Ids that were in it once.
+    /// IDs of removed members.
     pub removed: BTreeSet<NodeId>,
 }
 
 /// One member of a [`ClusterInfo`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMember {
-    /// Name it has published; empty until it has run for the first time.
+    /// The published name. Empty until the member first starts.
     pub name: String,
-    /// Where it is reached.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
-    /// It does not vote (yet).
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
 }
 
-/// Greets a member, and returns once it has accepted.
+/// Performs the client side of the peer handshake.
 pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -> io::Result<()> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
@@ -54,21 +54,21 @@ pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -
     if status == Status::Accepted { Ok(()) } else { Err(wire::rejection_error(status, id)) }
 }
 
-/// A member that does not believe whoever asks says nothing at all.
+/// Adds likely causes to an EOF error: a member closes untrusted connections without responding.
 fn explain_eof(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::UnexpectedEof {
         return error;
     }
-    let message = "it hung up without an answer: this member's certificate is not for a host of the \
-                cluster's peer URLs, or what listens there is no member";
+    let message = "peer closed the connection during the handshake: this member's certificate does not \
+     match a host in the cluster's peer URLs, or the endpoint is not a cluster member";
     io::Error::new(error.kind(), message)
 }
 
 impl ClusterInfo {
-    /// Asks the member at `urls`.
+    /// Fetches the cluster information from the member at `urls`.
     ///
     /// # Errors
-    /// Nobody answers there, or no member does.
+    /// Fails if the endpoint is unreachable or is not a cluster member.
     pub async fn fetch(transport: &dyn PeerTransport, urls: &[String]) -> io::Result<Self> {
         let request = async {
             let mut stream = transport.connect(urls, Lane::Info).await?;
@@ -78,7 +78,7 @@ impl ClusterInfo {
             let response = FrameReader::new(stream).next().await?;
             let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
             if response.kind != kind::REPLY {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected answer"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected response"));
             }
             codec::decode(&response.body)
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

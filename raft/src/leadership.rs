@@ -1,4 +1,4 @@
-//! Whether this member leads, and in which term, as something to wait for.
+//! Notifications of this member's leadership changes.
 
 use openraft::{ServerState, alias::WatchReceiverOf, async_runtime::WatchReceiver, metrics};
 
@@ -6,21 +6,21 @@ use crate::types::{NodeId, TypeConfig};
 
 type ServerMetrics = metrics::RaftServerMetrics<TypeConfig>;
 
-/// What this member is to its cluster.
+/// Whether this member is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderState {
-    /// It leads in this term; no other member ever does.
+    /// This member is the only leader of the term.
     Leader {
         /// The Raft term.
         term: u64,
     },
-    /// Another member leads, or nobody.
+    /// Another member is the leader, or there is none.
     NotLeader,
 }
 
-/// Follows the leadership of one member. Work that belongs to the leader begins and ends with it.
+/// Watches a member's leadership, to start and stop leader-only work.
 ///
-/// A member learns late that it was deposed: what it still writes must compare revisions.
+/// A deposed leader finds out with a delay, so its writes must still compare revisions.
 pub struct Leadership {
     metrics: WatchReceiverOf<TypeConfig, ServerMetrics>,
     last_reported: Option<LeaderState>,
@@ -39,9 +39,8 @@ impl Leadership {
         Self { metrics, last_reported: None }
     }
 
-    /// The present state at first, then every later one that differs from what was told before; a
-    /// term that came and went meanwhile is left out. `None` once the member has stopped. Cancel
-    /// safe.
+    /// Returns the current state on the first call, then waits for each change. Intermediate terms
+    /// may be skipped. Returns `None` once the member has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<LeaderState> {
         loop {
             let state = {

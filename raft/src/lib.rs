@@ -1,26 +1,26 @@
-//! Consensus glue: openraft over `tripod-storage`. The only crate that names openraft.
+//! Raft consensus on top of `tripod-storage`. This is the only crate that depends on openraft.
 //!
-//! One OS thread for each member runs consensus, the log's sync, applying and the peer
-//! connections; front-end threads reach it through [`Submitter`]s, which collect the requests of all
-//! connections into one Raft entry and bring answers back with one wake for a whole batch.
+//! Each member has one OS thread that runs Raft, log fsyncs, apply and the peer connections.
+//! Front-end threads use [`Submitter`]s, which batch requests from all connections into one Raft
+//! entry and deliver the responses with one wakeup per batch.
 //!
-//! | room | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `types`, `row`, `applied` | the openraft type configuration; entries and marks as bytes, encoded once |
-//! | `log_store`, `state_machine`, `flusher` | openraft's storage over the storage crate |
-//! | `snapshot`, `transfers` | whole states between members |
-//! | `submitter`, `queue`, `answers`, `progress` | requests in, answers out |
-//! | `proposer`, `reads`, `members`, `sole_voter` | what the consensus thread does with them |
-//! | `wire`, `link`, `network`, `server`, `transport` | peers: frames, clients, connections served |
-//! | `heartbeats` | the leader's, as often as the settings say |
-//! | `appending` | log entries to distant members, several messages at a time |
-//! | `addresses` | where every member is reached |
-//! | `info` | what a member on its way in asks before it has an identity |
-//! | `repair` | a state from a peer for a member whose own is damaged |
-//! | `platform` | the machine as a parameter |
-//! | `lifecycle`, `consensus`, `node` | how a member begins and ends; the thread and its handle |
-//! | `counters`, `measures` | what metrics tell |
-//! | `idle` | memory that threads give back |
+//! | `types`, `record`, `applied` | openraft type configuration; entry and mark encoding |
+//! | `log_store`, `state_machine`, `flusher` | openraft's storage traits |
+//! | `snapshot`, `transfers` | snapshot transfer between members |
+//! | `submitter`, `queue`, `responses`, `progress` | request queues and response delivery |
+//! | `proposer`, `reads`, `members`, `sole_voter` | request processing on the consensus thread |
+//! | `wire`, `link`, `network`, `server`, `transport` | peer protocol: framing, client and server |
+//! | `heartbeats` | leader heartbeat timer |
+//! | `append_stream` | pipelined log replication |
+//! | `addresses` | peer address table |
+//! | `info` | cluster discovery for joining members |
+//! | `repair` | replaces a corrupt state with a peer's snapshot |
+//! | `platform` | operating system abstraction |
+//! | `lifecycle`, `consensus`, `node` | startup and shutdown; the consensus thread and its handle |
+//! | `counters`, `metrics` | counters and histograms |
+//! | `idle` | releases the memory of idle threads |
 
 mod addresses;
 mod append_stream;

@@ -1,4 +1,4 @@
-//! How a member begins and ends, and what its consensus thread is given to do.
+//! Startup and shutdown modes, and the task type of the consensus thread.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +15,27 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateStore>;
 /// A task for the consensus thread.
 pub(crate) type Job = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
-/// How a member ends.
+/// How a member shuts down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopMode {
     Graceful,
     Kill,
 }
 
-/// How a member comes into being.
+/// How a member starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// A new cluster of these voters. Every one of them starts with the same map. A member whose
-    /// log already exists goes on from it.
+    /// Bootstraps a new cluster. All voters must start with the same map. A member that already has
+    /// a log resumes from it.
     New {
         /// All voters of the new cluster.
         members: BTreeMap<NodeId, Peer>,
     },
-    /// Waits to be added to a running cluster. A member whose log already exists goes on from it.
+    /// Waits to be added to a running cluster. A member that already has a log resumes from it.
     Join,
-    /// The log exists; it is an error if it does not.
+    /// Resumes from the existing log, and fails if there is none.
     Existing,
-    /// The log exists, and this member goes on alone: everybody else is removed. For a cluster
-    /// that lost its quorum for good; never start two survivors so.
+    /// Resumes from the existing log and removes all other members. Use this after a permanent loss
+    /// of quorum, and on only one surviving member.
     ForceNewCluster,
 }

@@ -1,8 +1,8 @@
-//! Client side of peer connections: greeting, reconnecting with bounded backoff, deadlines.
+//! Client side of peer connections: handshake, reconnection with bounded backoff, and deadlines.
 //!
-//! Two shapes: [`Exclusive`] carries one request at a time and reads the answer in the asking
-//! task, without a task switch (log entries, snapshots); [`Shared`] carries many requests at a
-//! time (votes, heartbeats, reads, forwarding).
+//! There are two kinds of connection. [`Exclusive`] has one caller, which reads responses itself to
+//! avoid a task switch (log entries, snapshots). [`Shared`] multiplexes concurrent requests (votes,
+//! heartbeats, reads, forwarded proposals).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,31 +34,32 @@ use crate::{
     wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, WIRE_VERSION},
 };
 
-/// Longest time to connect and greet.
+/// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// First and longest pause before connecting again.
+/// Bounds of the reconnect backoff.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// An exclusive connection unused for this long is made anew: the other side closes idle ones.
+/// Idle time after which an exclusive connection is reopened, because the peer closes idle
+/// connections.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 
-/// Requests under way on one shared connection.
+/// Maximum number of requests in flight on a shared connection.
 const REQUESTS_MAX: usize = 1_024;
 
-/// Why a request has no answer, and whether the peer may have seen it.
+/// A failed peer request. The variant indicates whether the peer may have received it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    /// It never left this member.
+    /// The request was never sent.
     #[error("cannot reach peer: {0}")]
     NotSent(String),
-    /// The connection broke or the deadline passed after it was sent.
-    #[error("no answer from peer: {0}")]
+    /// The connection failed or the deadline passed after the request was sent.
+    #[error("no response from peer: {0}")]
     NoResponse(String),
 }
 
-/// What every connection of this member says about itself.
+/// Opens peer connections on behalf of this member.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) transport: Arc<dyn PeerTransport>,
@@ -69,7 +70,7 @@ pub(crate) struct Dialer {
     pub(crate) fatal: Fatal,
 }
 
-/// Whether it was sent decides how soon openraft tries again.
+/// The error kind determines how soon openraft retries.
 impl From<LinkError> for RPCError<TypeConfig> {
     fn from(error: LinkError) -> Self {
         match error {
@@ -79,22 +80,22 @@ impl From<LinkError> for RPCError<TypeConfig> {
     }
 }
 
-/// An answer that is none.
+/// Converts a response decoding error to an RPC error.
 pub(crate) fn malformed(error: &codec::Error) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(error))
 }
 
-/// What a peer sends.
+/// The frames received from a peer.
 pub(crate) type Frames = FrameReader<ReadHalf<Box<dyn PeerStream>>>;
 type Halves = (Frames, WriteHalf<Box<dyn PeerStream>>);
 
 impl Dialer {
-    /// Counts a request to `target` that was not answered.
+    /// Counts a failed request to `target`.
     fn record_failure(&self, target: NodeId) {
         self.counters.peers.get(target).send_failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Connects to `target` where it is reached now, unless `backoff` says to wait.
+    /// Connects to the current address of `target`, unless it is backing off.
     async fn dial(
         &self,
         target: NodeId,
@@ -102,7 +103,7 @@ impl Dialer {
         backoff: &mut Backoff,
     ) -> Result<Halves, LinkError> {
         let Some(address) = self.addresses.get(target) else {
-            return Err(LinkError::NotSent("it is no member".into()));
+            return Err(LinkError::NotSent("not a cluster member".into()));
         };
         backoff.start_attempt(&address)?;
         let urls = match &address.advertised {
@@ -121,14 +122,14 @@ impl Dialer {
         }
     }
 
-    /// Connects to `target` once, to hear what it has to say.
+    /// Connects to `target` once and returns the frames that it sends.
     pub(crate) async fn open_stream(&self, target: NodeId, lane: Lane) -> io::Result<Frames> {
         let address = self.addresses.get(target);
-        let address = address.ok_or_else(|| io::Error::other("it is no member"))?;
+        let address = address.ok_or_else(|| io::Error::other("not a cluster member"))?;
         Ok(self.connect(target, &address.urls, lane).await?.0)
     }
 
-    /// Connects to `target` and greets it.
+    /// Connects to `target` and performs the handshake.
     async fn connect(&self, target: NodeId, urls: &[String], lane: Lane) -> io::Result<Halves> {
         let attempt = async {
             let stream = self.transport.connect(urls, lane).await?;
@@ -146,7 +147,7 @@ impl Dialer {
             match wire::decode_welcome(&welcome)? {
                 (Status::Accepted, id) if id == target => Ok(stream),
                 (Status::Removed, id) if id == target => {
-                    // A removal is for ever, and only members that applied it say so.
+                    // Removal is permanent, and a peer reports it only after applying it.
                     self.fatal.report_message(REMOVED);
                     Err(io::Error::new(io::ErrorKind::ConnectionRefused, REMOVED))
                 }
@@ -161,30 +162,33 @@ impl Dialer {
     }
 }
 
-/// Doubling pauses between attempts at one address. An attempt that is given up counts as failed.
+/// Exponential backoff for dialing one address. A canceled attempt counts as failed.
 #[derive(Debug, Default)]
 struct Backoff {
     delay: Duration,
     retry_at: Option<Instant>,
-    /// Edition of the address that was tried.
+    /// Generation of the address last dialed.
     generation: u64,
-    /// Attempts at it in a row.
+    /// Consecutive attempts on that address.
     attempts: u32,
-    /// Why the last one failed.
+    /// Error of the last attempt.
     reason: String,
 }
 
 impl Backoff {
-    /// Allows an attempt now, or says why not.
+    /// Starts an attempt, or returns the last error if it is too early to retry.
     fn start_attempt(&mut self, address: &Address) -> Result<(), LinkError> {
         if self.generation != address.generation {
             *self = Self { generation: address.generation, ..Self::default() };
         }
         let now = Instant::now();
         if self.retry_at.is_some_and(|retry_at| now < retry_at) {
-            let reason =
-                if self.reason.is_empty() { "an attempt is under way" } else { &self.reason };
-            return Err(LinkError::NotSent(format!("{reason} (another attempt follows)")));
+            let reason = if self.reason.is_empty() {
+                "connection attempt in progress"
+            } else {
+                &self.reason
+            };
+            return Err(LinkError::NotSent(format!("{reason} (will retry)")));
         }
         self.delay = (self.delay * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
         self.retry_at = Some(now + self.delay);
@@ -197,8 +201,8 @@ impl Backoff {
     }
 }
 
-/// One request at a time. A request that is dropped or fails takes the connection with it, so
-/// that an answer never meets another request.
+/// A connection with a single caller. A dropped or failed request closes it, so a response is never
+/// matched to the wrong request.
 pub(crate) struct Exclusive {
     dialer: Dialer,
     target: NodeId,
@@ -214,7 +218,7 @@ impl Exclusive {
         Self { dialer, target, lane, connection: None, next_id: 0, backoff }
     }
 
-    /// Sends the frame that `encode` makes for a request id and waits for its answer.
+    /// Sends the frame that `encode` builds for a request ID and waits for the response.
     pub(crate) async fn request(
         &mut self,
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
@@ -224,16 +228,16 @@ impl Exclusive {
         pipeline.send(encode, deadline).await?;
         match timeout_at(deadline, pipeline.recv()).await {
             Ok(response) => response,
-            Err(_) => Err(pipeline.abort("deadline passed")),
+            Err(_) => Err(pipeline.abort("deadline exceeded")),
         }
     }
 
-    /// For several requests at a time, answered in their order.
+    /// Returns a handle for pipelined requests, whose responses arrive in order.
     pub(crate) fn pipeline(&mut self) -> Pipeline<'_> {
         Pipeline { link: self, halves: None, in_flight: VecDeque::new() }
     }
 
-    /// Takes the connection out, making one first where there is none.
+    /// Takes the cached connection, or dials a new one.
     async fn take_connection(&mut self, deadline: Instant) -> Result<Halves, LinkError> {
         if let Some((halves, last_used)) = self.connection.take()
             && last_used.elapsed() < IDLE_MAX
@@ -241,23 +245,24 @@ impl Exclusive {
             return Ok(halves);
         }
         let dial = self.dialer.dial(self.target, self.lane, &mut self.backoff);
-        let timed_out = |_| LinkError::NotSent("deadline passed".into());
+        let timed_out = |_| LinkError::NotSent("deadline exceeded".into());
         timeout_at(deadline, dial).await.map_err(timed_out)?
     }
 }
 
-/// Several requests at a time on an [`Exclusive`] connection, which has it back whenever all are answered. Dropped before,
-/// it takes the connection with it, so that an answer never meets another request.
+/// Pipelines requests on an [`Exclusive`] connection and returns the connection whenever none is in
+/// flight. Dropping the pipeline earlier closes the connection, so a response is never matched to
+/// the wrong request.
 pub(crate) struct Pipeline<'a> {
     link: &'a mut Exclusive,
-    /// While requests are under way.
+    /// Set while requests are in flight.
     halves: Option<Halves>,
-    /// Ids of requests without an answer.
+    /// IDs of the requests in flight.
     in_flight: VecDeque<u64>,
 }
 
 impl Pipeline<'_> {
-    /// Sends a request. Not cancel safe: a frame cut short ends the connection.
+    /// Sends a request. Not cancel safe: a partially written frame closes the connection.
     pub(crate) async fn send(
         &mut self,
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
@@ -280,7 +285,7 @@ impl Pipeline<'_> {
         match timeout_at(deadline, sending).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(self.abort(&error.to_string())),
-            Err(_) => return Err(self.abort("deadline passed")),
+            Err(_) => return Err(self.abort("deadline exceeded")),
         }
         self.halves = Some((reader, writer));
         self.in_flight.push_back(id);
@@ -289,10 +294,10 @@ impl Pipeline<'_> {
         Ok(())
     }
 
-    /// The answer to the oldest request. Cancel safe.
+    /// Receives the response to the oldest request. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Result<Bytes, LinkError> {
         let Some((reader, _)) = &mut self.halves else {
-            return Err(self.abort("nothing was asked"));
+            return Err(self.abort("no request in flight"));
         };
         let reply = match reader.next().await {
             Ok(Some(reply)) => reply,
@@ -300,7 +305,7 @@ impl Pipeline<'_> {
             Err(error) => return Err(self.abort(&error.to_string())),
         };
         if reply.kind != wire::kind::REPLY || self.in_flight.pop_front() != Some(reply.id) {
-            return Err(self.abort("unexpected answer"));
+            return Err(self.abort("unexpected response"));
         }
         let received = &self.link.dialer.counters.peer_bytes_received;
         received.fetch_add(reply.body.len() as u64, Ordering::Relaxed);
@@ -310,7 +315,7 @@ impl Pipeline<'_> {
         Ok(reply.body)
     }
 
-    /// Ends the connection, and with it all that is under way.
+    /// Closes the connection and abandons all requests in flight.
     pub(crate) fn abort(&mut self, reason: &str) -> LinkError {
         self.halves = None;
         self.in_flight.clear();
@@ -319,7 +324,7 @@ impl Pipeline<'_> {
     }
 }
 
-/// Many requests at a time. Clones share the connection.
+/// A connection that multiplexes concurrent requests. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Shared {
     inner: Arc<SharedInner>,
@@ -349,13 +354,13 @@ struct OpenConnection {
 #[derive(Default)]
 struct Requests {
     pending: Mutex<BTreeMap<u64, oneshot::Sender<Frame>>>,
-    /// Answers that came, also those that nobody waited for any more.
+    /// Number of responses received, including those to abandoned requests.
     response_count: AtomicU64,
     broken: AtomicBool,
 }
 
 impl Requests {
-    /// No answer will come any more.
+    /// Marks the connection as broken and fails all pending requests.
     fn fail_all(&self) {
         self.broken.store(true, Ordering::SeqCst);
         self.pending.lock().clear();
@@ -374,7 +379,7 @@ impl Shared {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Sends the frame that `encode` makes for a request id and waits for its answer.
+    /// Sends the frame that `encode` builds for a request ID and waits for the response.
     pub(crate) async fn request(
         &self,
         encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
@@ -391,7 +396,7 @@ impl Shared {
     ) -> Result<Bytes, LinkError> {
         let open = match timeout_at(deadline, self.ensure_connected()).await {
             Ok(open) => open?,
-            Err(_) => return Err(LinkError::NotSent("deadline passed".into())),
+            Err(_) => return Err(LinkError::NotSent("deadline exceeded".into())),
         };
         let id = self.inner.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = encode(id).map_err(|error| LinkError::NotSent(error.to_string()))?;
@@ -400,23 +405,23 @@ impl Shared {
         let _guard = {
             let mut pending = open.requests.pending.lock();
             if pending.len() >= REQUESTS_MAX {
-                return Err(LinkError::NotSent("too many requests under way".into()));
+                return Err(LinkError::NotSent("too many requests in flight".into()));
             }
             pending.insert(id, sender);
             RequestGuard { requests: &open.requests, id }
         };
         if open.requests.broken.load(Ordering::SeqCst) {
-            return Err(LinkError::NotSent("connection broke".into()));
+            return Err(LinkError::NotSent("connection lost".into()));
         }
         match timeout_at(deadline, open.frames.send(frame)).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(LinkError::NotSent("connection broke".into())),
-            Err(_) => return Err(LinkError::NotSent("deadline passed".into())),
+            Ok(Err(_)) => return Err(LinkError::NotSent("connection lost".into())),
+            Err(_) => return Err(LinkError::NotSent("deadline exceeded".into())),
         }
         let reply = match timeout_at(deadline, receiver).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => return Err(LinkError::NoResponse("connection broke".into())),
-            Err(_) => return Err(LinkError::NoResponse("deadline passed".into())),
+            Ok(Err(_)) => return Err(LinkError::NoResponse("connection lost".into())),
+            Err(_) => return Err(LinkError::NoResponse("deadline exceeded".into())),
         };
         let counters = &self.inner.dialer.counters;
         counters.peer_bytes_sent.fetch_add(sent, Ordering::Relaxed);
@@ -424,12 +429,13 @@ impl Shared {
         Ok(reply.body)
     }
 
-    /// Whether a request would be sent without dialing first.
+    /// Returns whether the connection is established.
     pub(crate) fn is_open(&self) -> bool {
         self.response_count().is_some()
     }
 
-    /// Number of answers that came over the connection; `None` where a request would dial first.
+    /// Returns the number of responses received on the connection, or `None` if it is not
+    /// established.
     pub(crate) fn response_count(&self) -> Option<u64> {
         let connection = self.inner.connection.try_lock().ok()?;
         let requests = &connection.open.as_ref()?.requests;
@@ -437,7 +443,7 @@ impl Shared {
         (!is_broken).then(|| requests.response_count.load(Ordering::Relaxed))
     }
 
-    /// Dials where that is needed. Sends nothing.
+    /// Establishes the connection if necessary, without sending a request.
     pub(crate) async fn open(&self) -> Result<(), LinkError> {
         self.ensure_connected().await.map(drop)
     }
@@ -451,7 +457,7 @@ impl Shared {
         }
         connection.open = None;
         let inner = self.inner.clone();
-        // On its own: a heartbeat waits for less time than a greeting across the world takes.
+        // Dial in a separate task: a long-distance handshake can outlast a heartbeat's timeout.
         let dialing = tokio::spawn(async move {
             let dial = inner.dialer.dial(inner.target, inner.lane, &mut connection.backoff);
             let (reader, writer) = dial.await?;
@@ -463,7 +469,7 @@ impl Shared {
     }
 }
 
-/// Takes a request off the list when its asker is gone.
+/// Unregisters a pending request when its future is dropped.
 struct RequestGuard<'a> {
     requests: &'a Requests,
     id: u64,
@@ -475,8 +481,8 @@ impl Drop for RequestGuard<'_> {
     }
 }
 
-/// Spawns the two tasks of a shared connection. They end when every handle is gone or the
-/// stream breaks.
+/// Spawns the read and write loops of a shared connection. They exit when all handles are dropped
+/// or the stream fails.
 fn spawn_connection(
     mut reader: FrameReader<ReadHalf<Box<dyn PeerStream>>>,
     mut writer: WriteHalf<Box<dyn PeerStream>>,
@@ -496,14 +502,14 @@ fn spawn_connection(
             reader_requests.response_count.fetch_add(1, Ordering::Relaxed);
             let waiter = reader_requests.pending.lock().remove(&frame.id);
             if let Some(waiter) = waiter {
-                // An asker that is gone needs no answer.
+                // The receiver may have been dropped.
                 let _ = waiter.send(frame);
             }
         }
     };
     let task_requests = requests.clone();
     tokio::spawn(async move {
-        // Whichever ends first takes the other with it, and with it the stream.
+        // When either loop exits, the other is dropped and the stream closes.
         tokio::select! {
             () = writing => {}
             () = reading => {}

@@ -1,21 +1,21 @@
-//! openraft's log storage over the write-ahead log.
+//! openraft's log storage, implemented on the write-ahead log.
 //!
 //! Invariants:
-//! - `IOFlushed` is called only after one `Wal::sync` that covers the entries, except by a member that
-//!   is alone, whose state machine makes that sync before it applies any of them;
+//! - `IOFlushed` completes only after a `Wal::sync` that covers the entries. The exception is a
+//!   single-member cluster, where the state machine syncs before it applies them;
 //! - votes are synced before `save_vote` returns;
-//! - a row leaves the log only when the engine's synced state covers it ([`DurableIndex`]), whatever
-//!   openraft asks for;
-//! - any storage error is reported as fatal and nothing is acknowledged after it.
+//! - a record is purged only once the engine's synced state covers it ([`DurableIndex`]), even if
+//!   openraft requests more;
+//! - every storage error is fatal, and nothing is acknowledged after it.
 //!
-//! Everything runs on the consensus thread. In a cluster the sync is deferred: append writes to the
-//! file and returns; a leader's replication tasks put the entries on the wire, a follower applies and
-//! answers what the same message committed; then [`LogStore::run_deferred_sync`] does one sync for
-//! all that was written and calls every waiting callback (group commit without another thread).
+//! All of this runs on the consensus thread. With multiple members, the fsync is deferred: `append`
+//! writes to the file and returns, so a leader can send the entries and a follower can apply those
+//! that the same message committed. [`LogStore::run_deferred_sync`] then syncs once and completes
+//! all callbacks. This is group commit without an extra thread.
 //!
-//! A member alone has nobody to tell of its entries but its own state machine. It reports them at once,
-//! and [`LogStore::settle`] syncs them when they are to be applied: what consensus does in between, it
-//! does while the disk writes. As long as it is not certain to be alone it syncs inside `append`.
+//! A single member reports entries as flushed immediately, and [`LogStore::sync_pending`] syncs
+//! them just before apply, which overlaps Raft processing with the disk write. Until it is known to
+//! be the only member, it syncs inside `append`.
 
 mod lag;
 mod records;
@@ -60,18 +60,19 @@ use crate::{
 
 /// Meta record: the vote.
 const META_VOTE: u8 = 1;
-/// Meta record: the committed log id. Not synced by itself: it only shortens recovery.
+/// Meta record: the committed log ID. It only shortens recovery, so it is never synced on its own.
 const META_COMMITTED: u8 = 2;
 /// Meta record: cluster and member the log belongs to.
 const META_OWNER: u8 = 3;
-/// Meta record: the members as of where the log was cut. Without it a member that has lost its state
-/// would know nobody who has it.
+/// Meta record: the membership at the purge point. It lets a member that lost its state find peers
+/// to recover from.
 const META_MEMBERS: u8 = 4;
 
-/// Most bytes of entries in one answer of `limited_get_log_entries` (one AppendEntries).
+/// Maximum bytes of entries that `limited_get_log_entries` returns, and so per AppendEntries
+/// request.
 pub(crate) const REPLICATION_BYTES_MAX: usize = 2 << 20;
 
-/// Upper end of the log that the engine's synced state covers; set by the write-behind thread.
+/// The end of the log prefix that is durable in the engine. Advanced by the write-behind thread.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DurableIndex(Arc<AtomicU64>);
 
@@ -81,7 +82,7 @@ impl DurableIndex {
         self.0.fetch_max(next, Ordering::SeqCst);
     }
 
-    /// First index that is not durable in the engine.
+    /// Returns the first index that is not durable in the engine.
     pub(crate) fn next(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
@@ -96,15 +97,15 @@ pub(crate) struct LogStore {
 #[derive(Debug)]
 struct Shared {
     inner: Mutex<LogRecords>,
-    /// Sync after what else is ready has run, instead of inside `append`.
+    /// Whether to sync after other ready tasks have run, instead of inside `append`.
     deferred: AtomicBool,
-    /// Nobody else learns of entries: they may be reported before they are synced.
+    /// Set when there are no peers, so entries may be reported as flushed before they are synced.
     single_member: AtomicBool,
     wake: Notify,
     durable: DurableIndex,
     fatal: Fatal,
     syncs: AtomicU64,
-    /// See [`LogStore::end`].
+    /// See [`LogStore::last_index_handle`].
     last_index: Arc<AtomicU64>,
     metrics: LogMetrics,
 }
@@ -183,31 +184,31 @@ impl LogStore {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Chooses when entries are synced: inside `append`, or after what else is ready.
-    /// The latter needs [`LogStore::run_deferred_sync`] running.
+    /// Selects whether entries are synced inside `append` or after other ready tasks. Deferring
+    /// requires a running [`LogStore::run_deferred_sync`].
     pub(crate) fn set_deferred(&self, deferred: bool) {
         self.shared.deferred.store(deferred, Ordering::Relaxed);
         self.shared.wake.notify_one();
     }
 
-    /// Tells whether this member leads a cluster of itself, without any learner, for as long as nobody
-    /// says otherwise. To be taken back *before* a member is added.
+    /// Sets whether this member is the leader and has no peers, not even learners. Must be cleared
+    /// *before* a member is added.
     pub(crate) fn set_single_member(&self, single_member: bool) {
         self.shared.single_member.store(single_member, Ordering::SeqCst);
     }
 
-    /// Syncs what was reported as flushed before it was. No entry may be applied before this.
+    /// Syncs entries that were reported as flushed early. Must be called before applying them.
     pub(crate) fn sync_pending(&self) -> io::Result<()> {
         let needs_sync = self.shared.inner.lock().needs_sync;
         if needs_sync { self.sync_now() } else { Ok(()) }
     }
 
-    /// Syncs and acknowledges what deferred appends wrote. Runs until dropped.
+    /// Syncs and acknowledges deferred appends. Runs until dropped.
     pub(crate) async fn run_deferred_sync(self) {
         loop {
             self.shared.wake.notified().await;
-            // Everything that is ready runs before this task again: replication tasks send, the
-            // network is polled, further appends join this sync.
+            // Let all ready tasks run first: replication tasks send, the network is polled, and
+            // further appends join this sync.
             tokio::task::yield_now().await;
             if self.sync_now().is_err() {
                 return;
@@ -215,7 +216,7 @@ impl LogStore {
         }
     }
 
-    /// One sync for all that was written, then every waiting callback.
+    /// Syncs all written entries and completes their callbacks.
     pub(crate) fn sync_now(&self) -> io::Result<()> {
         let (result, callbacks) = {
             let mut inner = self.shared.inner.lock();
@@ -236,46 +237,47 @@ impl LogStore {
         result
     }
 
-    /// Syncs everything and notes that, so that later damage is told from a torn end.
+    /// Syncs the log and records the synced position, so recovery can distinguish corruption from a
+    /// torn write.
     pub(crate) fn finish(&self) -> io::Result<()> {
         self.sync_now()?;
         let result = self.shared.inner.lock().wal().and_then(Wal::write_sync_marker);
         result.map_err(|error| self.report(&error))
     }
 
-    /// Lets go of the files. Nothing works after.
+    /// Closes the files. All later operations fail.
     pub(crate) fn close(&self) {
         let mut inner = self.shared.inner.lock();
         inner.wal = None;
         inner.callbacks.clear();
     }
 
-    /// Syncs done since the start.
+    /// Returns the number of syncs since startup.
     pub(crate) fn syncs(&self) -> u64 {
         self.shared.syncs.load(Ordering::Relaxed)
     }
 
-    /// What was measured since the start.
+    /// Returns the metrics collected since startup.
     pub(crate) fn metrics(&self) -> &LogMetrics {
         &self.shared.metrics
     }
 
-    /// First index that is not durable in the engine.
+    /// Returns the first index that is not durable in the engine.
     pub(crate) fn durable_next(&self) -> u64 {
         self.shared.durable.next()
     }
 
-    /// What whoever has the log up to `from` lacks of the entries up to `to`.
+    /// Returns the lag of a replica at index `from` relative to index `to`.
     pub(crate) fn lag(&self, from: u64, to: u64) -> ReplicationLag {
         self.shared.inner.lock().lag_tracker.lag(from, to, Instant::now())
     }
 
-    /// Bytes of the log on disk.
+    /// Returns the size of the log on disk.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.shared.inner.lock().wal.as_ref().map_or(0, Wal::size_bytes)
     }
 
-    /// Marks a fresh log as belonging to this member, and refuses that of another.
+    /// Marks a new log as owned by this member. Fails if another member owns it.
     pub(crate) fn claim(&self, cluster_id: u64, node_id: NodeId) -> Result<(), crate::Error> {
         let mut inner = self.shared.inner.lock();
         let owner = codec::encode(&(cluster_id, node_id));
@@ -296,29 +298,31 @@ impl LogStore {
         }
     }
 
-    /// Cluster and member that the log belongs to.
+    /// Returns the cluster and member that own the log.
     pub(crate) fn owner(&self) -> Option<(u64, NodeId)> {
         let bytes = self.shared.inner.lock().wal().ok()?.meta(META_OWNER)?;
         codec::decode(&bytes).ok()
     }
 
-    /// Nothing was ever stored here.
+    /// Returns whether the log has never been written.
     pub(crate) fn is_pristine(&self) -> bool {
         let inner = self.shared.inner.lock();
         inner.vote.is_none() && inner.last.is_none()
     }
 
-    /// Nothing follows the entry that founds a cluster, behind which a restored log begins.
+    /// Returns whether no entry follows the initial membership, as in a new or newly restored
+    /// cluster.
     pub(crate) fn has_only_initial_entry(&self) -> bool {
         self.shared.inner.lock().last.is_none_or(|last| last.index == 0)
     }
 
-    /// Index of the last entry that was appended since the start, for whoever sends entries.
+    /// Returns a shared counter with the last index appended since startup, for the replication
+    /// streams.
     pub(crate) fn last_index_handle(&self) -> Arc<AtomicU64> {
         self.shared.last_index.clone()
     }
 
-    /// Notes who the members are before the entries that say so may be cut.
+    /// Saves the membership so that it survives the purge of its entries.
     pub(crate) fn save_membership(
         &self,
         members: &Membership,
@@ -326,10 +330,10 @@ impl LogStore {
         self.shared.inner.lock().wal()?.set_meta(META_MEMBERS, &codec::encode(members))
     }
 
-    /// The members as far as the log alone knows them.
+    /// Returns the latest membership that can be recovered from the log without the state.
     pub(crate) fn known_members(&self) -> Result<BTreeMap<NodeId, Peer>, crate::Error> {
         let read_error = |error: &dyn std::fmt::Display| {
-            crate::Error::Bootstrap(format!("cannot read the log's members: {error}"))
+            crate::Error::Bootstrap(format!("failed to read membership from the log: {error}"))
         };
         let mut inner = self.shared.inner.lock();
         let saved = inner.wal()?.meta(META_MEMBERS);
@@ -341,12 +345,12 @@ impl LogStore {
         Ok(latest.nodes().map(|(id, peer)| (*id, peer.clone())).collect())
     }
 
-    /// What the log was cut behind.
+    /// Returns the ID of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.shared.inner.lock().purged
     }
 
-    /// Cuts the log behind `applied`, whose state comes from elsewhere. Durable.
+    /// Durably purges the log up to `applied`, and drops later entries if they conflict with it.
     pub(crate) fn purge_to_applied(&self, applied: LogId) -> Result<(), crate::Error> {
         let mut inner = self.shared.inner.lock();
         let local = inner.entries(applied.index, applied.index + 1, 1);
@@ -363,8 +367,9 @@ impl LogStore {
         Ok(())
     }
 
-    /// Where the log has another entry at `applied` than the one that was applied there, or ends before it, it goes on behind
-    /// that: the power went after the state was on the disk, and before what took the place of entries of an earlier leader was.
+    /// Restarts the log after `applied` if it ends earlier or has a conflicting entry there. This
+    /// happens if power is lost after the state was synced, but before the entries that replaced a
+    /// previous leader's were.
     pub(crate) fn reconcile_with_applied(&self, applied: LogId) -> Result<(), crate::Error> {
         let (local, last) = {
             let inner = self.shared.inner.lock();
@@ -373,14 +378,14 @@ impl LogStore {
         let local = local.map_err(|error| crate::Error::Bootstrap(error.to_string()))?.pop();
         let is_short = last.is_some_and(|last| last.index < applied.index);
         if is_short || local.is_some_and(|local| local.log_id != applied) {
-            tracing::warn!(%applied, "the log lacks what was applied last, and begins behind it");
+            tracing::warn!(%applied, "log is missing the last applied entry; restarting the log after it");
             self.purge_to_applied(applied)?;
         }
         Ok(())
     }
 
-    /// Makes a fresh log one that was cut behind `founding`: whoever lacks what came before needs
-    /// the whole state. Durable.
+    /// Durably marks a new log as purged up to `initial`, so that lagging peers are sent a
+    /// snapshot.
     pub(crate) fn start_after(&self, initial: LogId) -> Result<(), crate::Error> {
         let mut inner = self.shared.inner.lock();
         if inner.last.is_some() {
@@ -392,8 +397,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Ends the log with a membership of `node_id` alone, in a term of its own. What was not
-    /// committed before it is committed with it: nobody is left who could know better.
+    /// Appends, in a new term, a membership that contains only `node_id`. Earlier uncommitted
+    /// entries commit with it, since no peer remains that could contradict them.
     pub(crate) fn force_new_cluster(
         &self,
         node_id: NodeId,
@@ -401,16 +406,18 @@ impl LogStore {
     ) -> Result<(), crate::Error> {
         let reject = |message: &str| Err(crate::Error::Bootstrap(message.into()));
         let mut inner = self.shared.inner.lock();
-        let Some(last) = inner.last else { return reject("the log holds no entry") };
+        let Some(last) = inner.last else { return reject("the log is empty") };
         let membership = inner.last_membership(applied).map_err(|error| {
-            crate::Error::Bootstrap(format!("cannot read the log's memberships: {error}"))
+            crate::Error::Bootstrap(format!("failed to read membership from the log: {error}"))
         })?;
         let Some(peer) = membership.get_node(&node_id).cloned() else {
-            return reject("this member is not one of the cluster its log knows");
+            return reject("this member is not in the log's membership");
         };
         let mut voters = membership.voter_ids();
         if !voters.any(|id| id == node_id) {
-            return reject("a learner may lack acknowledged data: force a voter's data instead");
+            return reject(
+                "a learner may lack acknowledged data: force a new cluster from a voter instead",
+            );
         }
         if membership.nodes().count() == 1 {
             return Ok(());
@@ -428,11 +435,15 @@ impl LogStore {
         inner.append([entry])?;
         inner.wal()?.sync()?;
         inner.vote = Some(vote);
-        tracing::warn!(node_id, term, "went on as the only member; all others are removed");
+        tracing::warn!(
+            node_id,
+            term,
+            "forced a new single-member cluster; removed all other members"
+        );
         Ok(())
     }
 
-    /// Where errors that stop the member are reported.
+    /// Returns the fatal error reporter.
     pub(crate) fn fatal(&self) -> &Fatal {
         &self.shared.fatal
     }
@@ -442,7 +453,7 @@ impl LogStore {
     }
 }
 
-/// Start and exclusive end of a range of indexes.
+/// Returns the inclusive start and exclusive end of an index range.
 fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(&index) => index,
@@ -490,7 +501,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // Whoever votes may follow another from now on.
+        // After a vote, another member may become the leader.
         self.set_single_member(false);
         {
             let mut inner = self.shared.inner.lock();
@@ -520,7 +531,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         if self.shared.fatal.tripped() {
-            return Err(io::Error::other("this member must stop"));
+            return Err(io::Error::other("member is stopping after a fatal error"));
         }
         let (written, last) = {
             let mut inner = self.shared.inner.lock();

@@ -1,12 +1,12 @@
-//! Changes of the membership and of the leader, one at a time, on the leader.
+//! Runs membership changes and leadership transfers on the leader, one at a time.
 //!
 //! Invariants:
-//! - a change runs to its end once begun, even if whoever asked has gone;
-//! - the local read shortcut of a sole voter is off before a change is proposed and comes back
-//!   only after the log shows that it still holds ([`SoleVoter`]);
-//! - a joint configuration left behind by a leader that died is completed by the next one;
-//! - a new voter first catches up as a learner: `AddVoter` never puts the quorum at the mercy of
-//!   a member that has not started (etcd adds it at once).
+//! - a change runs to completion even if its caller has gone away;
+//! - the sole-voter read fast path ([`SoleVoter`]) is disabled before a change is proposed, and is
+//!   enabled again only once the log shows that it is safe;
+//! - a new leader completes a joint configuration that a failed leader left behind;
+//! - a new voter first catches up as a learner, so quorum never depends on a member that has not
+//!   started (etcd adds the voter immediately).
 
 mod rules;
 
@@ -43,16 +43,16 @@ use crate::{
     types::{Membership, NodeId, Peer, StoredMembership, TypeConfig, voters},
 };
 
-/// Changes that wait for their turn.
+/// Maximum number of queued changes.
 const QUEUE_CAPACITY: usize = 16;
 
-/// Time between two attempts to give leadership away because of a store that hangs.
+/// Minimum time between leadership transfers triggered by a stalled store.
 const STEP_DOWN_COOLDOWN: Duration = Duration::from_secs(30);
 
-/// How often the leader looks for joint configurations left behind and learners that are ready.
+/// How often the leader checks for unfinished joint configurations and learners to promote.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// One change, as it travels to the leader.
+/// A change request, as sent to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
     AddLearner(NodeId, Peer),
@@ -61,15 +61,15 @@ pub(crate) enum Change {
     Remove(NodeId),
     UpdateUrls(NodeId, Vec<String>),
     Transfer(NodeId),
-    /// Center and site of a member.
+    /// Sets a member's center and site.
     SetLocation(NodeId, String, String),
-    /// Voters that are lost for now: they vote again once they have caught up.
+    /// Demotes unreachable voters to learners. They are promoted again once they catch up.
     Demote(BTreeSet<NodeId>),
 }
 
 type Job = (Change, oneshot::Sender<Result<(), MemberError>>);
 
-/// Handle that takes changes. Clones share the queue.
+/// Handle for submitting changes. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct Members {
     jobs: mpsc::Sender<Job>,
@@ -77,13 +77,13 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// The handle and the queue for [`Worker::run`].
+    /// Returns the handle and the receiver for [`Worker::run`].
     pub(crate) fn new(routes: Routes) -> (Self, mpsc::Receiver<Job>) {
         let (jobs, queue) = mpsc::channel(QUEUE_CAPACITY);
         (Self { jobs, routes }, queue)
     }
 
-    /// Makes a change, if this member leads.
+    /// Applies a change. Fails unless this member is the leader.
     pub(crate) async fn change_locally(&self, change: Change) -> Result<(), MemberError> {
         let leader = match &*self.routes.borrow() {
             Route::Local => None,
@@ -102,19 +102,19 @@ impl Members {
     }
 }
 
-/// Limits of changes.
+/// Limits and timeouts for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) learners_max: usize,
     pub(crate) election_timeout: Duration,
     pub(crate) heartbeat_interval: Duration,
-    /// Longest time for one change.
+    /// Timeout for one change.
     pub(crate) timeout: Duration,
-    /// Refuse what puts the quorum at risk.
+    /// Whether to reject changes that risk losing quorum.
     pub(crate) strict: bool,
 }
 
-/// Makes the changes. One for each member, on the consensus thread.
+/// Applies queued changes. Each member runs one worker on its consensus thread.
 pub(crate) struct Worker {
     pub(crate) node_id: NodeId,
     pub(crate) raft: Raft,
@@ -123,15 +123,15 @@ pub(crate) struct Worker {
     pub(crate) progress: Arc<Progress>,
     pub(crate) state: Arc<RwLock<StateMachine>>,
     pub(crate) limits: Limits,
-    /// Proposals wait while this is set, so that a transfer's target can catch up.
+    /// Pauses proposals so that the target of a leadership transfer can catch up.
     pub(crate) paused: Arc<AtomicBool>,
-    /// When votes were suspended last.
+    /// When voters were last demoted.
     pub(crate) last_demotion: Mutex<Option<Instant>>,
-    /// When this member gave up leading last because its store hung.
+    /// When this member last stepped down because its store stalled.
     pub(crate) last_step_down: Mutex<Option<Instant>>,
 }
 
-/// Clears the hold whatever happens.
+/// Resumes proposals when dropped.
 struct PauseGuard<'a>(&'a AtomicBool);
 
 impl Drop for PauseGuard<'_> {
@@ -154,7 +154,7 @@ impl Worker {
                     if let Err(error) = &result {
                         tracing::info!(%error, "membership change failed");
                     }
-                    // Whoever asked may be gone.
+                    // The receiver may have been dropped.
                     let _ = reply.send(result);
                 }
                 _ = tick.tick() => self.maintain().await,
@@ -163,7 +163,8 @@ impl Worker {
     }
 
     async fn apply(&self, change: Change) -> Result<(), MemberError> {
-        // Any further change would complete it, too, and not know what shall become of the voters that leave.
+        // Otherwise the next change would complete it implicitly, without knowing whether to retain
+        // the outgoing voters.
         self.complete_joint().await?;
         match change {
             Change::AddLearner(id, peer) => self.add(id, Peer { promote: false, ..peer }).await,
@@ -184,7 +185,8 @@ impl Worker {
     async fn add(&self, id: NodeId, peer: Peer) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
-        // Added, removed and added again within a second it has the same id. As in etcd.
+        // A member that is added, removed and re-added within a second gets the same ID. etcd
+        // returns the same error.
         if self.progress.is_removed(id) {
             return Err(MemberError::NotFound);
         }
@@ -226,7 +228,7 @@ impl Worker {
         self.change(ChangeMembers::AddVoterIds([id].into())).await
     }
 
-    /// The follower answered lately and is close to the leader's log.
+    /// Returns whether the follower is active and close to the end of the leader's log.
     fn in_sync(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -239,12 +241,12 @@ impl Worker {
         matched.index + LEARNER_LAG_MAX >= last && self.is_active(id)
     }
 
-    /// The follower acknowledged a heartbeat within an election timeout.
+    /// Returns whether the follower acknowledged a heartbeat within an election timeout.
     fn is_active(&self, id: NodeId) -> bool {
         self.time_since_ack(id).is_some_and(|elapsed| elapsed < self.limits.election_timeout)
     }
 
-    /// How long ago the follower answered last.
+    /// Returns the time since the follower's last acknowledgment.
     fn time_since_ack(&self, id: NodeId) -> Option<Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -252,7 +254,8 @@ impl Worker {
         Some(acked.elapsed())
     }
 
-    /// Its last answer came after `moment`: one from before says nothing of a member that was lost then.
+    /// Returns whether the follower has responded since `instant`. An earlier response does not
+    /// show that it has recovered.
     fn has_acked_since(&self, id: NodeId, instant: Option<Instant>) -> bool {
         let is_newer = |instant: Instant| {
             self.time_since_ack(id).is_some_and(|elapsed| elapsed < instant.elapsed())
@@ -260,8 +263,8 @@ impl Worker {
         instant.is_none_or(is_newer)
     }
 
-    /// The voters and those on their way to a vote. Whoever answers from now on within half an
-    /// election timeout is active: an older answer may come from a member that has died since.
+    /// Returns the health of current and pending voters. A voter is active if it responds within
+    /// the next half election timeout; it may have failed since any earlier response.
     async fn voter_health(&self, membership: &Membership) -> VoterHealth {
         let started = Instant::now();
         let limit = self.limits.election_timeout / 2;
@@ -346,7 +349,7 @@ impl Worker {
         self.change(ChangeMembers::SetNodes([(id, peer)].into())).await
     }
 
-    /// Makes voters learners that are promoted as soon as they are in sync again, as [`Worker::maintain`] does.
+    /// Demotes voters to learners. [`Worker::maintain`] promotes them once they are in sync again.
     async fn demote(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
@@ -357,8 +360,9 @@ impl Worker {
         self.remove_voters(membership, ids, true).await
     }
 
-    /// Takes two steps, and `promote` says with the first one what shall become of them: whoever has to make the second
-    /// one knows ([`Worker::complete_joint`]).
+    /// Removes voters through joint consensus. The first step stores `retain` in each peer's
+    /// `promote` flag, so that a new leader can finish the second step correctly
+    /// ([`Worker::complete_joint`]).
     async fn remove_voters(
         &self,
         membership: &Membership,
@@ -376,7 +380,7 @@ impl Worker {
         self.change_membership(change, false).await
     }
 
-    /// The same, where removed voters may stay as learners.
+    /// Like [`Worker::change`], but keeps removed voters as learners if `retain` is set.
     async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, Peer>,
@@ -393,7 +397,7 @@ impl Worker {
         }
     }
 
-    /// Completes what a dead leader left half done, and promotes learners that are ready.
+    /// Completes an unfinished joint configuration and promotes learners that have caught up.
     async fn maintain(&self) {
         if *self.routes.borrow() != Route::Local {
             return;
@@ -424,24 +428,25 @@ impl Worker {
         }
     }
 
-    /// This member commits and cannot apply, for its store's disk hangs: all that others forwarded waits for it.
+    /// Transfers leadership away while the store is stalled. Such a leader commits but cannot
+    /// apply, which blocks all forwarded proposals.
     async fn step_down(&self) {
         let membership = self.membership();
         let mut voters = voters(membership.membership());
         voters.remove(&self.node_id);
         let Some(to) = voters.into_iter().find(|id| self.in_sync(*id)) else { return };
-        // Where all disks are slow, leadership must not go round.
+        // Avoid leadership flapping when all disks are slow.
         let last = self.last_step_down.lock().replace(Instant::now());
         if last.is_some_and(|last| last.elapsed() < STEP_DOWN_COOLDOWN) {
             *self.last_step_down.lock() = last;
             return;
         }
-        tracing::warn!(to, "the store's disk hangs: another member is to lead");
-        // Without its whole log the other one declines, and is asked again.
+        tracing::warn!(to, "store is stalled on disk I/O; transferring leadership");
+        // A target that is not caught up declines, and the transfer is retried later.
         let _ = self.raft.trigger().transfer_leader(to).await;
     }
 
-    /// Takes the second step of a change that a dead leader has left half done, if there is one.
+    /// Leaves the joint configuration, if a failed leader left one behind.
     async fn complete_joint(&self) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
@@ -450,15 +455,15 @@ impl Worker {
         let retain = leaving.all(|id| membership.get_node(&id).is_some_and(|peer| peer.promote));
         let noop = ChangeMembers::AddVoterIds([].into());
         let result = self.change_membership(noop, retain).await;
-        tracing::info!(?result, "completed a joint configuration left behind");
+        tracing::info!(?result, "completed an unfinished joint configuration");
         result
     }
 
-    /// Hands leadership to `to`.
+    /// Transfers leadership to `to`.
     ///
-    /// openraft never takes a transfer back: until an election this leader refuses writes and
-    /// sends no heartbeats. So it is asked only for a target that answers and has the whole log;
-    /// proposals are held for a moment so that it can.
+    /// openraft cannot abort a transfer: the leader rejects writes and sends no heartbeats until
+    /// the next election. The transfer therefore starts only once the target is responsive and
+    /// fully caught up. Proposals are paused briefly to let it catch up.
     async fn transfer(&self, to: NodeId) -> Result<(), MemberError> {
         if to == self.node_id {
             return Ok(());
@@ -472,16 +477,17 @@ impl Worker {
             return Err(MemberError::TransfereeNotReady("it is a learner".into()));
         }
         if !self.in_sync(to) {
-            return Err(MemberError::TransfereeNotReady("it does not answer or is behind".into()));
+            return Err(MemberError::TransfereeNotReady("it is unresponsive or lagging".into()));
         }
         self.paused.store(true, Ordering::SeqCst);
         let _paused = PauseGuard(&self.paused);
         let deadline = Instant::now() + self.limits.election_timeout;
         let mut confirmations = 0;
-        // Twice in a row: the metrics may be one turn of the core behind.
+        // Require two consecutive checks, because the metrics may lag the Raft core by one
+        // iteration.
         while confirmations < 2 {
             if Instant::now() >= deadline {
-                return Err(MemberError::TransfereeNotReady("it does not catch up".into()));
+                return Err(MemberError::TransfereeNotReady("it did not catch up in time".into()));
             }
             tokio::time::sleep(self.limits.heartbeat_interval / 20).await;
             confirmations = if self.is_caught_up(to) { confirmations + 1 } else { 0 };
@@ -504,7 +510,7 @@ impl Worker {
         }
     }
 
-    /// Nothing is under way here and the target has the end of the log.
+    /// Returns whether no local proposals are in flight and the target has the entire log.
     fn is_caught_up(&self, to: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -518,13 +524,14 @@ impl Worker {
     }
 }
 
-/// The log keeps who the members are in one record. One that did not fit would stop all of them.
+/// Checks that the membership fits in one log meta record. An oversized record would stop every
+/// member.
 fn check_size(membership: &Membership, next: &Peer) -> Result<(), MemberError> {
     let bytes = codec::encode(membership).len() + codec::encode(next).len();
     if bytes < META_BYTES_MAX / 2 { Ok(()) } else { Err(MemberError::TooLong) }
 }
 
-/// Another member than `except` has one of `urls`.
+/// Returns whether a member other than `except` uses one of `urls`.
 fn has_url<'a>(
     mut nodes: impl Iterator<Item = (&'a NodeId, &'a Peer)>,
     except: Option<NodeId>,

@@ -1,8 +1,8 @@
-//! What a member measures about itself: distributions in atomic buckets, and peers.
+//! Lock-free histograms and per-peer metrics.
 //!
-//! Observing costs a few nanoseconds and no lock, so that the sync path may do it. Reading sums
-//! buckets one after the other: a reader may see an observation in the sum that is not in a
-//! bucket yet, which the next reading shows.
+//! An observation takes a few nanoseconds, so it is cheap enough for the fsync path. Reads are not
+//! atomic across buckets: the sum may include an observation whose bucket count shows up only in
+//! the next read.
 
 use std::{
     collections::BTreeMap,
@@ -23,16 +23,16 @@ use tokio::{
 
 use crate::{transport::PeerStream, types::NodeId};
 
-/// Most buckets of a histogram, the last one without a bound not counted.
+/// Maximum number of buckets, excluding the overflow bucket.
 const BUCKETS_MAX: usize = 20;
 
-/// Most peers measured apart; the id in a greeting is only a claim.
+/// Maximum number of peers tracked, since the ID in a handshake is untrusted.
 const PEERS_MAX: usize = 64;
 
-/// Counts of values in buckets whose bounds double.
+/// A histogram with exponential (base 2) buckets.
 #[derive(Debug)]
 pub struct Histogram {
-    /// First bound; the unit is the caller's.
+    /// Upper bound of the first bucket, in the caller's unit.
     first: u64,
     buckets: usize,
     counts: [AtomicU64; BUCKETS_MAX + 1],
@@ -40,20 +40,21 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// `buckets` bounds from `first` on, each twice the one before; at most `BUCKETS_MAX`.
+    /// Creates a histogram with `buckets` bounds (at most `BUCKETS_MAX`) that start at `first` and
+    /// double.
     #[must_use]
     pub fn new(first: u64, buckets: usize) -> Self {
         let counts = [const { AtomicU64::new(0) }; BUCKETS_MAX + 1];
         Self { first: first.max(1), buckets: buckets.min(BUCKETS_MAX), counts, sum: 0.into() }
     }
 
-    /// For durations, in nanoseconds.
+    /// Creates a histogram of durations in nanoseconds.
     #[must_use]
     pub fn for_durations(first: Duration, buckets: usize) -> Self {
         Self::new(nanoseconds(first), buckets)
     }
 
-    /// Counts one value. A bucket holds the values up to its bound.
+    /// Records a value. Upper bounds are inclusive.
     pub fn observe(&self, value: u64) {
         let steps = value.div_ceil(self.first).max(1).checked_next_power_of_two();
         let bucket = steps.map_or(self.buckets, |steps| steps.trailing_zeros() as usize);
@@ -61,12 +62,12 @@ impl Histogram {
         self.sum.fetch_add(value, Ordering::Relaxed);
     }
 
-    /// Counts one duration.
+    /// Records a duration.
     pub fn observe_time(&self, value: Duration) {
         self.observe(nanoseconds(value));
     }
 
-    /// The counts so far.
+    /// Returns the current counts.
     #[must_use]
     pub fn read(&self) -> Distribution {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -83,10 +84,10 @@ fn nanoseconds(value: Duration) -> u64 {
     u64::try_from(value.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A histogram as read.
+/// A point-in-time copy of a [`Histogram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Distribution {
-    /// Upper bound and number of values above the bound before, ascending.
+    /// Upper bound and non-cumulative count of each bucket, in ascending order.
     pub buckets: Vec<(u64, u64)>,
     /// Values above the last bound.
     pub overflow: u64,
@@ -95,29 +96,29 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    /// Number of values.
+    /// Returns the number of values.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|(_, count)| count).sum::<u64>() + self.overflow
     }
 }
 
-/// What the log measures.
+/// Write-ahead log metrics.
 #[derive(Debug)]
 pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
-    /// Of rows appended.
+    /// Total size of the appended records.
     pub(crate) bytes: AtomicU64,
 }
 
 impl Default for LogMetrics {
     fn default() -> Self {
-        // Four steps below etcd's first bound of a millisecond.
+        // Starts four buckets below etcd's first bound of 1 ms.
         Self { sync: Histogram::for_durations(Duration::from_nanos(62_500), 18), bytes: 0.into() }
     }
 }
 
-/// What is measured of one peer.
+/// Metrics of one peer.
 #[derive(Debug)]
 pub(crate) struct PeerMetrics {
     sent_bytes: AtomicU64,
@@ -125,14 +126,15 @@ pub(crate) struct PeerMetrics {
     pub(crate) send_failures: AtomicU64,
     round_trip: Histogram,
     last_probe: AtomicU8,
-    /// Microseconds until the answer of the last probe that had one.
+    /// Round-trip time of the last successful probe.
     last_round_trip_us: AtomicU64,
-    /// When it last sent something as the leader, in milliseconds since `since`; 0: never.
+    /// Time of the peer's last message as leader, in milliseconds since `created_at`; 0 if there
+    /// was none.
     leader_contact_ms: AtomicU64,
     created_at: Instant,
 }
 
-/// Outcomes of the last probe; 0 before the first one.
+/// Values of `last_probe`.
 const NOT_PROBED: u8 = 0;
 const PROBE_OK: u8 = 1;
 const PROBE_FAILED: u8 = 2;
@@ -143,7 +145,7 @@ impl Default for PeerMetrics {
             sent_bytes: 0.into(),
             received_bytes: 0.into(),
             send_failures: 0.into(),
-            // etcd's bounds.
+            // Same buckets as etcd.
             round_trip: Histogram::for_durations(Duration::from_micros(100), 14),
             last_probe: AtomicU8::new(NOT_PROBED),
             last_round_trip_us: 0.into(),
@@ -154,13 +156,14 @@ impl Default for PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// It sent something as the leader, and this member followed.
+    /// Records that this member accepted a message from the peer as leader.
     pub(crate) fn record_leader_contact(&self) {
         let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.leader_contact_ms.store(now_ms.max(1), Ordering::Relaxed);
     }
 
-    /// Whether it led within `patience`, or answered the last probe if it has not led yet.
+    /// Returns whether the peer sent a message as leader within `timeout`. If it never has, returns
+    /// `true` unless the last probe failed.
     pub(crate) fn is_live_leader(&self, timeout: Duration) -> bool {
         match self.leader_contact_ms.load(Ordering::Relaxed) {
             0 => self.last_probe.load(Ordering::Relaxed) != PROBE_FAILED,
@@ -170,12 +173,13 @@ impl PeerMetrics {
         }
     }
 
-    /// Time to the answer of the last probe; zero before the first.
+    /// Returns the round-trip time of the last successful probe, or zero if there was none.
     pub(crate) fn last_round_trip(&self) -> Duration {
         Duration::from_micros(self.last_round_trip_us.load(Ordering::Relaxed))
     }
 
-    /// Notes how a probe went: the time to its answer, or none. Whether the one before went otherwise.
+    /// Records a probe's round-trip time, or `None` for a failure. Returns whether reachability
+    /// changed.
     pub(crate) fn record_probe(&self, round_trip: Option<Duration>) -> bool {
         let outcome = if round_trip.is_some() { PROBE_OK } else { PROBE_FAILED };
         let previous = self.last_probe.swap(outcome, Ordering::Relaxed);
@@ -188,12 +192,12 @@ impl PeerMetrics {
     }
 }
 
-/// Peers by id. Made where first needed.
+/// Metrics by peer ID, created on first use.
 #[derive(Debug, Default)]
 pub(crate) struct Peers(RwLock<BTreeMap<NodeId, Arc<PeerMetrics>>>);
 
 impl Peers {
-    /// The measures of `id`; beyond [`PEERS_MAX`] ones that nobody reads.
+    /// Returns the metrics of `id`. Beyond [`PEERS_MAX`] peers, returns an untracked instance.
     pub(crate) fn get(&self, id: NodeId) -> Arc<PeerMetrics> {
         if let Some(metrics) = self.0.read().get(&id) {
             return metrics.clone();
@@ -219,52 +223,51 @@ impl Peers {
     }
 }
 
-/// One peer as read.
+/// A point-in-time copy of one peer's metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStats {
-    /// The peer.
+    /// The peer's member ID.
     pub id: NodeId,
-    /// Bytes sent to it, on connections that either side opened; below TLS where there is TLS.
+    /// Bytes sent to the peer on inbound and outbound connections, excluding TLS overhead.
     pub sent_bytes: u64,
-    /// Bytes received from it.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Requests to it that were not answered, attempts to connect included.
+    /// Failed requests and connection attempts.
     pub send_failures: u64,
-    /// Time from a probe to its answer in nanoseconds, the turn of the peer's consensus thread
-    /// included.
+    /// Probe round-trip times in nanoseconds, including queueing on the peer's consensus thread.
     pub round_trip: Distribution,
-    /// It answered the last probe.
+    /// Whether the last probe succeeded.
     pub reachable: bool,
 }
 
-/// Everything measured, as read.
+/// A point-in-time copy of a member's histograms and gauges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetricsSnapshot {
-    /// Syncs of the write-ahead log, in nanoseconds.
+    /// Write-ahead log fsync latency, in nanoseconds.
     pub wal_sync: Distribution,
-    /// Bytes appended to the write-ahead log, record heads not counted.
+    /// Bytes appended to the write-ahead log, excluding record headers.
     pub wal_bytes: u64,
-    /// Batches handed to the engine, in nanoseconds, the sync included where one was made.
+    /// Engine commit latency in nanoseconds, including the sync if there was one.
     pub engine_commit: Distribution,
-    /// Syncs of the engine, in nanoseconds.
+    /// Engine sync latency, in nanoseconds.
     pub engine_sync: Distribution,
-    /// Applying one log entry, in nanoseconds.
+    /// Apply latency per log entry, in nanoseconds.
     pub apply: Distribution,
-    /// Entries whose applying took longer than [`Config::slow_apply`](crate::Config).
+    /// Entries that took longer than [`Config::slow_apply`](crate::Config) to apply.
     pub slow_applies: u64,
-    /// Commands in the batches made here.
+    /// Commands per batch proposed by this member.
     pub batch_commands: Distribution,
-    /// Proposals without an answer.
+    /// Proposals that are queued or in flight.
     pub proposals_pending: u64,
-    /// Bytes applied and not in the engine.
+    /// Bytes applied but not yet flushed to the engine.
     pub flush_pending_bytes: u64,
-    /// Entries applied and not durable in the engine.
+    /// Entries applied but not yet durable in the engine.
     pub flush_lag_entries: u64,
-    /// Linearizable reads a sole voter answered without asking anybody.
+    /// Linearizable reads that a sole voter served without a quorum check.
     pub sole_voter_reads: u64,
-    /// Confirmations of leadership that failed or came too late, and were asked for again.
+    /// ReadIndex attempts that failed or timed out.
     pub slow_reads: u64,
-    /// Groups of reads given up.
+    /// Batches of reads that failed.
     pub failed_reads: u64,
     /// A snapshot from the leader is being installed.
     pub installing_snapshot: bool,
@@ -349,7 +352,7 @@ mod tests {
 
     #[test]
     fn upper_bounds_are_inclusive() {
-        let histogram = Histogram::new(10, 3); // 10, 20, 40, above
+        let histogram = Histogram::new(10, 3); // Buckets: 10, 20, 40 and overflow.
         for value in [0, 1, 10, 11, 20, 21, 40, 41, u64::MAX / 2] {
             histogram.observe(value);
         }
@@ -358,7 +361,7 @@ mod tests {
         assert_eq!((read.overflow, read.count()), (2, 9));
         assert_eq!(read.sum, 144 + u64::MAX / 2);
         histogram.observe(u64::MAX);
-        assert_eq!(histogram.read().overflow, 3, "also beyond every power of two");
+        assert_eq!(histogram.read().overflow, 3, "u64::MAX lands in the overflow bucket");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! openraft's network over links: which request takes which lane, and its deadline.
+//! openraft's network traits. Assigns each RPC a lane and a deadline.
 
 use std::{
     collections::BTreeMap,
@@ -38,18 +38,18 @@ use crate::{
     wire::{self, AppendRequest, kind},
 };
 
-/// Makes clients for peers. Clones share the connections of the shared lanes.
+/// Creates peer clients. Clones share the multiplexed connections.
 #[derive(Clone)]
 pub(crate) struct Network {
     dialer: Dialer,
     shared: Arc<Mutex<BTreeMap<(NodeId, Lane), Shared>>>,
-    /// How long an AppendEntries with entries may take: the follower syncs its disk in it.
+    /// Timeout for a non-empty AppendEntries request, which includes the follower's fsync.
     append_timeout: Duration,
-    /// Index of the last entry that the log has.
+    /// Index of the last entry in the local log.
     last_log_index: Arc<AtomicU64>,
 }
 
-/// Longest time for one chunk of a snapshot, and for installing it at the end.
+/// Timeouts for sending one snapshot chunk and for installing the snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -62,23 +62,22 @@ impl Network {
         Self { dialer, shared: Arc::default(), append_timeout, last_log_index }
     }
 
-    /// What opens connections.
     pub(crate) fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// Where the members are reached.
+    /// Returns the peer address table.
     pub(crate) fn addresses(&self) -> &Arc<Addresses> {
         &self.dialer.addresses
     }
 
-    /// The cluster as member `id` sees it.
+    /// Fetches the cluster information from member `id`.
     pub(crate) async fn fetch_info(&self, id: NodeId) -> io::Result<ClusterInfo> {
         let address = self.dialer.addresses.get(id).ok_or(io::ErrorKind::NotFound)?;
         ClusterInfo::fetch(&*self.dialer.transport, &address.urls).await
     }
 
-    /// The shared connection to `target` on `lane`.
+    /// Returns the shared connection to `target` on `lane`.
     pub(crate) fn shared(&self, target: NodeId, lane: Lane) -> Shared {
         let mut shared = self.shared.lock();
         shared
@@ -92,7 +91,7 @@ impl Network {
             Purpose::Snapshot => Lane::Snapshot,
             Purpose::Replicate | Purpose::Heartbeat => Lane::Append,
         };
-        // Only until the membership says where it is.
+        // Used only until the membership is published.
         self.dialer.addresses.insert_if_absent(target, peer);
         let exclusive = Exclusive::new(self.dialer.clone(), target, lane);
         Client { network: self.clone(), target, purpose, exclusive, pending_heartbeat: None }
@@ -122,26 +121,26 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// openraft's client of one peer for one purpose.
+/// An openraft client for one peer and purpose.
 pub(crate) struct Client {
     network: Network,
     target: NodeId,
     purpose: Purpose,
     exclusive: Exclusive,
-    /// The last heartbeat, while it has no answer.
+    /// The last heartbeat, until its response arrives.
     pending_heartbeat: Option<PendingHeartbeat>,
 }
 
-/// A heartbeat on its way.
+/// A heartbeat in flight.
 #[derive(Clone, Copy)]
 struct PendingHeartbeat {
     sent: Instant,
-    /// Answers that had come over its connection before.
+    /// Responses received on the connection before it was sent.
     response_count: u64,
 }
 
 impl Client {
-    /// A small request on the control lane.
+    /// Sends a small request on the control lane.
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: u8,
@@ -159,20 +158,20 @@ impl Client {
 }
 
 impl Client {
-    /// Sends a snapshot chunk by chunk, each after the answer to the one before.
+    /// Sends a snapshot, waiting for each chunk to be acknowledged.
     async fn send_snapshot(
         &mut self,
         begin: Begin,
         mut outgoing: Box<Outgoing>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let header = codec::encode(&begin);
-        // The receiver may have the state from somebody who is nearer to it.
+        // The receiver may fetch the snapshot from a closer peer instead.
         let response =
             self.send_snapshot_message(kind::SNAPSHOT_BEGIN, header, INSTALL_TIMEOUT).await?;
         if let Some(done) = response {
             return Ok(done);
         }
-        tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sends a snapshot");
+        tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sending snapshot");
         let transfer = outgoing.start_transfer();
         loop {
             let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
@@ -187,7 +186,7 @@ impl Client {
         drop(outgoing);
         let end =
             self.send_snapshot_message(kind::SNAPSHOT_END, Vec::new(), INSTALL_TIMEOUT).await?;
-        let done = end.ok_or_else(|| network_error("the snapshot's end was not understood"))?;
+        let done = end.ok_or_else(|| network_error("unexpected response to end of snapshot"))?;
         transfer.complete(Instant::now());
         let counters = &self.network.dialer.counters;
         counters.snapshots_sent.fetch_add(1, Ordering::Relaxed);
@@ -195,7 +194,7 @@ impl Client {
         Ok(done)
     }
 
-    /// Sends one message of a transfer; `Some` when the transfer is over.
+    /// Sends one snapshot message. Returns `Some` once the transfer has finished.
     async fn send_snapshot_message(
         &mut self,
         kind: u8,
@@ -211,7 +210,7 @@ impl Client {
                 Ok(Some(SnapshotResponse::new(vote)))
             }
             Ok(Reply::Rejected(reason)) => {
-                // Unreachable makes openraft wait before it tries again.
+                // `Unreachable` makes openraft back off before it retries.
                 Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
             }
             Err(error) => Err(network_error(&error.to_string())),
@@ -227,7 +226,7 @@ fn export_error(error: ExportError) -> StreamingError<TypeConfig> {
     if matches!(error, ExportError::Replaced) {
         return network_error(&error.to_string());
     }
-    // Reading the own state failed: openraft stops the member.
+    // Failed to read the local state. openraft stops the member.
     let source = openraft::impls::BoxedErrorSource::from_error(&error);
     StreamingError::StorageError(StorageError::read_snapshot(None, source))
 }
@@ -240,19 +239,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: AppendRequest,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // Entries go by `stream_append`; what comes one by one are heartbeats.
+        // Entries use `stream_append`, so this is a heartbeat.
         let control = self.network.shared(self.target, Lane::Control);
-        // The next one on the same connection cannot overtake the last. Where that arrived, but no answer comes back, it
-        // would only keep the others from electing a leader that hears them.
+        // A heartbeat cannot overtake the previous one on the same connection. In a one-way
+        // partition, sending more would only keep the followers from electing a reachable leader.
         if let Some(last) = self.pending_heartbeat
             && last.sent.elapsed() < self.network.append_timeout
             && control.response_count() == Some(last.response_count)
         {
-            let reason = "the last heartbeat is not answered";
+            let reason = "previous heartbeat is still in flight";
             return Err(RPCError::Network(NetworkError::from_string(reason)));
         }
         let sent = Instant::now();
-        // Whoever waits for an answer may give up before it is late.
+        // Set before awaiting, because the caller may drop this future before the deadline.
         self.pending_heartbeat = control
             .response_count()
             .map(|response_count| PendingHeartbeat { sent, response_count });

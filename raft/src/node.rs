@@ -1,7 +1,7 @@
-//! The handle of one member: start, propose, read, change members, stop.
+//! The handle of a Raft member: startup, proposals, reads, membership changes and shutdown.
 //!
-//! One OS thread for each member, `tripod-consensus`, runs openraft, the log with its syncs,
-//! applying and every peer connection; `tripod-flush` moves applied changes into the engine.
+//! Each member has two threads. `tripod-consensus` runs openraft, log writes and fsyncs, apply and
+//! all peer connections. `tripod-flush` writes applied changes to the engine.
 
 mod calls;
 mod monitoring;
@@ -49,14 +49,14 @@ pub struct RaftNode {
     inner: Arc<Inner>,
 }
 
-/// A handle that keeps no member alive, for what the member itself owns.
+/// A non-owning [`RaftNode`] handle, for tasks and handlers that the member itself owns.
 #[derive(Clone)]
 pub struct WeakRaftNode {
     inner: Weak<Inner>,
 }
 
 impl WeakRaftNode {
-    /// The member, if anybody else still holds it.
+    /// Returns a strong handle, unless the member has been dropped.
     pub fn upgrade(&self) -> Option<RaftNode> {
         Some(RaftNode { inner: self.inner.upgrade()? })
     }
@@ -81,14 +81,14 @@ struct Inner {
 }
 
 impl RaftNode {
-    /// Opens log and state and starts the member. Blocks for the recovery: the log behind the
-    /// engine's last state is replayed.
+    /// Opens the log and state and starts the member. Blocks while it replays the log entries after
+    /// the engine's last state.
     ///
-    /// `fatal` is called once, from any thread, when the member must stop: it should log and end
-    /// the process. The state on disk stays consistent; nothing is acknowledged any more.
+    /// `fatal` is called once, from any thread, when the member must stop. It should log the cause
+    /// and exit the process. The state on disk stays consistent, and nothing more is acknowledged.
     ///
     /// # Errors
-    /// [`Error`].
+    /// See [`Error`].
     pub fn start(
         config: Config,
         bootstrap: Bootstrap,
@@ -115,7 +115,7 @@ impl RaftNode {
         let submitter = Submitter::new(progress.queues.clone(), config.request_timeout());
         let driver = submitter.drive();
         let job: Job = Box::new(move || Box::pin(driver));
-        jobs.try_send(job).map_err(|_| Error::Stopped("at start".into()))?;
+        jobs.try_send(job).map_err(|_| Error::Stopped("during startup".into()))?;
         let inner = Inner {
             config,
             raft,
@@ -136,12 +136,12 @@ impl RaftNode {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// A handle that does not keep the member alive.
+    /// Returns a handle that does not keep the member alive.
     pub fn downgrade(&self) -> WeakRaftNode {
         WeakRaftNode { inner: Arc::downgrade(&self.inner) }
     }
 
-    /// A new submitter; have one for each front-end thread.
+    /// Creates a submitter. Use one per front-end thread.
     pub fn submitter(&self) -> Submitter {
         Submitter::new(self.inner.progress.queues.clone(), self.inner.config.request_timeout())
     }
@@ -149,7 +149,7 @@ impl RaftNode {
     /// Replicates one command. For occasional callers; front ends use a [`Submitter`].
     ///
     /// # Errors
-    /// [`ProposeError`].
+    /// See [`ProposeError`].
     pub fn propose(
         &self,
         command: Command,
@@ -157,56 +157,56 @@ impl RaftNode {
         self.inner.submitter.propose(command)
     }
 
-    /// Makes reading [`RaftNode::state`] linearizable. For occasional callers.
+    /// Waits until reading [`RaftNode::state`] is linearizable. For occasional callers.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// See [`ReadError`].
     pub fn read_index(&self) -> impl Future<Output = Result<(), ReadError>> + Send + 'static {
         self.inner.submitter.read_index()
     }
 
-    /// The replicated state on this member. Hold the lock briefly: applying waits for it.
+    /// Returns the local state machine. Hold the lock briefly, because it blocks apply.
     pub fn state(&self) -> &RwLock<StateMachine> {
         &self.inner.state
     }
 
-    /// A snapshot from the leader is replacing the state: [`RaftNode::state`] may be locked for as
-    /// long as that takes. Refuse reads rather than wait on a front-end thread.
+    /// Returns whether a snapshot is being installed. [`RaftNode::state`] may be locked throughout,
+    /// so reject reads instead of blocking a front-end thread.
     pub fn is_installing_snapshot(&self) -> bool {
         self.inner.progress.is_installing()
     }
 
-    /// The same, to keep.
+    /// Returns an owned handle to the state machine.
     pub fn state_handle(&self) -> Arc<RwLock<StateMachine>> {
         self.inner.state.clone()
     }
 
-    /// Holds one above the last applied index; changes once for each applied group of entries.
+    /// Subscribes to the last applied index plus one. Updated once per group of applied entries.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.progress.watch_applied()
     }
 
-    /// Time since the beginning of 1970.
+    /// Returns the time since the Unix epoch.
     pub fn unix_time(&self) -> Duration {
         self.inner.config.platform.unix_time()
     }
 
-    /// This member's settings.
+    /// Returns this member's configuration.
     pub fn config(&self) -> &Config {
         &self.inner.config
     }
 
-    /// Something fatal happened: this member acknowledges nothing any more.
+    /// Returns whether a fatal error has occurred, after which nothing is acknowledged.
     pub fn has_failed(&self) -> bool {
         self.inner.fatal.tripped()
     }
 
-    /// This member leads, as far as it knows.
+    /// Returns whether this member believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         *self.inner.routes.borrow() == Route::Local
     }
 
-    /// The leader, as far as this member knows.
+    /// Returns the current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         match &*self.inner.routes.borrow() {
             Route::None => None,
@@ -215,7 +215,7 @@ impl RaftNode {
         }
     }
 
-    /// Current term, members and progress.
+    /// Returns the current term, membership and replication progress.
     pub fn status(&self) -> Status {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -249,46 +249,46 @@ impl RaftNode {
         }
     }
 
-    /// Present term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
-    /// This member has no vote, as far as it knows.
+    /// Returns whether this member is a learner according to its local membership.
     pub fn is_learner(&self) -> bool {
         self.inner.progress.queues.is_learner()
     }
 
-    /// Waits until this member votes, if it was added as a voter: until then it serves no more than a
-    /// learner.
+    /// If this member was added as a voter, waits until it is promoted. Until then it serves only
+    /// learner requests.
     pub async fn wait_joined(&self) {
         self.inner.progress.wait_joined().await;
     }
 
-    /// This member was stopped, or must not go on.
+    /// Returns whether this member has stopped or failed.
     pub fn is_stopped(&self) -> bool {
         self.inner.jobs.is_closed() || self.has_failed()
     }
 
-    /// Stops this member for a failure of its storage: nothing is acknowledged any more. One that has stopped has no
-    /// storage, so that nothing can fail there.
+    /// Reports a storage error as fatal. Ignored after shutdown, when the storage is already
+    /// closed.
     pub fn fail(&self, error: &tripod_storage::Error) {
         if !self.inner.jobs.is_closed() {
             self.inner.fatal.report(error);
         }
     }
 
-    /// Makes everything applied so far durable in the engine; false if the member stops.
+    /// Makes all applied changes durable in the engine. Returns `false` if the member is stopping.
     pub async fn flush(&self) -> bool {
         self.inner.flusher.sync().await.is_some() || !self.is_stopped()
     }
 
-    /// Waits until compacted history is gone from memory and engine.
+    /// Waits until compacted history has been removed from memory and the engine.
     pub async fn wait_compacted(&self) {
         self.inner.flusher.wait_pruned().await;
     }
 
-    /// Counters since the start.
+    /// Returns the counters accumulated since startup.
     pub fn metrics(&self) -> Metrics {
         let counters = &self.inner.progress.counters;
         let (proposals, reads) = self.inner.progress.queues.totals();
@@ -310,7 +310,7 @@ impl RaftNode {
         }
     }
 
-    /// Waits until a leader is known, at most `timeout`.
+    /// Waits up to `timeout` for a leader.
     pub async fn wait_leader(&self, timeout: Duration) -> Option<NodeId> {
         let mut routes = self.inner.routes.clone();
         let known = routes.wait_for(|route| *route != Route::None);
@@ -318,17 +318,17 @@ impl RaftNode {
         self.leader()
     }
 
-    /// Serves a connection that a peer opened. Returns when it ends; may be called on any
-    /// thread, best on the consensus thread ([`RaftNode::spawn_on_consensus`]).
+    /// Serves an inbound peer connection until it closes. May be called on any thread, but is
+    /// fastest on the consensus thread ([`RaftNode::spawn_on_consensus`]).
     pub async fn serve_peer(&self, stream: Box<dyn PeerStream>, identity: PeerIdentity) {
         self.inner.server.clone().serve(stream, identity).await;
     }
 
-    /// Runs a future on the consensus thread. A front end may put some connections there: a
-    /// single client then pays for no thread change. The task ends with the member.
+    /// Runs a future on the consensus thread until the member stops. Serving a few client
+    /// connections there saves them a thread handoff.
     ///
     /// # Errors
-    /// [`Error::Stopped`] if the member has stopped, or begins none of the many tasks that wait.
+    /// Returns [`Error::Stopped`] if the member has stopped or the task queue is full.
     pub fn spawn_on_consensus(
         &self,
         create_task: impl FnOnce() -> LocalBoxFuture<'static, ()> + Send + 'static,
@@ -337,8 +337,8 @@ impl RaftNode {
         sent.map_err(|error| Error::Stopped(error.to_string()))
     }
 
-    /// Registers what answers calls of `kind` while this member leads. Runs on the consensus
-    /// thread of the leader and must not block.
+    /// Registers the handler for leader calls of `kind`. It runs on the leader's consensus thread
+    /// and must not block.
     pub fn on_call(
         &self,
         kind: u8,
@@ -348,8 +348,8 @@ impl RaftNode {
         self.inner.server.handlers.write().insert(kind, handler);
     }
 
-    /// Registers what answers calls of `kind` on this member, whether it leads or not. Runs on
-    /// the consensus thread and must not block.
+    /// Registers the handler for calls of `kind` addressed to this member, leader or not. It runs
+    /// on the consensus thread and must not block.
     pub fn on_member_call(
         &self,
         kind: u8,
@@ -359,10 +359,10 @@ impl RaftNode {
         self.inner.server.member_handlers.write().insert(kind, handler);
     }
 
-    /// Adds a member that does not vote.
+    /// Adds a learner.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn add_learner(&self, id: NodeId, peer: Peer) -> Result<(), MemberError> {
         self.change(Change::AddLearner(id, peer)).await
     }
@@ -371,50 +371,50 @@ impl RaftNode {
     /// the quorum never depends on a member that was not started.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn add_voter(&self, id: NodeId, peer: Peer) -> Result<(), MemberError> {
         self.change(Change::AddVoter(id, peer)).await
     }
 
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a caught-up learner to a voter.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn promote(&self, id: NodeId) -> Result<(), MemberError> {
         self.change(Change::Promote(id)).await
     }
 
-    /// Removes a member for ever: its id is refused from then on.
+    /// Permanently removes a member. Its ID cannot be reused.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn remove(&self, id: NodeId) -> Result<(), MemberError> {
         self.change(Change::Remove(id)).await
     }
 
-    /// Changes where a member is reached.
+    /// Updates a member's peer URLs.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn update_urls(&self, id: NodeId, urls: Vec<String>) -> Result<(), MemberError> {
         self.change(Change::UpdateUrls(id, urls)).await
     }
 
-    /// Hands leadership to a voter that has the whole log.
+    /// Transfers leadership to a caught-up voter.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MemberError> {
         self.change(Change::Transfer(to)).await
     }
 
-    /// Stops the member: what waits is told, the log is synced, the state flushed.
+    /// Stops the member: fails pending requests, syncs the log and flushes the state.
     pub async fn shutdown(&self) {
         self.stop(StopMode::Graceful).await;
     }
 
-    /// Ends the member as a crash of the process would: nothing more is written, and whoever
-    /// waits is told only that it stopped. For tests.
+    /// Simulates a process crash, for tests. Nothing more is written, and pending requests fail as
+    /// stopped.
     #[doc(hidden)]
     pub async fn kill(&self) {
         self.inner.flusher.abandon();
@@ -424,7 +424,7 @@ impl RaftNode {
     async fn stop(&self, mode: StopMode) {
         let stop = self.inner.stop.lock().take();
         if let Some(stop) = stop {
-            // A thread that has ended needs no signal.
+            // The thread may already have exited.
             let _ = stop.send(mode);
         }
         let thread = self.inner.thread.lock().take();
@@ -438,7 +438,7 @@ impl RaftNode {
             }
             flusher.stop();
             log.close();
-            // A caller that stopped waiting needs no answer.
+            // The receiver may have been dropped.
             let _ = sender.send(());
         };
         if self.inner.config.platform.spawn("tripod-join", Box::new(join)).is_ok() {

@@ -1,7 +1,7 @@
-//! What a member has of the machine it runs on, as a parameter: wall time, randomness, threads and files.
+//! Injectable operating system services: wall clock, randomness, threads and files.
 //!
-//! Time that only passes is tokio's clock, which a paused runtime holds still. Slow work leaves the
-//! consensus thread where the files' [`Disk`] allows threads.
+//! Monotonic time comes from tokio's clock, which tests can pause. Blocking work moves off the
+//! consensus thread if the [`Disk`] allows threads.
 
 use std::{fmt::Debug, io, path::Path, sync::Arc, thread::JoinHandle, time::Duration};
 
@@ -10,31 +10,31 @@ use tripod_storage::{
     disk::{DirDisk, Disk},
 };
 
-/// See the module.
+/// The operating system services that a member uses.
 pub trait Platform: Debug + Send + Sync + 'static {
-    /// Time since the beginning of 1970.
+    /// Returns the time since the Unix epoch.
     fn unix_time(&self) -> Duration;
 
-    /// A number that is hard to meet twice.
+    /// Returns a random number.
     fn random(&self) -> u64;
 
-    /// The directory `path`, made if need be.
+    /// Opens the directory `path`, creating it if necessary.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns the underlying I/O error.
     fn disk(&self, path: &Path) -> io::Result<Arc<dyn Disk>>;
 
-    /// Runs `work` on a thread of this name.
+    /// Runs `work` on a new named thread.
     ///
     /// # Errors
-    /// What the system says.
+    /// Fails if the thread cannot be spawned.
     fn spawn(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>> {
-        #[expect(clippy::disallowed_methods, reason = "this is the one place")]
+        #[expect(clippy::disallowed_methods, reason = "all threads are spawned here")]
         std::thread::Builder::new().name(name.to_owned()).spawn(work)
     }
 }
 
-/// The machine itself.
+/// The real operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemPlatform;
 
@@ -54,13 +54,13 @@ impl Platform for SystemPlatform {
     }
 }
 
-/// As [`Platform::disk`], with an error that names the directory.
+/// Like [`Platform::disk`], but includes the path in the error.
 pub(crate) fn open_disk(platform: &dyn Platform, path: &Path) -> Result<Arc<dyn Disk>, Error> {
     let action = || format!("open the directory {}", path.display());
     platform.disk(path).map_err(|source| Error::Io { action: action(), source })
 }
 
-/// Runs what may take long away from the calling thread, where `disk` allows threads.
+/// Runs `work` on the blocking pool if `disk` allows threads, and inline otherwise.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,

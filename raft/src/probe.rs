@@ -1,8 +1,7 @@
-//! Asks every other member from time to time whether it answers, and how fast.
+//! Periodically measures the reachability and round-trip time of every peer.
 //!
-//! Decides nothing: elections and quorums have their own messages. It only measures, on every
-//! member alike, where heartbeats would do so on the leader alone. A probe also says where its sender is
-//! reached, in case that is not where the membership has it.
+//! Probes do not affect elections or quorums. Unlike heartbeats, they run on every member. Each
+//! probe also carries the sender's advertised URLs, in case the membership's are stale.
 
 use std::time::Duration;
 
@@ -20,9 +19,9 @@ use crate::{
     wire::{self, kind},
 };
 
-/// Time between two probes of a member, about etcd's.
+/// Interval between probes, similar to etcd's.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Longest wait for an answer; below the interval, so that probes do not pile up.
+/// Probe timeout. Shorter than the interval so that probes do not pile up.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probes until dropped.
@@ -74,7 +73,7 @@ async fn probe(
     }
     let (member_id, urls) = (format!("{id:x}"), peer.peer_urls.join(","));
     match response {
-        Ok(_) => tracing::info!(member_id, urls, "a member answers again"),
-        Err(error) => tracing::warn!(member_id, urls, %error, "a member does not answer"),
+        Ok(_) => tracing::info!(member_id, urls, "peer is reachable again"),
+        Err(error) => tracing::warn!(member_id, urls, %error, "peer is unreachable"),
     }
 }

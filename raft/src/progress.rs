@@ -1,5 +1,4 @@
-//! Where proposing, applying and reading meet: batches whose callers wait, and how far this
-//! member has applied.
+//! State shared by the propose, apply and read paths: pending requests and the applied index.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,19 +21,19 @@ use crate::{
     types::{BatchId, LogId, NodeId},
 };
 
-/// Callers of one batch under way.
+/// The callers waiting for an in-flight batch.
 #[derive(Debug)]
 struct PendingBatch {
     dests: Vec<Dest>,
     deadline: Instant,
-    /// Where the leader has applied it, once that is known.
+    /// The index at which the leader applied the batch, once known.
     leader_index: Option<u64>,
-    /// The leader it was given to has lost its place.
+    /// Whether the leader that received the batch was deposed.
     leader_lost: bool,
 }
 
 impl PendingBatch {
-    /// Why it has no answer at its deadline.
+    /// Returns the error to report when the deadline passes.
     fn timeout_error(&self) -> ProposeError {
         if self.leader_lost { ProposeError::LeaderLost } else { ProposeError::Timeout }
     }
@@ -51,22 +50,22 @@ struct PendingReads {
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) node_id: NodeId,
-    /// Tells two starts of this member apart.
+    /// Distinguishes restarts of this member.
     pub(crate) incarnation: u64,
     pub(crate) queues: Arc<Queues>,
     pub(crate) counters: Arc<Counters>,
     batches: Mutex<BTreeMap<u64, PendingBatch>>,
     reads: Mutex<Vec<PendingReads>>,
-    /// One above the last applied index.
+    /// The last applied index plus one.
     applied_next: AtomicU64,
     applied: watch::Sender<u64>,
-    /// Ids of members that left the cluster.
+    /// IDs of removed members.
     removed: RwLock<BTreeSet<NodeId>>,
-    /// openraft has recovered and runs.
+    /// Set once openraft has finished recovery.
     running: AtomicBool,
-    /// A snapshot is replacing the state: locking it may take long.
+    /// Set during a snapshot installation, which can hold the state lock for a long time.
     installing: AtomicBool,
-    /// Since when nothing is applied because the store takes nothing.
+    /// When apply started blocking on the store.
     stalled: Mutex<Option<Instant>>,
     /// This member was added as a voter and has yet to catch up.
     joining: watch::Sender<bool>,
@@ -107,33 +106,33 @@ impl Progress {
         self.installing.store(installing, Ordering::SeqCst);
     }
 
-    /// Applying has to wait for the store from now on, or need not any more.
+    /// Records when apply started blocking on the store, or `None` once it resumes.
     pub(crate) fn set_stalled(&self, since: Option<Instant>) {
         *self.stalled.lock() = since;
     }
 
-    /// How long applying has waited for the store.
+    /// Returns how long apply has been blocked on the store.
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
         self.stalled.lock().map(|since| since.elapsed())
     }
 
-    /// Notes whether this member votes, and whether it is to as soon as it has caught up.
+    /// Records whether this member is a voter, or will be promoted once it catches up.
     pub(crate) fn set_voter_status(&self, is_voter: bool, will_vote: bool) {
         self.queues.set_learner(!is_voter);
         self.joining.send_replace(will_vote && !is_voter);
     }
 
-    /// Waits until this member votes, if it is to. Returns when the member stops, too.
+    /// Waits until a pending voter is promoted or the member stops.
     pub(crate) async fn wait_joined(&self) {
         let _ = self.joining.subscribe().wait_for(|joining| !joining).await;
     }
 
-    /// The id belonged to a member that was removed.
+    /// Returns whether `id` belongs to a removed member.
     pub(crate) fn is_removed(&self, id: NodeId) -> bool {
         self.removed.read().contains(&id)
     }
 
-    /// Ids of all members that were removed.
+    /// Returns the IDs of all removed members.
     pub(crate) fn removed(&self) -> BTreeSet<NodeId> {
         self.removed.read().clone()
     }
@@ -142,25 +141,25 @@ impl Progress {
         *self.removed.write() = removed;
     }
 
-    /// Wakes with one above the last applied index, once for each applied group of entries.
+    /// Subscribes to the last applied index plus one. Updated once per group of applied entries.
     pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// Last applied index.
+    /// Returns the last applied index.
     pub(crate) fn applied_index(&self) -> Option<u64> {
         self.applied_next.load(Ordering::Acquire).checked_sub(1)
     }
 
-    /// Remembers who waits for the batch `sequence` of this incarnation.
+    /// Registers the callers waiting for batch `sequence` of this incarnation.
     pub(crate) fn register_batch(&self, sequence: u64, dests: Vec<Dest>, deadline: Instant) {
         let pending = PendingBatch { dests, deadline, leader_index: None, leader_lost: false };
         self.batches.lock().insert(sequence, pending);
     }
 
-    /// Another member leads now. What it has of the batches that the one before was given, it commits at
-    /// once; the callers of the others hear by `until` that nobody knows. `is_held` tells which batches
-    /// were given to nobody.
+    /// Shortens the deadline of batches sent to the previous leader to `until`. The new leader
+    /// promptly commits those it has; the rest fail with an unknown outcome. Batches for which
+    /// `is_unsent` holds are unaffected.
     pub(crate) fn on_leader_change(&self, until: Instant, is_unsent: impl Fn(u64) -> bool) {
         for (&sequence, pending) in &mut *self.batches.lock() {
             if pending.leader_index.is_none() && !is_unsent(sequence) {
@@ -170,8 +169,8 @@ impl Progress {
         }
     }
 
-    /// The batch `sequence` was certainly not appended and may wait until `deadline` for another try;
-    /// false if its callers wait no more.
+    /// Restores the deadline of a batch that was definitely not appended and will be retried.
+    /// Returns `false` if the batch has already failed.
     pub(crate) fn reset_deadline(&self, sequence: u64, deadline: Instant) -> bool {
         let mut batches = self.batches.lock();
         let Some(pending) = batches.get_mut(&sequence) else { return false };
@@ -179,13 +178,14 @@ impl Progress {
         true
     }
 
-    /// The callers of a batch that will not be applied; `None` if they were answered meanwhile.
+    /// Removes a batch that will not be applied and returns its callers, unless it has already
+    /// completed.
     pub(crate) fn remove_batch(&self, sequence: u64) -> Option<Vec<Dest>> {
         Some(self.batches.lock().remove(&sequence)?.dests)
     }
 
-    /// The leader has applied the batch `sequence` at `index`. Its answers come when this member
-    /// applies it too.
+    /// Records that the leader applied batch `sequence` at `index`. Callers get their responses
+    /// when this member applies it too.
     pub(crate) fn set_leader_index(&self, sequence: u64, index: u64) {
         if let Some(pending) = self.batches.lock().get_mut(&sequence) {
             pending.leader_index = Some(index);
@@ -193,8 +193,8 @@ impl Progress {
         self.fail_skipped_batches();
     }
 
-    /// Fails batches whose entries came inside a snapshot: they are done, but their answers are known to
-    /// nobody. To be called when a snapshot is installed; entries are answered as they are applied.
+    /// Fails batches that were applied as part of a snapshot, whose responses are therefore
+    /// unavailable. Must be called after installing a snapshot.
     pub(crate) fn fail_skipped_batches(&self) {
         let applied_next = self.applied_next.load(Ordering::Acquire);
         let is_skipped = |index: u64| index < applied_next;
@@ -212,17 +212,17 @@ impl Progress {
         sequences.iter().filter_map(|sequence| batches.remove(sequence)).collect()
     }
 
-    /// Batches of this member that are not answered.
+    /// Returns the number of this member's batches in flight.
     pub(crate) fn pending_batches(&self) -> usize {
         self.batches.lock().len()
     }
 
-    /// Proposals of batches that are not answered.
+    /// Returns the number of proposals in those batches.
     pub(crate) fn proposals_in_flight(&self) -> u64 {
         self.batches.lock().values().map(|pending| pending.dests.len() as u64).sum()
     }
 
-    /// Hands the answers of an applied batch to its callers, if they are here.
+    /// Delivers the responses of an applied batch, if this member proposed it.
     pub(crate) fn respond(
         &self,
         id: BatchId,
@@ -234,14 +234,14 @@ impl Progress {
             return;
         }
         let Some(pending) = self.batches.lock().remove(&id.sequence) else { return };
-        debug_assert_eq!(pending.dests.len(), responses.len(), "one answer for each command");
+        debug_assert_eq!(pending.dests.len(), responses.len(), "one response per command");
         let (term, index) = (log_id.leader_id.term, log_id.index);
         delivery.deliver(pending.dests.into_iter().zip(responses).map(|(dest, applied)| {
             (dest, Outcome::Proposed(Ok(ProposeResponse { applied, term, index })))
         }));
     }
 
-    /// Notes that everything up to `index` is applied; reads that waited for it go on.
+    /// Advances the applied index and releases the reads that were waiting for it.
     pub(crate) fn set_applied(&self, index: u64, delivery: &mut Delivery) {
         self.applied_next.store(index + 1, Ordering::Release);
         let mut reads = self.reads.lock();
@@ -256,10 +256,10 @@ impl Progress {
         self.applied.send_replace(index + 1);
     }
 
-    /// Lets confirmed reads go on once `index` is applied.
+    /// Releases confirmed reads once `index` is applied.
     pub(crate) fn read_at(&self, index: u64, dests: Vec<Dest>, deadline: Instant) {
         let mut reads = self.reads.lock();
-        // Under the lock: `applied` stores before it looks into the list.
+        // Check under the lock: `set_applied` stores the index before it scans the list.
         if self.applied_next.load(Ordering::Acquire) > index {
             drop(reads);
             let mut delivery = Delivery::default();
@@ -270,7 +270,7 @@ impl Progress {
         reads.push(PendingReads { index, dests, deadline });
     }
 
-    /// Fails what has waited past its deadline.
+    /// Fails requests whose deadline has passed.
     pub(crate) fn expire(&self, now: Instant) {
         let mut delivery = Delivery::default();
         for pending in self.take_batches(|pending| pending.deadline <= now) {
@@ -292,7 +292,7 @@ impl Progress {
             .deliver(dests.into_iter().map(|dest| (dest, Outcome::Proposed(Err(error.clone())))));
     }
 
-    /// The member stops: everything that waits is told, and every submitter closed.
+    /// Fails all pending requests and closes every submitter.
     pub(crate) fn stop(&self) {
         let mut delivery = Delivery::default();
         let (chunks, reads) = self.queues.close();
@@ -314,13 +314,13 @@ impl Progress {
     }
 }
 
-/// Fails reads; other members are told too.
+/// Fails both local and forwarded reads.
 pub(crate) fn fail_reads(dests: Vec<Dest>, error: &ReadError, delivery: &mut Delivery) {
     let (remote, local): (Vec<_>, Vec<_>) =
         dests.into_iter().partition(|dest| matches!(dest, Dest::Remote(_)));
     for dest in remote {
         if let Dest::Remote(sender) = dest {
-            // A receiver that is gone has given up waiting.
+            // The receiver may have been dropped.
             let _ = sender.send(Err(error.clone()));
         }
     }
@@ -346,14 +346,14 @@ mod tests {
         let callers: Vec<_> = (1..=4).map(register).collect();
         progress.set_leader_index(2, 9);
         progress.on_leader_change(now + second, |sequence| sequence == 3);
-        // It comes back after all: certainly not appended.
+        // Batch 4 was rejected, so it was definitely not appended.
         assert!(progress.reset_deadline(4, now + 7 * second));
         progress.expire(now + 2 * second);
-        assert_eq!(progress.pending_batches(), 3, "applied there, held here, and taken back");
-        assert!(!progress.reset_deadline(1, now + 7 * second), "its callers have been told");
+        assert_eq!(progress.pending_batches(), 3, "applied, unsent and retried batches remain");
+        assert!(!progress.reset_deadline(1, now + 7 * second), "batch has already failed");
         progress.on_leader_change(now + 9 * second, |_| false);
         progress.expire(now + 7 * second);
-        assert_eq!(progress.pending_batches(), 0, "nobody waits longer for it");
+        assert_eq!(progress.pending_batches(), 0, "deadlines are never extended");
         drop(callers);
     }
 
@@ -368,17 +368,17 @@ mod tests {
         };
         let (mut before, mut within, mut after) = (register(1), register(2), register(3));
         progress.set_applied(9, &mut Delivery::default());
-        // Where it is applied is not known, or not reached.
+        // Each batch's index is either unknown or not yet applied.
         progress.set_leader_index(2, 10);
         progress.set_leader_index(3, 21);
         progress.fail_skipped_batches();
         assert_eq!(progress.pending_batches(), 3);
-        // A snapshot up to 20.
+        // Install a snapshot at index 20.
         progress.set_applied(20, &mut Delivery::default());
         progress.fail_skipped_batches();
         assert_eq!(progress.pending_batches(), 2);
         assert!(within.try_recv() != Err(oneshot::error::TryRecvError::Empty));
-        // The leader's word comes after the snapshot.
+        // The leader's response arrives after the snapshot.
         progress.set_leader_index(1, 12);
         assert_eq!(progress.pending_batches(), 1);
         assert!(before.try_recv() != Err(oneshot::error::TryRecvError::Empty));

@@ -1,17 +1,16 @@
-//! Collects waiting proposals into Raft entries: here if this member leads, else by the leader.
+//! Batches queued proposals into Raft entries, and appends them or forwards them to the leader.
 //!
 //! Invariants:
-//! - a batch is proposed again only when it was certainly not appended anywhere;
-//! - answers come from this member's own state machine (`progress.rs`), so a caller that reads here
-//!   after its answer sees its write;
-//! - a leader that lost its place holds nothing up: what it was given counts no more, and is answered by
-//!   what the next one has of it, or by "nobody knows";
-//! - what a leader that was frozen finds waiting when it wakes is proposed by itself or not at all: its callers
-//!   may have given up long ago and written something newer;
-//! - forwarded batches are never forwarded again: a receiver that does not lead refuses.
+//! - a batch is retried only if it was definitely not appended anywhere;
+//! - responses come from the local state machine, so a caller reads its own writes on this member;
+//! - batches sent to a deposed leader do not count toward the in-flight limit. The next leader
+//!   commits them, or they fail with an unknown outcome;
+//! - a leader that resumes from a stall never forwards the proposals that queued up meanwhile,
+//!   because their callers may have timed out and written newer values;
+//! - a forwarded batch is never forwarded again: a receiver that is not the leader rejects it.
 //!
-//! A leader works in rounds: while one is on its way, its own proposals and the batches of others
-//! gather for the next, which costs one sync and one message to each follower for all of them.
+//! The leader works in rounds. While one is in flight, local and forwarded proposals accumulate for
+//! the next, and share one fsync and one message per follower.
 
 use std::{
     collections::VecDeque,
@@ -44,35 +43,36 @@ use crate::{
     wire::{self, ForwardReply, kind},
 };
 
-/// How often deadlines are looked at and refused batches tried again.
+/// How often deadlines are checked and rejected batches are retried.
 const TICK: Duration = Duration::from_millis(20);
 
-/// Time in which a member that was frozen reads what had come meanwhile.
+/// Time after a stall during which incoming requests may be a stale backlog.
 const STALE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Batches on their way to the leader at a time: one in its round, one that waits for the next.
+/// Maximum number of forwarded batches in flight: one in the leader's current round and one for the
+/// next.
 const FORWARDS_MAX: usize = 2;
 
-/// Attempts under way.
+/// Attempts in flight.
 type Attempts = FuturesUnordered<BoxFuture<'static, AttemptOutcome>>;
 
-/// What became of one attempt.
+/// The outcome of one attempt.
 enum AttemptOutcome {
-    /// Applied here, or on its way to be.
+    /// Applied locally, or waiting to be.
     Done,
-    /// The leader has applied the batch of this sequence at this index.
+    /// The leader applied the batch. Holds the sequence number and the log index.
     AppliedByLeader(u64, u64),
-    /// Certainly not appended: may be tried again.
+    /// Definitely not appended, so it is safe to retry.
     NotAppended(Attempt),
     /// Appended, then the leader was lost.
     LeaderLost(u64),
-    /// The leader could not read it: a fault of this program.
+    /// The leader could not decode the batch, which indicates a bug.
     Rejected(u64),
     /// Consensus has stopped.
     Stopped(u64),
 }
 
-/// A batch under way.
+/// A batch in flight.
 #[derive(Clone, Debug)]
 struct Attempt {
     batch: Batch,
@@ -86,15 +86,15 @@ pub(crate) struct Proposer {
     pub(crate) network: Network,
     pub(crate) routes: Routes,
     pub(crate) timeout: Duration,
-    /// How long a new leader may take to commit what it has of the batches before it.
+    /// Time allowed for a new leader to commit the batches that it inherited.
     pub(crate) failover_grace: Duration,
     pub(crate) in_flight_max: usize,
-    /// A leader whose thread did nothing for longer was frozen: the election timeout.
+    /// A longer gap between loop iterations counts as a stall. Equal to the election timeout.
     pub(crate) stall_threshold: Duration,
     /// See [`Config::spin`](crate::Config::spin).
     pub(crate) spin: Duration,
     pub(crate) fatal: Fatal,
-    /// Set while leadership is handed over.
+    /// Set during a leadership transfer.
     pub(crate) paused: Arc<AtomicBool>,
 }
 
@@ -102,7 +102,7 @@ impl Proposer {
     /// Runs until dropped.
     pub(crate) async fn run(mut self) {
         let mut in_flight = Attempts::new();
-        // Given to leaders that have lost their place.
+        // Attempts sent to deposed leaders.
         let mut orphaned = Attempts::new();
         let mut retry: VecDeque<Attempt> = VecDeque::new();
         let mut route = Route::None;
@@ -180,7 +180,7 @@ impl Proposer {
         }
     }
 
-    /// Makes a batch of what waits and remembers its callers.
+    /// Builds a batch from queued proposals and registers its callers.
     fn build_batch(&self, mut chunk: Chunk, sequence: u64) -> Attempt {
         let id = BatchId {
             node: self.progress.node_id,
@@ -196,7 +196,7 @@ impl Proposer {
         Attempt { batch, sequence, deadline }
     }
 
-    /// Starts one attempt where the leader is; the future that ends with it.
+    /// Submits a batch to the leader and returns a future for the outcome.
     async fn start(
         &self,
         attempt: Attempt,
@@ -233,7 +233,7 @@ impl Proposer {
                 let routes = self.routes.clone();
                 Some(Box::pin(async move {
                     if !link.is_open() {
-                        // It has not been sent: another leader may have it.
+                        // The batch has not been sent yet, so it can go to another leader.
                         let opened =
                             until_leader_changes(&routes, route, Duration::ZERO, link.open());
                         if !matches!(opened.await, Some(Ok(()))) {
@@ -246,7 +246,7 @@ impl Proposer {
         }
     }
 
-    /// Appends another member's batch; the future that ends with its answer.
+    /// Appends a forwarded batch and returns a future that replies to the peer.
     async fn append(
         &self,
         forwarded: Forwarded,
@@ -258,7 +258,7 @@ impl Proposer {
         }
         let (responder, result) = ProgressResponder::complete_only();
         if let Err(error) = self.raft.client_write_ff(forwarded.batch, Some(responder)).await {
-            // The sender hears that this member stops.
+            // Dropping the reply sender signals to the peer that this member is stopping.
             self.on_raft_stopped(&error.to_string());
             return None;
         }
@@ -269,7 +269,7 @@ impl Proposer {
                 Ok(Err(_)) => ForwardReply::LeaderLost,
                 Err(_) => ForwardReply::Stopped,
             };
-            // A sender that is gone has given up waiting.
+            // The receiver may have been dropped.
             let _ = forwarded.reply.send(reply);
             AttemptOutcome::Done
         }))
@@ -291,7 +291,7 @@ impl Proposer {
             }
             AttemptOutcome::LeaderLost(sequence) => self.fail(sequence, &ProposeError::LeaderLost),
             AttemptOutcome::Rejected(sequence) => {
-                tracing::error!("the leader cannot read a batch of this member");
+                tracing::error!("leader failed to decode a forwarded batch");
                 self.fail(sequence, &ProposeError::Timeout);
             }
             AttemptOutcome::Stopped(sequence) => self.fail(sequence, &ProposeError::Stopped),
@@ -306,7 +306,7 @@ impl Proposer {
         }
     }
 
-    /// Fails proposals that waited in the queue all their time: they were never sent.
+    /// Fails proposals that timed out in the queue without being sent.
     fn expire_queued(&self) {
         let Some(oldest) = Instant::now().checked_sub(self.timeout) else { return };
         let mut delivery = Delivery::default();
@@ -317,14 +317,14 @@ impl Proposer {
     }
 
     fn on_raft_stopped(&self, reason: &str) {
-        tracing::debug!(reason, "consensus does not take proposals");
+        tracing::debug!(reason, "failed to submit proposal to Raft");
         if self.fatal.tripped() {
             self.progress.stop();
         }
     }
 }
 
-/// Tells another member that its batch was not appended.
+/// Notifies a peer that its batch was not appended.
 fn reject(forwarded: Forwarded) {
     let _ = forwarded.reply.send(ForwardReply::NotLeader);
 }
@@ -337,7 +337,7 @@ async fn forward(link: &Shared, attempt: Attempt) -> AttemptOutcome {
     let sequence = attempt.sequence;
     match reply {
         Err(LinkError::NotSent(_)) => AttemptOutcome::NotAppended(attempt),
-        // It may still be applied: its callers wait for that until their deadline.
+        // The batch may still be applied, so its callers wait until their deadline.
         Err(LinkError::NoResponse(_)) => AttemptOutcome::Done,
         Ok(body) => match codec::decode(&body) {
             Ok(ForwardReply::Applied(index)) => AttemptOutcome::AppliedByLeader(sequence, index),

@@ -1,4 +1,4 @@
-//! What waits for the consensus thread: proposals, encoded and grouped, and reads.
+//! The proposal and read queues of the consensus thread.
 //!
 //! Front-end threads push under a short lock; the consensus thread is woken only if it sleeps.
 //! Proposals are encoded by the front-end thread before it takes the lock.
@@ -24,51 +24,51 @@ use crate::{
     wire::ForwardReply,
 };
 
-/// A batch is closed at this size and goes over it by one request at most.
+/// Size at which a batch is closed. It may be exceeded by one request.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Most commands in one batch.
+/// Maximum number of commands in a batch.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 4_096;
 
-/// Most bytes that the commands of one batch write without bringing them, each value as large as a request may be. What a batch
-/// writes, the store writes at once.
+/// Maximum bytes of existing values that a batch may rewrite, counting each at the request size
+/// limit. The store commits a whole batch in one write.
 const BATCH_COPIED_BYTES_MAX: usize = 1 << 30;
 
-/// Most proposals that wait on one member, by number and by bytes; beyond it they are refused
-/// as etcd does ("too many requests").
+/// Limits of the proposal queue. Further proposals are rejected with "too many requests", as in
+/// etcd.
 const QUEUE_COMMANDS_MAX: usize = 100_000;
 const QUEUE_BYTES_MAX: usize = 128 << 20;
 
-/// Most reads that wait on one member.
+/// Maximum number of queued reads.
 const READS_MAX: usize = 200_000;
 
-/// Proposals of one future Raft entry.
+/// The proposals that will form one Raft entry.
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub(crate) writer: BatchWriter,
     pub(crate) commands: Vec<Command>,
     pub(crate) dests: Vec<Dest>,
-    /// Most bytes that it copies.
+    /// Upper bound on the bytes of existing values that the commands rewrite.
     copied: usize,
-    /// When its oldest proposal came.
+    /// When the oldest proposal was queued.
     pub(crate) queued_at: Instant,
 }
 
-/// A batch of another member, which this one is to append as the leader.
+/// A batch that a peer forwarded to this leader.
 #[derive(Debug)]
 pub(crate) struct Forwarded {
     pub(crate) batch: Batch,
     pub(crate) reply: oneshot::Sender<ForwardReply>,
 }
 
-/// Batches that go into the log together: one sync and one message to each follower for all.
+/// Batches that are appended together, sharing one fsync and one message per follower.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) chunk: Option<Chunk>,
     pub(crate) forwarded: Vec<Forwarded>,
 }
 
-/// Both queues of a member, and what front-end threads may know without asking it.
+/// A member's request queues, and role flags that front-end threads read directly.
 #[derive(Debug)]
 pub(crate) struct Queues {
     proposals: Mutex<Proposals>,
@@ -82,13 +82,13 @@ pub(crate) struct Queues {
 #[derive(Debug, Default)]
 struct Proposals {
     chunks: VecDeque<Chunk>,
-    /// Bounded by the requests that the server side handles at a time.
+    /// Bounded by the peer server's concurrency limit.
     forwarded: Vec<Forwarded>,
     commands: usize,
     bytes: usize,
-    /// Proposals since the start.
+    /// Total number of proposals since startup.
     total: u64,
-    /// Of the batch before, for the next chunk.
+    /// The previous batch's writer, kept for reuse.
     spare: Option<BatchWriter>,
     closed: bool,
     waker: Option<Waker>,
@@ -97,7 +97,7 @@ struct Proposals {
 #[derive(Debug, Default)]
 struct Reads {
     waiting: Vec<Dest>,
-    /// Reads since the start.
+    /// Total number of reads since startup.
     total: u64,
     queued_at: Option<Instant>,
     closed: bool,
@@ -123,7 +123,7 @@ impl Queues {
         }
     }
 
-    /// Remembers where a submitter has its answers, to close it at shutdown.
+    /// Registers a submitter's slots so that they are closed at shutdown.
     pub(crate) fn register(&self, slots: &Arc<Slots>) {
         let mut submitters = self.submitters.lock();
         submitters.retain(|slots| slots.strong_count() > 0);
@@ -176,7 +176,7 @@ impl Queues {
                 queued_at: Instant::now(),
             });
         }
-        let chunk = proposals.chunks.back_mut().expect("just made sure");
+        let chunk = proposals.chunks.back_mut().expect("pushed above");
         chunk.writer.push(encoded);
         chunk.copied += copied;
         chunk.commands.push(command);
@@ -192,14 +192,14 @@ impl Queues {
         Ok(())
     }
 
-    /// Takes back the writer of a finished batch.
+    /// Keeps the writer of a finished batch for reuse.
     pub(crate) fn recycle(&self, writer: BatchWriter) {
         if let Some(writer) = writer.recycle() {
             self.proposals.lock().spare = Some(writer);
         }
     }
 
-    /// Adds a batch of another member; `None` once closed.
+    /// Queues a forwarded batch. Returns `None` if the queue is closed.
     pub(crate) fn forward(&self, batch: Batch) -> Option<oneshot::Receiver<ForwardReply>> {
         let (reply, receiver) = oneshot::channel();
         let mut proposals = self.proposals.lock();
@@ -215,8 +215,7 @@ impl Queues {
         Some(receiver)
     }
 
-    /// The oldest chunk of proposals and all batches of others, or the promise to wake when
-    /// there is something.
+    /// Polls for the oldest chunk of proposals and all forwarded batches.
     pub(crate) fn poll_round(&self, context: &mut Context<'_>) -> Poll<Round> {
         let mut proposals = self.proposals.lock();
         let (chunk, forwarded) = (proposals.pop(), std::mem::take(&mut proposals.forwarded));
@@ -227,12 +226,12 @@ impl Queues {
         Poll::Pending
     }
 
-    /// Batches of others that no round has taken.
+    /// Drains the queued forwarded batches.
     pub(crate) fn take_forwarded(&self) -> Vec<Forwarded> {
         std::mem::take(&mut self.proposals.lock().forwarded)
     }
 
-    /// Takes a chunk that has waited since before `oldest`.
+    /// Pops the first chunk if it was queued no later than `oldest`.
     pub(crate) fn pop_older_than(&self, oldest: Instant) -> Option<Chunk> {
         let mut proposals = self.proposals.lock();
         if proposals.chunks.front()?.queued_at > oldest {
@@ -263,7 +262,7 @@ impl Queues {
         Ok(())
     }
 
-    /// All waiting reads and since when, or the promise to wake when there are some.
+    /// Polls for all queued reads and the time at which the oldest was queued.
     pub(crate) fn poll_reads(&self, context: &mut Context<'_>) -> Poll<(Vec<Dest>, Instant)> {
         let mut reads = self.reads.lock();
         if let Some(queued_at) = reads.queued_at.take() {
@@ -273,27 +272,27 @@ impl Queues {
         Poll::Pending
     }
 
-    /// Proposals that no batch has taken.
+    /// Returns the number of queued proposals.
     pub(crate) fn queued_proposals(&self) -> u64 {
         self.proposals.lock().commands as u64
     }
 
-    /// Proposals and reads since the start.
+    /// Returns the total numbers of proposals and reads since startup.
     pub(crate) fn totals(&self) -> (u64, u64) {
         (self.proposals.lock().total, self.reads.lock().total)
     }
 
-    /// Where the submitters that live have their answers.
+    /// Returns the slots of all live submitters.
     pub(crate) fn submitters(&self) -> Vec<Arc<Slots>> {
         self.submitters.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Refuses everything from now on; returns what waited.
+    /// Rejects all further requests and returns the queued ones.
     pub(crate) fn close(&self) -> (Vec<Chunk>, Vec<Dest>) {
         let chunks = {
             let mut proposals = self.proposals.lock();
             proposals.closed = true;
-            // Their members hear that this one stops.
+            // Dropping the reply senders signals to the peers that this member is stopping.
             proposals.forwarded.clear();
             proposals.chunks.drain(..).collect()
         };
@@ -302,12 +301,12 @@ impl Queues {
         (chunks, std::mem::take(&mut reads.waiting))
     }
 
-    /// The member stops, or has stopped.
+    /// Returns whether the member is stopping or has stopped.
     pub(crate) fn is_closed(&self) -> bool {
         self.proposals.lock().closed
     }
 
-    /// Tells every submitter that no further outcome will come.
+    /// Signals to every submitter that no more outcomes will arrive.
     pub(crate) fn close_submitters(&self) {
         for slots in self.submitters.lock().drain(..) {
             if let Some(slots) = slots.upgrade() {
@@ -316,8 +315,8 @@ impl Queues {
         }
     }
 
-    /// This member is the only voter, leads, and has applied an entry of its own term: whatever
-    /// was acknowledged anywhere is applied here.
+    /// Returns whether this member is the only voter, is the leader and has applied an entry of its
+    /// own term. If so, every acknowledged write is applied locally.
     pub(crate) fn is_sole_voter(&self) -> bool {
         self.sole_voter.load(Ordering::SeqCst)
     }
@@ -326,7 +325,7 @@ impl Queues {
         self.sole_voter.store(sole_voter, Ordering::SeqCst);
     }
 
-    /// This member has no vote, as far as it knows. Asked for every request.
+    /// Returns whether this member is a learner. Called for every request.
     pub(crate) fn is_learner(&self) -> bool {
         self.learner.load(Ordering::Relaxed)
     }

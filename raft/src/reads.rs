@@ -1,10 +1,11 @@
-//! Read index: one confirmation of leadership serves every read that arrived before it began.
+//! Batched ReadIndex: one leadership confirmation serves all reads that arrived before it started.
 //!
 //! Invariants:
-//! - a confirmation that began before a read arrived never serves it, and a failed one is not
-//!   reused (etcd#20418): each try makes its own;
-//! - a member that does not lead asks the leader, and never on behalf of a third one;
-//! - nobody waits for a leader that lost its place: its successor is asked anew.
+//! - a confirmation never serves a read that arrived after it started, and every retry starts a new
+//!   one (etcd#20418);
+//! - a follower queries the leader only for its own reads, never for another member's;
+//! - when the leader changes, pending requests are sent to the new leader without waiting for the
+//!   old one.
 
 use std::{future::poll_fn, sync::Arc, sync::atomic::Ordering, time::Duration};
 
@@ -24,7 +25,7 @@ use crate::{
     wire::{self, ReadIndexReply, kind},
 };
 
-/// Pause before asking again after a failure.
+/// Delay before retrying a failed confirmation.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 pub(crate) struct Reads {
@@ -32,9 +33,9 @@ pub(crate) struct Reads {
     pub(crate) progress: Arc<Progress>,
     pub(crate) network: Network,
     pub(crate) routes: Routes,
-    /// Longest wait of a read.
+    /// Timeout for a read.
     pub(crate) timeout: Duration,
-    /// Longest wait for one confirmation.
+    /// Timeout for one confirmation.
     pub(crate) confirm_timeout: Duration,
 }
 
@@ -54,7 +55,7 @@ impl Reads {
         }
     }
 
-    /// Serves `dests`, trying until `deadline`.
+    /// Serves `dests`, retrying until `deadline`.
     async fn round(
         &mut self,
         mut dests: Vec<Dest>,
@@ -87,27 +88,27 @@ impl Reads {
                     if route == Route::None { ReadError::NoLeader } else { ReadError::Timeout };
                 return Err((dests, error));
             }
-            // Whatever comes first: another leader, or time for another try.
+            // Retry after the backoff, or as soon as the leader changes.
             let _ = tokio::time::timeout(RETRY_BACKOFF, self.routes.changed()).await;
         }
     }
 
-    /// Asks a quorum whether this member still leads; the index a read must wait for.
+    /// Confirms leadership with a quorum and returns the read index.
     async fn confirm(&self) -> Option<u64> {
         let option = LinearizerOption::new(Some(Duration::ZERO), true)
             .with_wait_timeout(self.confirm_timeout);
         match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => Some(linearizer.read_log_id().index()),
             Err(error) => {
-                tracing::debug!(%error, "leadership is not confirmed");
+                tracing::debug!(%error, "failed to confirm leadership");
                 None
             }
         }
     }
 
-    /// Asks the leader for an index.
+    /// Requests a read index from the leader.
     async fn request_index(&self, leader: NodeId, deadline: Instant) -> Option<u64> {
-        // One lost answer must not cost a read all its time.
+        // A single lost response must not use up the whole read timeout.
         let deadline = deadline.min(Instant::now() + 2 * self.confirm_timeout);
         let reply = self
             .network
@@ -126,7 +127,7 @@ impl Reads {
         for dest in dests {
             match dest {
                 Dest::Remote(sender) => {
-                    // A receiver that is gone has given up waiting.
+                    // The receiver may have been dropped.
                     let _ = sender.send(Ok(index));
                 }
                 local_dest @ Dest::Slot { .. } => local.push(local_dest),
@@ -138,7 +139,7 @@ impl Reads {
     }
 }
 
-/// Tells other members that this one does not lead.
+/// Rejects forwarded reads because this member is not the leader, and returns the local ones.
 fn reject_remote(dests: Vec<Dest>) -> Vec<Dest> {
     let mut local = Vec::with_capacity(dests.len());
     for dest in dests {

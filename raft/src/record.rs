@@ -1,14 +1,15 @@
-//! Log entries as bytes: the same row goes to the write-ahead log and to followers.
+//! Log entry encoding, shared by the write-ahead log and replication.
 //!
-//! Layout: format (1), kind (1), term (8), index (8), all little endian, then the payload: nothing
-//! for a blank entry, the batch bytes as they are, or the membership by the storage codec.
+//! Layout: format (1 byte), kind (1), term (8) and index (8), all little endian, followed by the
+//! payload. The payload is empty for a blank entry, the raw bytes for a batch, and codec-encoded
+//! for a membership.
 
 use bytes::Bytes;
 use tripod_storage::codec;
 
 use crate::types::{Batch, Entry, LogId, Membership, Payload, log_id};
 
-/// Bytes before a row's payload.
+/// Size of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 18;
 
 const RECORD_FORMAT: u8 = 1;
@@ -16,7 +17,7 @@ const KIND_BLANK: u8 = 0;
 const KIND_BATCH: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// A row in two parts, so that the batch bytes are not copied.
+/// An encoded entry. The header is separate so that batch bytes are not copied.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) header: [u8; RECORD_HEADER_BYTES],
@@ -24,18 +25,18 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Bytes of both parts.
+    /// Returns the total encoded size.
     pub(crate) fn len(&self) -> usize {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 }
 
-/// Bytes that are not a row.
+/// A record that failed to decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed log entry: {0}")]
 pub(crate) struct MalformedRecord(String);
 
-/// The row of `entry`. Cost: O(1) for a batch, whose bytes are shared.
+/// Encodes `entry`. O(1) for a batch, whose bytes are shared.
 pub(crate) fn encode(entry: &Entry) -> Record {
     let (kind, payload) = match &entry.payload {
         Payload::Blank => (KIND_BLANK, Bytes::new()),
@@ -50,13 +51,14 @@ pub(crate) fn encode(entry: &Entry) -> Record {
     Record { header, payload }
 }
 
-/// The log id in a row's header.
+/// Decodes the log ID from a record's header.
 ///
 /// # Errors
-/// [`MalformedRecord`] if there is no header of this format.
+/// Fails if the header is truncated or has an unknown format.
 pub(crate) fn decode_log_id(record: &[u8]) -> Result<LogId, MalformedRecord> {
-    let header =
-        record.first_chunk::<RECORD_HEADER_BYTES>().ok_or(MalformedRecord("cut short".into()))?;
+    let header = record
+        .first_chunk::<RECORD_HEADER_BYTES>()
+        .ok_or(MalformedRecord("truncated header".into()))?;
     if header[0] != RECORD_FORMAT {
         return Err(MalformedRecord(format!("unknown format {}", header[0])));
     }
@@ -68,10 +70,10 @@ pub(crate) fn decode_log_id(record: &[u8]) -> Result<LogId, MalformedRecord> {
     Ok(log_id(read_u64(2), read_u64(10)))
 }
 
-/// The entry of a row. Batch bytes are shared with `row`, not copied.
+/// Decodes a record without copying batch bytes.
 ///
 /// # Errors
-/// [`MalformedRecord`].
+/// Fails if the header or payload is invalid.
 pub(crate) fn decode(record: Bytes) -> Result<Entry, MalformedRecord> {
     let log_id = decode_log_id(&record)?;
     let kind = record[1];

@@ -1,13 +1,13 @@
-//! A state from a peer for a member whose own is damaged, before consensus starts.
+//! Replaces a corrupt state with a peer's snapshot before Raft starts.
 //!
 //! Invariants:
-//! - log and vote stay, as this member has promised things in them;
-//! - the state reaches at least as far as the log was cut, so that the log goes on behind it;
-//! - entries of the log that the state covers go, and with them all that follow another entry than the
-//!   one applied: such a branch was never committed;
-//! - a crash at any point leaves a member that repairs itself again, or one that is repaired.
+//! - the log and vote are preserved, because they record this member's promises;
+//! - the snapshot reaches at least the log's purge point, so there is no gap;
+//! - log entries that the snapshot covers are purged, and later entries that conflict with it are
+//!   truncated because they were never committed;
+//! - after a crash at any point, the member is either repaired or restarts the repair.
 //!
-//! Any member gives its state, leading or not: what is applied is committed.
+//! Any peer can serve the snapshot, because applied entries are always committed.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -27,26 +27,27 @@ use crate::{
     wire::{FrameReader, Hello, WIRE_VERSION},
 };
 
-/// How long peers are asked before the member gives up.
+/// How long to keep trying peers.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause after nobody could help.
+/// Delay before retrying after all peers have failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// Longest time to connect and greet.
+/// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Fetches the state of another member and leaves it where the next start installs it. Call it while the
-/// member does not run; then begin an empty engine and start. `founders` are asked where the log does not
-/// know the members. Blocks.
+/// Fetches a snapshot from a peer and stages it for installation at the next start. Blocks.
+///
+/// Call this while the member is stopped, then start it with an empty engine. `initial_members` is
+/// used if the log has no membership.
 ///
 /// # Errors
-/// [`Error::Alone`] where nobody else could have the state. [`Error`] where the log cannot be read or
-/// nobody answers for ten minutes; nothing was changed then.
+/// Returns [`Error::NoPeers`] if there is no peer to fetch from. Also fails, without changing
+/// anything, if the log is unreadable or no peer responds within ten minutes.
 pub fn fetch_snapshot(
     config: &Config,
     initial_members: &BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
 ) -> Result<(), Error> {
-    // Failures come back to the caller; there is no member to be stopped.
+    // Errors are returned to the caller; there is no running member to stop.
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
@@ -61,22 +62,21 @@ pub fn fetch_snapshot(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|source| Error::Io { action: "make a runtime".into(), source })?;
+        .map_err(|source| Error::Io { action: "create a runtime".into(), source })?;
     let snapshots = SnapshotDir::open(config)?;
     let fetcher = Fetcher { config, peers, transport, snapshots, purged: log.purged() };
     let (received, applied) = runtime.block_on(fetcher.run())?;
-    // First what replaces the log's entries, then they go.
+    // Commit the snapshot before purging the entries that it replaces.
     received.commit()?;
     log.purge_to_applied(applied)?;
     log.close();
     Ok(())
 }
 
-/// Cluster and member that the log where `config` has it belongs to, for a member that has lost its identity.
-/// Blocks: reads the log.
+/// Reads the cluster and member IDs from the log, for a member that has lost its identity. Blocks.
 ///
 /// # Errors
-/// [`Error`]: the log cannot be read.
+/// Fails if the log cannot be read.
 pub fn log_owner(config: &Config) -> Result<Option<(u64, NodeId)>, Error> {
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
@@ -90,7 +90,7 @@ struct Fetcher<'a> {
     peers: BTreeMap<NodeId, Peer>,
     transport: Arc<dyn PeerTransport>,
     snapshots: SnapshotDir,
-    /// What the log was cut behind.
+    /// The log's purge point.
     purged: Option<LogId>,
 }
 
@@ -102,13 +102,13 @@ impl Fetcher<'_> {
                 match self.fetch(id, peer).await {
                     Ok(snapshot) => return Ok(snapshot),
                     Err(error) => {
-                        tracing::warn!(member = id, %error, "cannot have the state of this member");
+                        tracing::warn!(member = id, %error, "failed to fetch snapshot from peer");
                     }
                 }
             }
             if Instant::now() >= deadline {
-                let message = "this member's state is damaged, and no other member gives its own: \
-                            start the others first";
+                let message = "the local state is corrupt and no peer provided a snapshot: start the \
+                 other members first";
                 return Err(Error::Bootstrap(message.into()));
             }
             sleep(RETRY_BACKOFF).await;
@@ -133,18 +133,20 @@ impl Fetcher<'_> {
         let (received, header) = download_snapshot(&self.snapshots, &mut frames).await?;
         let applied = last_applied(&header)?;
         if self.purged.is_some_and(|purged| applied.index < purged.index) {
-            let message =
-                format!("it has applied {applied} only, and the log here was cut behind that");
+            let message = format!(
+                "peer has only applied up to {applied}, which is before the local log's \
+                 purge point"
+            );
             return Err(io::Error::other(message));
         }
-        tracing::info!(member = id, %applied, "received the state of this member");
+        tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok((received, applied))
     }
 }
 
-/// The last log id that a state covers.
+/// Returns the last log ID that a snapshot covers.
 fn last_applied(header: &Header) -> io::Result<LogId> {
     let applied =
         AppliedState::from_mark(header.last_applied.as_ref()).map_err(io::Error::other)?;
-    applied.log_id.ok_or_else(|| io::Error::other("it has applied nothing yet"))
+    applied.log_id.ok_or_else(|| io::Error::other("peer has not applied any entries yet"))
 }

@@ -1,13 +1,13 @@
-//! Answers on their way back to the threads that asked.
+//! Delivers responses to the threads that submitted the requests.
 //!
-//! A cross-thread wake for each request costs a system call each. So a [`Submitter`](crate::Submitter) has a
-//! list of answers that the consensus thread fills, and one *driver* task on its own thread ([`Driver`]) that is
-//! woken once for all answers of a batch and then wakes the waiting futures, which are on that thread.
+//! Each cross-thread wakeup costs a system call. Every [`Submitter`](crate::Submitter) therefore
+//! has a response list, which the consensus thread fills, and a driver task ([`Driver`]) on its own
+//! thread. The driver is woken once per batch and then wakes the waiting futures locally.
 //!
 //! Invariants:
-//! - every slot handed out gets exactly one outcome, also at shutdown;
-//! - a slot whose future was dropped is reused only after its outcome arrived, so an outcome
-//!   never meets another request.
+//! - every allocated slot receives exactly one outcome, even at shutdown;
+//! - a slot whose future was dropped is reused only after its outcome has arrived, so an outcome
+//!   never reaches the wrong request.
 
 use std::{
     future::Future,
@@ -27,10 +27,10 @@ use tripod_storage::command::Applied;
 
 use crate::error::{ProposeError, ReadError};
 
-/// The answer of an applied command.
+/// The result of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposeResponse {
-    /// What the state machine said, on this member, at `index`.
+    /// Output of this member's state machine at `index`.
     pub applied: Applied,
     /// Raft term of the entry.
     pub term: u64,
@@ -38,36 +38,36 @@ pub struct ProposeResponse {
     pub index: u64,
 }
 
-/// What a slot waits for.
+/// The result that completes a slot.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Proposed(Result<ProposeResponse, ProposeError>),
     Read(Result<(), ReadError>),
-    /// The member has stopped, with whoever had the request in hand.
+    /// The member stopped while the request was in flight.
     Stopped,
-    /// The consensus thread does not even say that it takes too long.
+    /// The consensus thread is stalled and has not even reported a timeout.
     Stalled,
 }
 
-/// Where an outcome goes.
+/// The destination of an outcome.
 #[derive(Debug)]
 pub(crate) enum Dest {
     /// A future on a front-end thread.
     Slot { slots: Arc<Slots>, slot: u32 },
-    /// A read confirmed for another member: it wants the index, and waits for it itself.
+    /// A ReadIndex request from a peer, which waits for the returned index itself.
     Remote(oneshot::Sender<Result<u64, ReadError>>),
 }
 
-/// Answers for one submitter.
+/// Response slots of one submitter.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     waiters: Mutex<Waiters>,
     done: Mutex<Vec<(u32, Outcome)>>,
     driver: AtomicWaker,
     closed: AtomicBool,
-    /// Looks after those who wait for too long, so far.
+    /// Number of timeout checks so far.
     ticks: AtomicU32,
-    /// Reads answered without asking anybody. Here, so that threads do not share its line.
+    /// Reads served without a quorum check. Counted per submitter to avoid cache line contention.
     sole_voter_reads: AtomicU64,
 }
 
@@ -80,17 +80,17 @@ struct Waiters {
 #[derive(Debug)]
 enum Waiter {
     Free,
-    /// Who is to be woken, and at which look it began.
+    /// The waker, and the tick at which the wait started.
     Waiting(Option<Waker>, u32),
     Done(Outcome),
-    /// The future is to hear [`Outcome::Frozen`]; the outcome is still to come.
+    /// The future will resolve to [`Outcome::Stalled`]; the real outcome is still pending.
     TimedOut,
-    /// The future is gone, the outcome is still to come.
+    /// The future was dropped; the outcome is still pending.
     Abandoned,
 }
 
 impl Slots {
-    /// Counts a read that nobody had to be asked for.
+    /// Counts a read that needed no quorum check.
     pub(crate) fn record_sole_voter_read(&self) {
         self.sole_voter_reads.fetch_add(1, Ordering::Relaxed);
     }
@@ -110,7 +110,7 @@ impl Slots {
         u32::try_from(waiters.slots.len() - 1).expect("the queue limits keep slots far below 2^32")
     }
 
-    /// Moves arrived outcomes to their slots and wakes their futures.
+    /// Moves delivered outcomes to their slots and wakes their futures.
     fn distribute(&self) {
         let mut done = std::mem::take(&mut *self.done.lock());
         if done.is_empty() {
@@ -136,7 +136,7 @@ impl Slots {
         }
     }
 
-    /// Nobody is left who could answer: requests that were in hand have gone with the consensus thread.
+    /// Fails the requests that were still in flight when the consensus thread exited.
     fn fail_remaining(&self) {
         let mut wakers = Vec::new();
         for waiter in &mut self.waiters.lock().slots {
@@ -150,8 +150,8 @@ impl Slots {
         }
     }
 
-    /// Those who have waited for so many looks need not wait any longer. The consensus thread sees to deadlines, and
-    /// cannot while its disk hangs.
+    /// Times out waiters older than `ticks_max` ticks. The consensus thread normally enforces
+    /// deadlines, but cannot while it is blocked on the disk.
     fn expire_waiters(&self, ticks_max: u32) {
         let now = self.ticks.fetch_add(1, Ordering::Relaxed) + 1;
         let mut wakers = Vec::new();
@@ -181,7 +181,7 @@ impl Slots {
             }
             Waiter::Done(_) => {
                 let Waiter::Done(outcome) = std::mem::replace(waiter, Waiter::Free) else {
-                    unreachable!("just seen")
+                    unreachable!("matched above")
                 };
                 waiters.free.push(slot);
                 Poll::Ready(outcome)
@@ -215,7 +215,7 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// Delivers `outcomes` in order. Locks once for a run of slots of one submitter.
+    /// Delivers `outcomes` in order, locking once for consecutive slots of the same submitter.
     pub(crate) fn deliver(&mut self, outcomes: impl IntoIterator<Item = (Dest, Outcome)>) {
         let mut outcomes = outcomes.into_iter();
         let Some(mut next) = outcomes.next() else { return };
@@ -223,7 +223,7 @@ impl Delivery {
             let (slots, mut slot, mut outcome) = match next {
                 (Dest::Slot { slots, slot }, outcome) => (slots, slot, outcome),
                 (Dest::Remote(_), _) => {
-                    // Dropping the sender tells the waiting side that there is no index.
+                    // Dropping the sender signals that there is no read index.
                     match outcomes.next() {
                         Some(following) => next = following,
                         None => return,
@@ -254,7 +254,7 @@ impl Delivery {
         }
     }
 
-    /// Wakes the drivers of all submitters that got something.
+    /// Wakes the driver of every submitter that received an outcome.
     pub(crate) fn wake(&mut self) {
         for slots in self.to_wake.drain(..) {
             slots.driver.wake();
@@ -269,7 +269,7 @@ pub(crate) struct SlotFuture {
 }
 
 impl SlotFuture {
-    /// No outcome will come for a slot that was refused: it must not be polled.
+    /// A rejected request never gets an outcome, so its future must not be polled.
     pub(crate) fn new(shared: Arc<Slots>, slot: u32, rejected: bool) -> Self {
         if rejected {
             let mut waiters = shared.waiters.lock();
@@ -301,15 +301,15 @@ impl Drop for SlotFuture {
     }
 }
 
-/// Time between two looks after those who wait for too long.
+/// Interval between checks for timed-out waiters.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Delivers outcomes to the futures of one submitter, on their thread. Ends when the member has stopped. Whoever has
-/// waited for `patience` is told so.
+/// Delivers outcomes to one submitter's futures on their own thread until the member stops. Fails
+/// requests that have waited longer than `timeout`.
 pub(crate) async fn drive(shared: Arc<Slots>, timeout: Duration) {
     let ticks_max = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX).saturating_add(1);
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
-    // Time that this thread slept through is no time that others let it wait.
+    // Time during which this thread was suspended does not count toward the timeout.
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut driver = Driver { shared: shared.clone() };
     loop {
@@ -332,7 +332,7 @@ impl Future for Driver {
         self.shared.driver.register(context.waker());
         self.shared.distribute();
         if self.shared.closed.load(Ordering::Acquire) {
-            // What was pushed before closing is seen after reading the flag.
+            // Outcomes pushed before the close are visible once the flag has been read.
             self.shared.distribute();
             self.shared.fail_remaining();
             return Poll::Ready(());
@@ -342,7 +342,7 @@ impl Future for Driver {
 }
 
 impl Slots {
-    /// No further outcome will come.
+    /// Signals that no more outcomes will arrive.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.driver.wake();
@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(slots.allocate(), slot);
     }
 
-    /// A read that is being confirmed while the member stops is in no queue.
+    /// A read that is being confirmed when the member stops is not in any queue.
     #[tokio::test]
     async fn close_fails_orphaned_requests() {
         let slots = Arc::<Slots>::default();

@@ -1,8 +1,7 @@
-//! The log of a member whose state was restored from a file.
+//! Creates the log of a member that was restored from a snapshot file.
 //!
-//! A restored cluster begins as if the first entry of its log, which every new cluster has, had
-//! brought the restored state along with the membership. The log is cut behind that entry: a
-//! member that joins later is sent the state, not the entry.
+//! The restored state is treated as the result of the first log entry, which holds the initial
+//! membership. That entry is marked as purged, so members that join later receive a snapshot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +18,11 @@ use crate::{
     types::{Membership, log_id},
 };
 
-/// Makes the log of one member of a new cluster of `members`, all of them voters, and returns the
-/// mark that its restored state must bear. Every member is made with the same map.
+/// Creates the log of one member of a new cluster whose voters are `members`, and returns the mark
+/// for its restored state. All members must use the same map.
 ///
 /// # Errors
-/// [`Error`]: there is a log already, or it cannot be written.
+/// Fails if a log already exists or cannot be written.
 pub fn bootstrap_restored(
     config: &Config,
     members: BTreeMap<NodeId, Peer>,
@@ -31,11 +30,11 @@ pub fn bootstrap_restored(
     let voters: BTreeSet<NodeId> = members.keys().copied().collect();
     let membership = Membership::new(vec![voters], members)
         .map_err(|error| Error::Bootstrap(error.to_string()))?;
-    // Failures come back to the caller; there is no member to be stopped.
+    // Errors are returned to the caller; there is no running member to stop.
     let fatal = Fatal::new(Arc::new(|_: &str| {}));
     let log = LogStore::open(config, DurableIndex::default(), fatal)?;
     log.claim(config.cluster_id, config.node_id)?;
-    // Where openraft puts the membership of a cluster that is initialized.
+    // The log ID that openraft gives the initial membership.
     let initial = log_id(0, 0);
     log.start_after(initial)?;
     log.close();
@@ -61,9 +60,6 @@ mod tests {
         assert!(bootstrap_restored(&other, members).is_err(), "another member");
         let fatal = Fatal::new(Arc::new(|_: &str| {}));
         let log = LogStore::open(&config, DurableIndex::default(), fatal).unwrap();
-        assert!(
-            log.has_only_initial_entry(),
-            "it votes as a new member does, until it has an entry"
-        );
+        assert!(log.has_only_initial_entry(), "counts as a new member until it has an entry");
     }
 }

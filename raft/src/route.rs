@@ -1,4 +1,4 @@
-//! Where the leader is, as the consensus thread's tasks need it.
+//! Routing of requests to the current leader.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use tokio::sync::watch;
 
 use crate::types::NodeId;
 
-/// The leader as this member knows it.
+/// The leader, as known to this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Route {
     /// No leader is known.
     #[default]
     None,
-    /// This member leads.
+    /// This member is the leader.
     Local,
-    /// Another member leads.
+    /// Another member is the leader.
     Remote(NodeId),
 }
 
 pub(crate) type Routes = watch::Receiver<Route>;
 
-/// What the leader at `route` answers, or `None` if another takes its place and `grace` passes: nobody waits
-/// for one that is frozen or cut off.
+/// Awaits `response`, or returns `None` once the leader has changed from `route` and `grace` has
+/// elapsed. This avoids waiting for a stalled or partitioned leader.
 pub(crate) async fn until_leader_changes<T>(
     routes: &Routes,
     route: Route,
@@ -30,7 +30,7 @@ pub(crate) async fn until_leader_changes<T>(
 ) -> Option<T> {
     let mut routes = routes.clone();
     let leader_changed = async {
-        // An error means that this member stops: so does whoever would answer.
+        // An error means that this member is stopping, so no response will arrive.
         let _ = routes.wait_for(|current| *current != route).await;
         tokio::time::sleep(grace).await;
     };
@@ -59,10 +59,10 @@ mod tests {
         };
         route.send_replace(Route::Remote(2));
         let result = until_leader_changes(&routes, Route::Remote(1), grace, late);
-        assert_eq!(result.await, Some(8), "within the grace");
+        assert_eq!(result.await, Some(8), "within the grace period");
         let never = until_leader_changes(&routes, Route::Remote(1), grace, pending::<u8>());
         assert_eq!(never.await, None);
         let request = until_leader_changes(&routes, Route::Remote(2), grace, pending::<u8>());
-        assert!(tokio::time::timeout(2 * grace, request).await.is_err(), "it still leads");
+        assert!(tokio::time::timeout(2 * grace, request).await.is_err(), "leader is unchanged");
     }
 }

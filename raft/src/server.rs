@@ -1,7 +1,7 @@
-//! Server side of peer connections: greeting, then one loop for each connection.
+//! Server side of peer connections: a handshake, then one request loop per connection.
 //!
-//! Every connection has a deadline for its greeting, for the rest of a frame that began, and for
-//! staying idle; their number is bounded. Garbage closes its connection and nothing else.
+//! The number of connections is bounded, and each has handshake, frame and idle timeouts. Malformed
+//! input closes only its own connection.
 
 pub(crate) mod snapshots;
 
@@ -48,41 +48,42 @@ use crate::{
     },
 };
 
-/// Most peer connections at a time; a cluster of seven needs about 30 of each member.
+/// Maximum number of inbound peer connections. Each member of a seven-member cluster needs about
+/// 30.
 const CONNECTIONS_MAX: usize = 256;
 
-/// States given at a time: each keeps compacted history for as long as it takes.
+/// Maximum number of snapshot fetches served at once. Each pins compacted history until it
+/// finishes.
 const SNAPSHOT_FETCHES_MAX: usize = 2;
 
-/// Most URLs at which a member may say that it is reached.
+/// Maximum number of URLs that a peer may advertise.
 const ADVERTISED_URLS_MAX: usize = 16;
 
-/// Longest time until a greeting is complete.
+/// Handshake timeout.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time for the rest of a frame that began.
+/// Timeout for the remainder of a partially received frame.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection without a frame for this long is closed; clients reconnect before they use one
-/// that old.
+/// Idle time after which a connection is closed. Clients reconnect well before that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Requests of one connection handled at a time.
+/// Maximum number of concurrent requests per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 
-/// Messages with log entries of one connection that are written at a time.
+/// Maximum number of concurrent AppendEntries requests per connection.
 const APPENDS_MAX: usize = 64;
 
-/// Most bytes of a generic call and of its answer.
+/// Maximum request or response size of a generic call.
 pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 
-/// Least time between two log lines about refused peers.
+/// Minimum interval between log messages about rejected peers.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers calls of one kind on the leader.
+/// Handles calls of one kind.
 pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
-/// What the server side needs of its member.
+/// Serves inbound peer connections.
 pub(crate) struct PeerServer {
     pub(crate) cluster_id: u64,
     pub(crate) node_id: NodeId,
@@ -90,27 +91,27 @@ pub(crate) struct PeerServer {
     pub(crate) progress: Arc<Progress>,
     pub(crate) routes: Routes,
     pub(crate) handlers: RwLock<HashMap<u8, CallHandler>>,
-    /// Of calls that any member answers, leader or not.
+    /// Handlers for calls that any member serves, leader or not.
     pub(crate) member_handlers: RwLock<HashMap<u8, CallHandler>>,
     members: Members,
     paused: Arc<AtomicBool>,
     network: Network,
-    /// It founds a cluster, and knows of no other that has it as a member.
+    /// Set while this member is bootstrapping and has not yet verified that it never ran before.
     is_new: AtomicBool,
     fatal: Fatal,
-    /// Peer URLs of the members this one was founded with.
+    /// Peer URLs of the initial cluster.
     initial_peer_urls: Vec<String>,
     snapshots: SnapshotDir,
-    /// Snapshots that come in: one at a time.
+    /// Limits incoming snapshots to one at a time.
     incoming: Semaphore,
     state: Arc<RwLock<StateMachine>>,
     connections: Arc<Semaphore>,
-    /// States on their way to members that have lost theirs.
+    /// Limits concurrent snapshot fetches by peers.
     fetches: Semaphore,
     rejections: RejectionLog,
 }
 
-/// Counts refused peers and logs at most one line an interval.
+/// Rate-limited logging of rejected connections.
 #[derive(Default)]
 struct RejectionLog {
     since_log: AtomicU64,
@@ -125,7 +126,7 @@ impl RejectionLog {
         if last.is_none_or(|last| now.duration_since(last) >= REJECTION_LOG_INTERVAL) {
             *last = Some(now);
             self.since_log.store(0, Ordering::Relaxed);
-            tracing::warn!(address, %reason, count, "refused a peer connection");
+            tracing::warn!(address, %reason, count, "rejected peer connection");
         }
     }
 }
@@ -134,7 +135,7 @@ type Reader = FrameReader<ReadHalf<Box<dyn PeerStream>>>;
 type Writer = WriteHalf<Box<dyn PeerStream>>;
 
 impl PeerServer {
-    #[expect(clippy::too_many_arguments, reason = "called once, where the parts are made")]
+    #[expect(clippy::too_many_arguments, reason = "called once, during startup")]
     pub(crate) fn new(
         cluster_id: u64,
         node_id: NodeId,
@@ -173,7 +174,7 @@ impl PeerServer {
         }
     }
 
-    /// Serves one connection until it ends.
+    /// Serves one connection until it closes.
     pub(crate) async fn serve(
         self: Arc<Self>,
         stream: Box<dyn PeerStream>,
@@ -200,10 +201,10 @@ impl PeerServer {
     ) -> io::Result<()> {
         let hello = timeout(HELLO_TIMEOUT, self.handshake(&mut stream, identity))
             .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no greeting in time"))??;
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "handshake timed out"))??;
         tracing::debug!(from = hello.from, lane = ?hello.lane, address = identity.address, "peer connected");
         if hello.lane == Lane::Control {
-            // It is there: nobody here need wait before calling it.
+            // The peer is up, so stop backing off from it.
             self.network.addresses().reset_backoff(hello.from);
             let _ = self.raft.trigger().reset_backoff([hello.from]).await;
         }
@@ -219,7 +220,7 @@ impl PeerServer {
         }
     }
 
-    /// Reads the greeting and answers it; `Err` unless the peer may stay.
+    /// Performs the server side of the handshake. Fails if the peer is rejected.
     async fn handshake(
         &self,
         stream: &mut Box<dyn PeerStream>,
@@ -229,7 +230,7 @@ impl PeerServer {
         stream.read_exact(&mut bytes).await?;
         let hello = Hello::decode(&bytes)?;
         let is_for_us = hello.cluster_id == self.cluster_id && hello.to == self.node_id;
-        // A removed member has no URLs any more, and is to hear of it.
+        // A removed member has no URLs to check against, but must still learn of its removal.
         let was_removed =
             is_for_us && hello.lane != Lane::Info && self.progress.is_removed(hello.from);
         if let Some(certificate) = &identity.certificate
@@ -237,19 +238,16 @@ impl PeerServer {
             && !identity::matches_any_url(certificate.as_ref(), &self.peer_urls_for(hello.from))
                 .await
         {
-            // No answer: whoever this is learns nothing of the cluster.
+            // Send no response, so that an untrusted peer learns nothing about the cluster.
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                format!(
-                    "its certificate is not for a host of the peer URLs of member {:x}",
-                    hello.from
-                ),
+                format!("certificate does not match any peer URL host of member {:x}", hello.from),
             ));
         }
         let status = if hello.version != WIRE_VERSION {
             Status::WrongVersion
         } else if hello.lane == Lane::Info {
-            // Who asks has no identity yet.
+            // A joining member has no IDs yet.
             Status::Accepted
         } else if hello.cluster_id != self.cluster_id {
             Status::WrongCluster
@@ -271,7 +269,7 @@ impl PeerServer {
         ))
     }
 
-    /// Tells what the cluster looks like from here; that is all of such a connection.
+    /// Sends the cluster information, which is the only message on this lane.
     async fn serve_info(&self, mut writer: Writer) -> io::Result<()> {
         let info = self.info();
         send(&mut writer, &reply_frame(0, &info)?).await
@@ -299,8 +297,8 @@ impl PeerServer {
         }
     }
 
-    /// Peer URLs of a member, of all members if it is none of them (it may be one that this
-    /// member has not heard of yet), of the founding members if there is no log yet.
+    /// Returns the peer URLs of member `id`. Falls back to those of all members if `id` is not
+    /// known yet, and to those of the initial cluster if there is no log.
     fn peer_urls_for(&self, id: NodeId) -> Vec<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -311,8 +309,8 @@ impl PeerServer {
         if known.is_empty() { self.initial_peer_urls.clone() } else { known }
     }
 
-    /// Log entries, taken and answered in their order. Distant leaders don't wait for an answer before they send more:
-    /// what arrives while entries are written goes with the same sync.
+    /// Serves AppendEntries requests in order. Pipelined requests that arrive during a write share
+    /// its fsync.
     async fn serve_append(
         &self,
         from: NodeId,
@@ -339,7 +337,7 @@ impl PeerServer {
         }
     }
 
-    /// Takes log entries, or the word of a leader that it lives; `None` where consensus has stopped.
+    /// Handles an AppendEntries request or heartbeat. Returns `None` if Raft has stopped.
     async fn append(&self, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
         let request = wire::decode_append(frame.body)?;
         let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
@@ -349,7 +347,7 @@ impl PeerServer {
         reply_frame(frame.id, &reply).map(Some)
     }
 
-    /// Small requests: many at a time, answered in any order.
+    /// Serves small requests concurrently and responds in any order.
     async fn serve_requests(
         self: &Arc<Self>,
         from: NodeId,
@@ -368,7 +366,7 @@ impl PeerServer {
             let slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
             while let Some(frame) = next_frame(&mut reader).await? {
                 if self.progress.is_removed(from) {
-                    // It hears why when it connects again.
+                    // The peer learns of its removal when it reconnects.
                     return Ok(());
                 }
                 let slot = slots.clone().acquire_owned().await.expect("never closed");
@@ -376,12 +374,12 @@ impl PeerServer {
                 tokio::spawn(async move {
                     match server.handle(from, frame).await {
                         Ok(Some(bytes)) => {
-                            // A connection that is gone needs no answer.
+                            // The connection may have closed.
                             let _ = replies.send(bytes).await;
                         }
                         Ok(None) => {}
                         Err(error) => {
-                            // One fault is enough to close the connection.
+                            // The first error closes the connection.
                             let _ = error_tx.try_send(error);
                         }
                     }
@@ -397,7 +395,7 @@ impl PeerServer {
         }
     }
 
-    /// Member `id` says that it is reached at `urls`.
+    /// Records the URLs that member `id` advertises.
     fn record_advertised_urls(&self, id: NodeId, urls: Vec<String>) {
         if urls.is_empty() || urls.len() > ADVERTISED_URLS_MAX {
             return;
@@ -407,12 +405,13 @@ impl PeerServer {
             tracing::warn!(
                 member_id = format!("{id:x}"),
                 urls = advertised,
-                "a member has moved: it is found there for now; tell the cluster with 'member update'"
+                "a member has moved: using its advertised URLs for now; update the \
+                 membership with 'member update'"
             );
         }
     }
 
-    /// Answers one small request; `None` where consensus has stopped.
+    /// Handles one small request. Returns `None` if Raft has stopped.
     async fn handle(&self, from: NodeId, frame: Frame) -> io::Result<Option<BytesMut>> {
         if frame.kind == kind::APPEND {
             return self.append(from, frame).await;
@@ -443,7 +442,7 @@ impl PeerServer {
             }
             kind::MEMBER => reply_frame(id, &self.members.change_locally(decode(&body)?).await)?,
             kind::PROBE => {
-                // Builds from before say nothing there.
+                // Older builds send an empty body.
                 if !body.is_empty() {
                     self.record_advertised_urls(from, decode(&body)?);
                 }
@@ -454,24 +453,26 @@ impl PeerServer {
         Ok(Some(reply))
     }
 
-    /// An empty log votes for anybody. Had this member run before and lost its data, its vote could make a
-    /// leader of one that lacks acknowledged writes; so it looks first whether the candidate's cluster has
-    /// seen it run.
+    /// Prevents a member that has lost its data from voting.
+    ///
+    /// With an empty log it would grant any vote, and could elect a leader that lacks acknowledged
+    /// writes. It therefore first checks whether the candidate's cluster has seen it run.
     async fn check_candidate(&self, candidate: NodeId, last: Option<LogId>) -> io::Result<()> {
-        // Entry 0 founds the cluster.
+        // Entry 0 is the initial membership.
         if !self.is_new.load(Ordering::SeqCst) || last.is_none_or(|last| last.index == 0) {
             return Ok(());
         }
         if self.raft.metrics().borrow_watched().last_log_index.is_some_and(|index| index > 0) {
-            // It has entries of this cluster by now.
+            // This member has already received entries from the cluster.
             self.is_new.store(false, Ordering::SeqCst);
             return Ok(());
         }
         let info = self.network.fetch_info(candidate).await?;
         if info.members.get(&self.node_id).is_some_and(|member| !member.name.is_empty()) {
             let message = format!(
-                "member {id:x} has already been bootstrapped and its data is not here: bring the data directory \
-                 back, or remove the member with 'member remove {id:x}' and add it again",
+                "member {id:x} has already been bootstrapped but its data is missing: \
+                 restore the data directory, or remove the member with 'member remove \
+                 {id:x}' and add it again",
                 id = self.node_id
             );
             self.fatal.report_message(&message);
@@ -481,12 +482,12 @@ impl PeerServer {
         Ok(())
     }
 
-    /// Proposes another member's batch, if this member leads.
+    /// Proposes a forwarded batch if this member is the leader.
     async fn handle_forward(&self, body: Bytes) -> ForwardReply {
         if *self.routes.borrow() != Route::Local || self.paused.load(Ordering::SeqCst) {
             return ForwardReply::NotLeader;
         }
-        // Decoded now: what cannot be applied must not enter the log.
+        // Decode first, so that an invalid batch never enters the log.
         let Ok(commands) = Batch::from_bytes(body.clone()).take_commands() else {
             return ForwardReply::Invalid;
         };
@@ -496,7 +497,7 @@ impl PeerServer {
         }
     }
 
-    /// An index for another member's reads, confirmed together with those that wait here.
+    /// Serves a peer's ReadIndex request, batched with local reads.
     async fn read_index(&self) -> ReadIndexReply {
         if *self.routes.borrow() != Route::Local {
             return ReadIndexReply::NotLeader;
@@ -508,7 +509,7 @@ impl PeerServer {
         receiver.await.unwrap_or(Err(ReadError::Stopped)).into()
     }
 
-    /// Answers a generic call, if this member leads.
+    /// Handles a generic call if this member is the leader.
     pub(crate) async fn handle_leader_call(&self, body: Bytes) -> CallReply {
         if *self.routes.borrow() != Route::Local {
             return CallReply::NotLeader;
@@ -517,7 +518,7 @@ impl PeerServer {
     }
 }
 
-/// Answers a call by the handler of its kind.
+/// Dispatches a call to the handler for its kind.
 async fn dispatch_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes) -> CallReply {
     let Some(&kind) = body.first() else { return CallReply::UnknownKind };
     if body.len() > CALL_BYTES_MAX {
@@ -533,13 +534,13 @@ async fn dispatch_call(handlers: &RwLock<HashMap<u8, CallHandler>>, body: Bytes)
     CallReply::Response(response)
 }
 
-/// The next frame, with deadlines for silence and for a frame that began.
+/// Reads the next frame, enforcing the idle and frame timeouts.
 async fn next_frame(reader: &mut Reader) -> io::Result<Option<Frame>> {
     let limit = if reader.has_partial_frame() { FRAME_TIMEOUT } else { IDLE_TIMEOUT };
     match timeout(limit, reader.next()).await {
         Ok(frame) => frame,
         Err(_) if reader.has_partial_frame() => {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "a frame stopped half way"))
+            Err(io::Error::new(io::ErrorKind::TimedOut, "timed out reading a partial frame"))
         }
         Err(_) => Ok(None),
     }

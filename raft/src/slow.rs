@@ -1,16 +1,15 @@
-//! Which slow steps are worth a log line: the first, then at most one a second.
+//! Rate-limits log messages about slow operations to one per second.
 //!
-//! Pure: the clock comes in. A member that is slow at everything must not become slower by
-//! writing about it.
+//! This keeps logging from further slowing an overloaded member. The caller supplies the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Least time between two lines.
+/// Minimum interval between log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches how long one kind of step takes.
+/// Decides when to log slow operations of one kind.
 #[derive(Clone, Debug)]
 pub struct SlowLogLimiter {
     limit: Duration,
@@ -19,20 +18,20 @@ pub struct SlowLogLimiter {
 }
 
 impl SlowLogLimiter {
-    /// Steps are slow that take longer than `limit`.
+    /// Creates a limiter that treats durations above `limit` as slow.
     #[must_use]
     pub fn new(limit: Duration) -> Self {
         Self { limit, last_logged: None, suppressed: 0 }
     }
 
-    /// The time above which a step is slow.
+    /// Returns the threshold above which an operation is slow.
     #[must_use]
     pub fn limit(&self) -> Duration {
         self.limit
     }
 
-    /// Judges a step that took `took` and ended at `now`: `Some` if a line should say so, with
-    /// the number of slow steps since the last line that went unsaid.
+    /// Records an operation that finished at `now`. If it should be logged, returns the number of
+    /// slow operations suppressed since the last message.
     pub fn observe(&mut self, took: Duration, now: Instant) -> Option<u64> {
         if took <= self.limit {
             return None;

@@ -1,10 +1,10 @@
-//! Whole states between members and into the engine.
+//! Snapshot export, staging and installation.
 //!
-//! A snapshot is exported when it is sent, in chunks, from the live state. The receiver checks
-//! each chunk as it comes, keeps them in one file, and only a complete, verified, synced file is
-//! renamed to [`INSTALL_FILE`]. From then on it *will* be installed: a second engine is filled from
-//! it and takes the first one's place, and a start that finds the file fills the engine again. So a
-//! crash at any point leaves the old state or the new one.
+//! A snapshot is streamed in chunks from the live state. The receiver verifies each chunk and
+//! appends it to a file, which is renamed to [`INSTALL_FILE`] once it is complete and synced. The
+//! rename is the commit point: the file is imported into a new engine that replaces the old one,
+//! and a restart that finds the file repeats the import. A crash therefore leaves either the old
+//! state or the new one.
 
 use std::{
     io::{self, BufReader, BufWriter, Read, Write},
@@ -31,9 +31,9 @@ use crate::{
     types::{SnapshotMeta, Vote},
 };
 
-/// Folder inside the data directory.
+/// Name of the snapshot directory inside the data directory.
 const DIR: &str = "snap";
-/// A snapshot that is being received; worthless after a restart.
+/// A partially received snapshot. Discarded on restart.
 const PART_FILE: &str = "incoming.part";
 /// A complete snapshot that will be installed.
 const INSTALL_FILE: &str = "install.snap";
@@ -45,20 +45,20 @@ pub(crate) struct Begin {
     pub(crate) meta: SnapshotMeta,
 }
 
-/// Answer to every message of a transfer.
+/// The response to each message of a transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// Send the next one.
+    /// The receiver is ready for the next message.
     Continue,
-    /// Installed or not needed; the receiver's vote.
+    /// The snapshot was installed or not needed. Holds the receiver's vote.
     Done(Vote),
-    /// The sender's leadership is over.
+    /// The sender is no longer the leader.
     HigherVote(Vote),
-    /// Not now, or not like this.
+    /// The receiver rejected the transfer. The sender may retry.
     Rejected(String),
 }
 
-/// The snapshot folder of one member.
+/// A member's snapshot directory.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotDir {
     disk: Arc<dyn Disk>,
@@ -75,7 +75,7 @@ fn corrupt(detail: &str) -> Error {
 }
 
 impl SnapshotDir {
-    /// Makes the folder and drops what an earlier run received in part.
+    /// Creates the directory if necessary and removes any partial snapshot.
     pub(crate) fn open(config: &Config) -> Result<Self, Error> {
         let disk = open_disk(&*config.platform, &config.data_dir.join(DIR))?;
         let dir = Self { disk, transfers: Transfers::default() };
@@ -83,7 +83,7 @@ impl SnapshotDir {
         Ok(dir)
     }
 
-    /// Runs what may take long away from the calling thread.
+    /// Runs blocking work off the calling thread.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -109,18 +109,18 @@ impl SnapshotDir {
         io_error(format!("{action} {}/{name}", self.disk.path()))
     }
 
-    /// Completes an installation that a crash cut short. Call before the engine is used.
+    /// Completes an installation that a crash interrupted. Call this before using the engine.
     pub(crate) fn recover(&self, engine: &Arc<dyn Engine>) -> Result<(), Error> {
         let files = self.disk.list().map_err(self.io_error("list", ""))?;
         if files.iter().any(|name| name == INSTALL_FILE) {
-            tracing::warn!("an installation of a snapshot was cut short; installing it again");
+            tracing::warn!("snapshot installation was interrupted; installing it again");
             self.import(engine)?;
             self.finish()?;
         }
         Ok(())
     }
 
-    /// Fills the engine from the file to install. The engine is durable then.
+    /// Imports the committed snapshot into `engine` and syncs it.
     pub(crate) fn import(&self, engine: &Arc<dyn Engine>) -> Result<Header, Error> {
         let file = self.disk.open(INSTALL_FILE).map_err(self.io_error("open", INSTALL_FILE))?;
         let mut file = BufReader::with_capacity(256 << 10, FileCursor::new(file));
@@ -131,13 +131,13 @@ impl SnapshotDir {
         importer.finish()
     }
 
-    /// The installation is complete: the file is not needed any more.
+    /// Removes the snapshot file after installation.
     pub(crate) fn finish(&self) -> Result<(), Error> {
         self.remove(INSTALL_FILE)?;
         self.sync()
     }
 
-    /// Begins to receive. At most one at a time: the caller sees to that.
+    /// Starts receiving a snapshot. The caller must ensure that only one is received at a time.
     pub(crate) fn receive(&self) -> Result<Incoming, Error> {
         self.remove(PART_FILE)?;
         let file = self.disk.create(PART_FILE).map_err(self.io_error("create", PART_FILE))?;
@@ -146,7 +146,7 @@ impl SnapshotDir {
     }
 }
 
-/// One length-prefixed chunk; `None` at the end.
+/// Reads one length-prefixed chunk, or returns `None` at the end of the file.
 fn read_chunk(file: &mut impl Read) -> Result<Option<Vec<u8>>, Error> {
     let mut len = [0; 4];
     match file.read_exact(&mut len) {
@@ -162,23 +162,23 @@ fn read_chunk(file: &mut impl Read) -> Result<Option<Vec<u8>>, Error> {
         .take(len as u64)
         .read_to_end(&mut chunk)
         .map_err(io_error("read the received snapshot"))?;
-    if read < len { Err(corrupt("it ends inside a chunk")) } else { Ok(Some(chunk)) }
+    if read < len { Err(corrupt("truncated chunk")) } else { Ok(Some(chunk)) }
 }
 
-/// Why a state is not sent to its end.
+/// The reason a snapshot export failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExportError {
-    /// Nobody's fault: a snapshot of the leader was faster.
-    #[error("this member has taken over another state meanwhile")]
+    /// A snapshot from the leader replaced the state. This is not fatal.
+    #[error("state was replaced during the export")]
     Replaced,
     #[error(transparent)]
     Storage(#[from] Error),
-    /// The thread that reads.
+    /// The blocking task failed.
     #[error(transparent)]
     Thread(#[from] io::Error),
 }
 
-/// A consistent view of a live state on its way out.
+/// A consistent view of the live state that is being sent to a peer.
 pub(crate) struct Outgoing {
     dir: SnapshotDir,
     export: Export,
@@ -186,28 +186,28 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// The state as it is now.
+    /// Starts an export of the current state.
     pub(crate) fn new(dir: SnapshotDir, state: Arc<RwLock<StateMachine>>) -> Self {
         let export = state.write().export();
         Self { dir, export, state }
     }
 
-    /// The other member takes it.
+    /// Registers the transfer once the peer has accepted it.
     pub(crate) fn start_transfer(&self) -> Transfer {
         self.dir.transfers.start(Instant::now())
     }
 
-    /// The next chunk, `None` at the end. Blocks: reads history from the engine.
+    /// Returns the next chunk, or `None` at the end. Blocks on engine reads.
     pub(crate) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, ExportError> {
         let state = self.state.read();
-        // What is left would come from another state.
+        // The remaining chunks would come from a different state.
         if !self.export.belongs_to(&state) {
             return Err(ExportError::Replaced);
         }
         Ok(self.export.next_chunk(&state)?)
     }
 
-    /// The same without blocking the calling thread; itself again, to go on.
+    /// Runs [`Outgoing::next_chunk`] off the calling thread and returns `self` with the chunk.
     pub(crate) async fn next(
         mut self: Box<Self>,
     ) -> Result<(Box<Self>, Option<Vec<u8>>), ExportError> {
@@ -227,17 +227,17 @@ impl std::fmt::Debug for Outgoing {
     }
 }
 
-/// A snapshot on its way in. Dropped before [`Incoming::complete`], it is forgotten.
+/// A snapshot that is being received. It is discarded if dropped before [`Incoming::complete`].
 #[derive(Debug)]
 pub(crate) struct Incoming {
     dir: SnapshotDir,
     file: BufWriter<FileCursor>,
-    /// Sees every chunk as an engine would, without one.
+    /// Verifies each chunk by importing it into a [`NullEngine`].
     verifier: Importer,
 }
 
 impl Incoming {
-    /// Checks and keeps the next chunk.
+    /// Verifies the next chunk and appends it to the file.
     pub(crate) fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
         self.verifier.add_chunk(chunk)?;
         let len = u32::try_from(chunk.len()).map_err(|_| corrupt("a chunk is too long"))?;
@@ -247,7 +247,7 @@ impl Incoming {
             .map_err(io_error("write the received snapshot"))
     }
 
-    /// The snapshot is whole: syncs it. Its header says what it is of.
+    /// Verifies that the snapshot is complete, syncs it and returns its header.
     pub(crate) fn complete(self) -> Result<(Received, Header), Error> {
         let header = self.verifier.finish()?;
         let file = self
@@ -259,14 +259,14 @@ impl Incoming {
     }
 }
 
-/// A whole, verified snapshot in the part file.
+/// A complete, verified snapshot that is not committed yet.
 #[derive(Debug)]
 pub(crate) struct Received {
     dir: SnapshotDir,
 }
 
 impl Received {
-    /// From now on it will be installed, whatever happens.
+    /// Commits the snapshot, so that it is installed even after a crash.
     pub(crate) fn commit(self) -> Result<SnapshotDir, Error> {
         let renamed = self.dir.disk.rename(PART_FILE, INSTALL_FILE);
         renamed.map_err(self.dir.io_error("rename", PART_FILE))?;
@@ -275,7 +275,7 @@ impl Received {
     }
 }
 
-/// An engine that keeps nothing: lets the importer check a snapshot without storing it.
+/// An engine that discards all writes, for verifying a snapshot without storing it.
 #[derive(Debug)]
 struct NullEngine;
 
@@ -313,7 +313,7 @@ impl Engine for NullEngine {
     }
 }
 
-/// The snapshot is of the log position that its sender announced.
+/// Returns whether the snapshot is at the log position that its sender announced.
 pub(crate) fn matches_meta(header: &Header, meta: &SnapshotMeta) -> bool {
     let index = header.last_applied.as_ref().map(|mark: &LastApplied| mark.index);
     index == meta.last_log_id.map(|log_id| log_id.index)
@@ -361,7 +361,7 @@ mod tests {
         let state = Arc::new(RwLock::new(populated_state()));
         let mut outgoing = Outgoing::new(dir, state.clone());
         assert!(outgoing.next_chunk().unwrap().is_some());
-        // A snapshot of the leader was faster.
+        // Simulate the installation of a snapshot from the leader.
         state.write().replace(populated_state(), Arc::new(MemoryEngine::new()));
         assert!(matches!(outgoing.next_chunk(), Err(ExportError::Replaced)));
     }
@@ -389,7 +389,7 @@ mod tests {
         drop(incoming);
         let dir = SnapshotDir::open(&Config::new(1, 1, data.path())).unwrap();
         dir.recover(&dyn_engine).unwrap();
-        assert_eq!(key_count(engine.clone()), 0, "a part of a snapshot is forgotten");
+        assert_eq!(key_count(engine.clone()), 0, "partial snapshot is discarded");
 
         let mut incoming = dir.receive().unwrap();
         for chunk in &chunks {
@@ -398,7 +398,7 @@ mod tests {
         let (received, header) = incoming.complete().unwrap();
         assert_eq!(header.last_applied.unwrap().index, 99);
         let dir = received.commit().unwrap();
-        // Cut short after the engine was cleared and partly filled.
+        // Crash after the engine was cleared and partially imported.
         let mut importer = Importer::new(dyn_engine.clone()).unwrap();
         importer.add_chunk(&chunks[0]).unwrap();
         importer.add_chunk(&chunks[1]).unwrap();
@@ -409,7 +409,7 @@ mod tests {
         dir.recover(&dyn_engine).unwrap();
         assert_eq!(key_count(engine.clone()), 100);
         dir.recover(&dyn_engine).unwrap();
-        assert_eq!(key_count(engine), 100, "a second time there is nothing to do");
+        assert_eq!(key_count(engine), 100, "recovery is idempotent");
     }
 
     #[test]
@@ -428,6 +428,6 @@ mod tests {
         for chunk in &chunks[..chunks.len() - 1] {
             incoming.write_chunk(chunk).unwrap();
         }
-        assert!(incoming.complete().is_err(), "its end is missing");
+        assert!(incoming.complete().is_err(), "last chunk is missing");
     }
 }

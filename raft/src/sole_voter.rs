@@ -1,11 +1,10 @@
-//! When a sole voter may answer linearizable reads without asking anybody, and sync its log as late as
-//! before it applies.
+//! The single-member fast path: linearizable reads without a quorum check, and fsync deferred until
+//! apply.
 //!
-//! Nobody else can commit while this member is the only voter, and answers are given after
-//! applying; so whatever was acknowledged is in the local state. The danger is a change of the
-//! membership: the permission is withdrawn *before* a change is proposed, and given again only
-//! after consensus itself reported a configuration with this member alone, with no change begun
-//! meanwhile.
+//! While this member is the only voter, no other member can commit, and responses are sent after
+//! apply. Every acknowledged write is therefore in the local state. To stay safe across membership
+//! changes, the fast path is disabled *before* a change is proposed. It is enabled again only after
+//! Raft reports a single-member configuration and no change has started in the meantime.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -28,13 +27,13 @@ pub(crate) struct SoleVoter {
 
 #[derive(Debug, Default)]
 struct Changes {
-    /// Changes under way.
+    /// Number of membership changes in progress.
     running: u32,
-    /// Grows with every change and every loss of leadership.
+    /// Incremented on every change and every loss of leadership.
     generation: u64,
 }
 
-/// Held while a change is under way.
+/// Held while a change is in progress.
 pub(crate) struct ChangeGuard<'a>(&'a SoleVoter);
 
 impl Drop for ChangeGuard<'_> {
@@ -55,7 +54,7 @@ impl SoleVoter {
         self.log.set_single_member(is_enabled);
     }
 
-    /// Withdraws the permission until after the change.
+    /// Disables the fast path for the duration of a change.
     pub(crate) fn begin_change(&self) -> ChangeGuard<'_> {
         let mut state = self.state.lock();
         state.running += 1;
@@ -64,20 +63,20 @@ impl SoleVoter {
         ChangeGuard(self)
     }
 
-    /// Withdraws the permission: this member does not lead any more.
+    /// Disables the fast path after a loss of leadership.
     pub(crate) fn disable(&self) {
         let mut state = self.state.lock();
         state.generation += 1;
         self.set_enabled(false);
     }
 
-    /// The permission is given now.
+    /// Returns whether the fast path is enabled.
     pub(crate) fn is_enabled(&self) -> bool {
         self.queues.is_sole_voter()
     }
 
-    /// Gives the permission if it holds. Asks consensus, so that every change proposed before is
-    /// seen.
+    /// Enables the fast path if it is safe. Queries the Raft core, so that all earlier proposals
+    /// are visible.
     pub(crate) async fn try_enable(&self, node_id: NodeId, raft: &Raft, progress: &Progress) {
         let generation = {
             let state = self.state.lock();
@@ -94,7 +93,8 @@ impl SoleVoter {
         if !matches!(single_member.await, Ok(true)) {
             return;
         }
-        // Fails unless this member leads; the index covers all that earlier leaders committed.
+        // Fails unless this member is the leader. The index covers everything that earlier leaders
+        // committed.
         let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true);
         let Ok(linearizer) = raft.get_read_linearizer(option).await else { return };
         let index = linearizer.read_log_id().index();
@@ -111,8 +111,8 @@ impl SoleVoter {
     }
 }
 
-/// `membership` has `node_id` as its only voter, and no learner: one could answer a write that it
-/// has applied before this member has.
+/// Returns whether `node_id` is the only member. Learners count too, because one could apply and
+/// acknowledge a write before this member does.
 fn is_only_member(node_id: NodeId, membership: &StoredMembership) -> bool {
     let membership = membership.membership();
     let configs = membership.get_joint_config();

@@ -1,54 +1,53 @@
-//! Staying awake for a lone client that comes back at once.
+//! Adaptive busy-polling for a single sequential client.
 //!
-//! A client that waits for each answer before its next request leaves the member with nothing to do
-//! for a few dozen microseconds at a time. A processor that goes to sleep in them needs as long again
-//! to wake up, above all in a virtual machine: up to a quarter of a put. So the consensus thread keeps
-//! looking for the next request instead, but only while that pays:
+//! A client that waits for each response leaves the member idle for tens of microseconds at a time.
+//! Waking a sleeping CPU takes about as long again, especially in a virtual machine, and costs up
+//! to a quarter of a put's latency. The consensus thread therefore polls for the next request, but:
 //!
-//! - only after several requests in a row that each came alone and soon enough after the answer before;
-//!   a client that once takes longer has to show it again;
-//! - never longer than [`Config::spin`](crate::Config::spin) at a time;
-//! - only as the sole voter: others wait for the network anyway.
+//! - only after several consecutive single requests that each closely followed the previous
+//!   response; one slow request resets the count;
+//! - for at most [`Config::spin`](crate::Config::spin) at a time;
+//! - only as the sole voter, since network latency dominates otherwise.
 //!
-//! Pure: time comes in as an argument.
+//! The caller supplies the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Requests in a row that must have come soon enough.
+/// Number of consecutive quick rounds required before polling starts.
 const QUICK_ROUNDS: u32 = 8;
 
-/// Whether to stay awake.
+/// Decides whether to busy-poll.
 #[derive(Debug)]
 pub(crate) struct Spin {
     limit: Duration,
-    /// Rounds in a row of a single command that came soon after the answer before.
+    /// Consecutive single-command rounds that closely followed the previous response.
     quick_rounds: u32,
-    /// When the last round was answered, if it was the only one under way.
+    /// When the last round completed, if no other was in flight.
     finished_at: Option<Instant>,
 }
 
 impl Spin {
-    /// Stays awake for the `longest` time at most; never if that is zero.
+    /// Polls for at most `limit` at a time. Zero disables polling.
     pub(crate) fn new(limit: Duration) -> Self {
         Self { limit, quick_rounds: 0, finished_at: None }
     }
 
-    /// A round of so many commands begins.
+    /// Records the start of a round.
     pub(crate) fn round_started(&mut self, commands: usize, now: Instant) {
         let is_quick = commands == 1 && self.is_within_gap(now);
         self.quick_rounds = if is_quick { self.quick_rounds.saturating_add(1) } else { 0 };
         self.finished_at = None;
     }
 
-    /// A round was answered; `is_alone` where this member is the sole voter and nothing else is under
-    /// way.
+    /// Records the end of a round. `is_idle` means that this member is the sole voter and has
+    /// nothing else in flight.
     pub(crate) fn round_finished(&mut self, is_idle: bool, now: Instant) {
         self.finished_at = is_idle.then_some(now);
     }
 
-    /// Whether to look for the next request rather than sleep.
+    /// Returns whether to poll for the next request instead of sleeping.
     pub(crate) fn should_spin(&self, now: Instant) -> bool {
         !self.limit.is_zero() && self.quick_rounds >= QUICK_ROUNDS && self.is_within_gap(now)
     }
@@ -67,8 +66,8 @@ mod tests {
         Duration::from_micros(us)
     }
 
-    /// Plays `rounds` of (commands, time from the answer before) and tells after how many of their
-    /// answers the thread stays awake.
+    /// Replays `rounds` of (commands, delay since the last response) and counts those followed by
+    /// polling.
     fn count_spins(spin: &mut Spin, now: &mut Instant, rounds: &[(usize, Duration)]) -> usize {
         let spinning = rounds.iter().filter(|(commands, gap)| {
             *now += *gap;
@@ -85,14 +84,10 @@ mod tests {
         let quick = (1, us(60));
         type Rounds = Vec<(usize, Duration)>;
         let cases: [(&str, Rounds, usize); 5] = [
-            ("a lone client", vec![quick; 20], 12),
-            ("one that thinks for a while", vec![(1, us(300)); 20], 0),
-            ("many", vec![(2, us(10)); 20], 0),
-            (
-                "two that meet now and then",
-                [vec![quick; 7], vec![(2, us(9))]].concat().repeat(5),
-                0,
-            ),
+            ("single client", vec![quick; 20], 12),
+            ("slow client", vec![(1, us(300)); 20], 0),
+            ("concurrent clients", vec![(2, us(10)); 20], 0),
+            ("occasional concurrency", [vec![quick; 7], vec![(2, us(9))]].concat().repeat(5), 0),
             (
                 "a pause in between",
                 [vec![quick; 12], vec![(1, us(900))], vec![quick; 4]].concat(),
@@ -113,8 +108,8 @@ mod tests {
         assert!(spin.should_spin(now + us(200)));
         assert!(!spin.should_spin(now + us(200) + us(1)));
         spin.round_started(1, now + us(20));
-        assert!(!spin.should_spin(now + us(20)), "there is something to do");
-        // Others vote, or something else is under way.
+        assert!(!spin.should_spin(now + us(20)), "a round is in flight");
+        // There are other voters, or another round is in flight.
         spin.round_finished(false, now + us(90));
         assert!(!spin.should_spin(now + us(90)));
     }

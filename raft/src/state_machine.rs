@@ -1,13 +1,12 @@
-//! openraft's state machine over the storage crate's: applies entries, answers their callers.
+//! openraft's state machine: applies entries to the store and responds to their callers.
 //!
 //! Invariants:
-//! - each entry is applied under the write lock as one step, together with its mark (log id and
-//!   membership), which reaches the engine in the same batch as its data;
-//! - entries that the log still owes a sync are synced before one of them is applied;
-//! - an entry that does not decode stops the member;
-//! - the snapshot that openraft knows of is the last *durable* mark, so that it never cuts the
-//!   log in front of what a restart would need; what is sent to a follower is the state applied
-//!   when it is sent.
+//! - each entry is applied atomically under the write lock, along with its mark (log ID and
+//!   membership), which is flushed in the same batch as its data;
+//! - entries that were reported as flushed early are synced before any of them is applied;
+//! - an entry that fails to decode is fatal;
+//! - openraft sees the last *durable* mark as the snapshot, so it never purges entries that a
+//!   restart needs. Followers are sent the current applied state instead.
 
 use std::{
     io,
@@ -42,19 +41,19 @@ use crate::{
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
-/// Between two looks whether the log may be cut.
+/// Interval between checks for whether snapshot transfers still need the log.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member that was removed still answers.
+/// How long a removed member keeps serving.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
-/// What openraft passes around as a snapshot.
+/// The snapshot data type used with openraft.
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
-    /// Only that the state is durable up to a point; the data is the engine.
+    /// Marks the state as durable up to a log ID. The data stays in the engine.
     Durable,
     /// A consistent view of the live state, to be sent.
     Export(Box<Outgoing>),
-    /// A whole, verified snapshot from the leader, to be installed.
+    /// A complete, verified snapshot to be installed.
     Received(Received),
 }
 
@@ -72,7 +71,7 @@ pub(crate) struct StateStore {
     slow: SlowLogLimiter,
 }
 
-/// Why an entry cannot be applied; always fatal.
+/// A failure to apply an entry. Always fatal.
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
     #[error(transparent)]
@@ -110,13 +109,13 @@ impl StateStore {
         })
     }
 
-    /// The same, with a line in the log when an entry takes longer than `limit`.
+    /// Logs entries that take longer than `limit` to apply.
     pub(crate) fn with_slow_apply(self, limit: Duration) -> Self {
         Self { slow: SlowLogLimiter::new(limit), ..self }
     }
 
-    /// Counts how long an entry took, and says so if that is worth it. Neither keys nor values are
-    /// named.
+    /// Records an entry's apply latency and logs it if it is slow. Keys and values are never
+    /// logged.
     fn record_apply_time(&mut self, index: u64, commands: usize, started: Instant) {
         let now = Instant::now();
         let took = now.duration_since(started);
@@ -137,7 +136,8 @@ impl StateStore {
         }
     }
 
-    /// Stops this removed member, once whoever asked for the removal has had time to hear of it.
+    /// Stops this removed member after a grace period, so that it can respond to the removal
+    /// request.
     fn stop_after_removal(&self) {
         let fatal = self.log.fatal().clone();
         tokio::spawn(async move {
@@ -146,7 +146,7 @@ impl StateStore {
         });
     }
 
-    /// Applies one entry and hands its answers to whoever waits for them here.
+    /// Applies one entry and delivers its responses to local callers.
     fn apply_entry(&mut self, entry: &Entry, delivery: &mut Delivery) -> Result<u64, ApplyError> {
         let log_id = entry.log_id;
         let (id, commands) = match &entry.payload {
@@ -208,11 +208,12 @@ impl RaftStateMachine<TypeConfig> for StateStore {
                 responder.send(());
             }
             if pending > self.flush_bytes_max {
-                // The engine is slower than the log: wait here, so that memory stays bounded, and what it writes at once.
+                // The engine is falling behind. Apply backpressure to bound memory use and flush
+                // size.
                 self.progress.set_applied(entry.log_id.index, &mut delivery);
                 std::mem::take(&mut delivery).wake();
                 self.flusher.set_pending(pending);
-                // Slow is not stalled: it counts anew with each flush.
+                // Each flush restarts the stall timer, so a slow engine does not count as stalled.
                 let on_progress = || self.progress.set_stalled(Some(tokio::time::Instant::now()));
                 self.flusher.wait_below(self.flush_bytes_max, on_progress).await;
                 self.progress.set_stalled(None);
@@ -247,13 +248,13 @@ impl RaftStateMachine<TypeConfig> for StateStore {
                 copy(&dir, *outgoing).map_err(|error| self.log.fatal().report(&error))?
             }
             SnapshotData::Durable => {
-                return Err(io::Error::other("this snapshot has no data of its own"));
+                return Err(io::Error::other("snapshot contains no data"));
             }
         };
         let (state, engine, flusher) =
             (self.state.clone(), self.engine.clone(), self.flusher.clone());
         self.progress.set_installing(true);
-        // Long and blocking: not on the consensus thread, which goes on answering its leader.
+        // Install off the consensus thread, which must keep responding to the leader.
         let install = move || flusher.exclusive(|| install(received, &state, &engine));
         let installed = dir.run_blocking(install).await;
         self.progress.set_installing(false);
@@ -263,7 +264,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         if self.applied.log_id != meta.last_log_id {
             self.log
                 .fatal()
-                .report_message("an installed snapshot is not what its sender announced");
+                .report_message("installed snapshot does not match the announced log ID");
             return Err(io::Error::other("wrong snapshot"));
         }
         let saved = self.log.save_membership(self.applied.membership.membership());
@@ -284,7 +285,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
         if self.progress.is_running() {
-            // To be sent: what is applied now.
+            // This snapshot is for a follower, so export the current applied state.
             if self.applied.log_id.is_none() {
                 return Ok(None);
             }
@@ -294,7 +295,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             )));
             return Ok(Some(Snapshot { meta: self.applied.meta(), snapshot }));
         }
-        // At start: openraft takes it for what may be cut from the log.
+        // At startup, openraft uses the snapshot to decide how far to purge the log.
         let Some(mark) = self.flusher.durable_mark() else { return Ok(None) };
         let durable = AppliedState::from_mark(Some(&mark))
             .map_err(|error| self.log.fatal().report(&error))?;
@@ -302,7 +303,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 }
 
-/// Takes in a state of this process.
+/// Stages a snapshot that was exported in this process.
 fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportError> {
     let mut incoming = dir.receive()?;
     while let Some(chunk) = outgoing.next_chunk()? {
@@ -311,9 +312,9 @@ fn copy(dir: &SnapshotDir, mut outgoing: Outgoing) -> Result<Received, ExportErr
     Ok(incoming.complete()?.0)
 }
 
-/// Replaces engine and state by a received snapshot; the mark that is then durable.
+/// Replaces the engine and state with a received snapshot and returns the new durable mark.
 ///
-/// The old ones serve readers until the new ones are whole: nobody waits for more than the change.
+/// The old state serves reads until the new one is ready, so readers block only for the swap.
 fn install(
     received: Received,
     state: &RwLock<StateMachine>,
@@ -329,14 +330,14 @@ fn install(
     next.commit()?;
     let old = state.replace(new, engine.clone());
     drop(state);
-    // Both take a while.
+    // These drops are slow, so do them outside the lock.
     drop(old);
     drop(next);
     dir.finish()?;
     Ok(header.last_applied)
 }
 
-/// Makes the applied state durable; that is all a snapshot is here.
+/// Builds a snapshot by making the applied state durable. No file is written.
 #[derive(Debug)]
 pub(crate) struct Builder {
     flusher: Flusher,
@@ -348,7 +349,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        // What this returns is what the log is cut behind.
+        // The log is purged up to the returned snapshot, so wait for transfers that still need it.
         let started = Instant::now();
         while started.elapsed() < RETENTION_MAX && self.transfers.need_log(Instant::now()) {
             tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
@@ -357,7 +358,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let fatal = self.log.fatal();
         let durable =
             AppliedState::from_mark(mark.as_ref()).map_err(|error| fatal.report(&error))?;
-        // The log is cut behind it next. Without a mark the flusher has ended, and the log knows better.
+        // Save the membership before the purge. Without a mark the flusher has stopped, so keep the
+        // saved one.
         if mark.is_some() {
             let saved = self.log.save_membership(durable.membership.membership());
             saved.map_err(|error| fatal.report(&error))?;
@@ -369,9 +371,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// A lease ends, or has less time left, only in the term of the leader that saw it: its successor
-/// has given it its time again. What else a leader decided is opened in its term, and refused in any
-/// other. Equal on every member, as the log has both terms.
+/// Neutralizes commands that a leader issued in a different term than their entry's.
+///
+/// Lease expiries and TTL reductions are dropped, because a new leader refreshes all leases.
+/// `InTerm` commands are unwrapped if the terms match, and rejected at apply otherwise. Both terms
+/// are in the log, so this is deterministic.
 fn fence_by_term(commands: &mut [Command], entry_term: u64) {
     for command in commands {
         match command {
@@ -422,7 +426,7 @@ mod tests {
         };
         let mut commands = all();
         fence_by_term(&mut commands, 5);
-        assert_eq!(commands, all(), "its own term");
+        assert_eq!(commands, all(), "same term");
         fence_by_term(&mut commands, 6);
         let renewed = Command::LeaseCheckpoint { remaining_s: vec![(2, 0)], term: 5 };
         assert_eq!(commands, [Command::Noop, renewed, Command::LeaseRevoke { id: 5 }]);

@@ -1,61 +1,62 @@
-//! What a member tells about itself.
+//! Status and counters of a member.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::types::{NodeId, Peer};
 
-/// What a member knows about itself and the cluster.
+/// A member's view of itself and the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// This member.
+    /// This member's ID.
     pub node_id: NodeId,
     /// Current Raft term.
     pub term: u64,
-    /// The leader, where one is known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// This member is no voter.
+    /// Whether this member is a learner.
     pub is_learner: bool,
     /// Last index in the log; 0 for an empty log.
     pub last_log_index: u64,
-    /// Last index known to be committed. A member alone counts what its disk is still writing.
+    /// Last index known to be committed. In a single-member cluster, includes entries still being
+    /// synced.
     pub committed_index: u64,
     /// Last index applied.
     pub applied_index: u64,
-    /// Everybody in the effective membership.
+    /// The effective membership.
     pub members: BTreeMap<NodeId, MemberStatus>,
     /// Bytes of the write-ahead log on disk.
     pub log_bytes: u64,
 }
 
-/// A member as another one sees it.
+/// The status of one cluster member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Where it is.
+    /// The member's URLs and location.
     pub peer: Peer,
-    /// It does not vote. A member added as a voter votes once it has caught up.
+    /// Whether the member is a learner. A new voter is a learner until it has caught up.
     pub is_learner: bool,
-    /// Last index it has on disk; known by the leader only.
+    /// Last index that the member has persisted. Set only on the leader.
     pub match_index: Option<u64>,
-    /// Time since it acknowledged a message of the leader; known by the leader only.
+    /// Time since the member's last acknowledgment. Set only on the leader.
     pub acknowledged_ago: Option<Duration>,
 }
 
-/// Counts since the member started.
+/// Counters since the member started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Metrics {
     /// Proposals accepted into the queue.
     pub proposals: u64,
-    /// Proposals that ended in an error.
+    /// Proposals that failed.
     pub proposals_failed: u64,
-    /// Batches of proposals made here.
+    /// Batches proposed by this member.
     pub batches: u64,
-    /// Batches sent to another leader.
+    /// Batches forwarded to the leader.
     pub forwarded: u64,
-    /// Reads that asked for an index.
+    /// ReadIndex requests.
     pub reads: u64,
     /// Confirmations of leadership for reads.
     pub read_rounds: u64,
-    /// Changes of the leader seen.
+    /// Leader changes observed.
     pub leader_changes: u64,
     /// Syncs of the write-ahead log.
     pub log_syncs: u64,
@@ -65,8 +66,8 @@ pub struct Metrics {
     pub snapshots_received: u64,
     /// Bytes sent in requests to peers.
     pub peer_bytes_sent: u64,
-    /// Bytes received in answers of peers.
+    /// Bytes received in responses from peers.
     pub peer_bytes_received: u64,
-    /// Peer connections refused or closed for a fault.
+    /// Peer connections that were rejected or closed with an error.
     pub peers_rejected: u64,
 }

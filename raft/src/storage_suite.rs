@@ -1,4 +1,4 @@
-//! openraft's own storage test suite over our log store and state machine.
+//! Runs openraft's storage test suite against the log store and state machine.
 
 use std::{collections::BTreeMap, iter, sync::Arc};
 
@@ -32,7 +32,7 @@ struct Builder {
     cache_bytes: usize,
 }
 
-/// Ends the flush thread with the test.
+/// Stops the flush thread when the test ends.
 struct Guard(Flusher, #[expect(dead_code, reason = "removed on drop")] TempDir);
 
 impl Drop for Guard {
@@ -46,7 +46,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, Guard> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let fatal = Fatal::new(Arc::new(|_| {}));
         let durable = DurableIndex::default();
-        // The suite purges what no engine has; a member never does.
+        // Unlike a real member, the suite purges entries that are not durable in the engine.
         durable.advance(u64::MAX);
         let config = Config {
             wal_segment_bytes: 1 << 16,
@@ -116,7 +116,8 @@ async fn deferred_append_is_acknowledged_only_after_sync() {
     assert_eq!(log.syncs(), 1);
 }
 
-/// Appends `payload` at `index`; whether it was acknowledged at once, and the syncs made so far.
+/// Appends `payload` at `index`. Returns whether it was acknowledged immediately, and the sync
+/// count.
 async fn append(log: &mut LogStore, index: u64, payload: Payload) -> (bool, u64) {
     let (sender, mut flushed) = TypeConfig::oneshot();
     let entry = Entry { log_id: log_id(1, index), payload };
@@ -127,11 +128,15 @@ async fn append(log: &mut LogStore, index: u64, payload: Payload) -> (bool, u64)
 #[tokio::test]
 async fn single_member_syncs_before_apply() {
     let (_guard, mut log, mut store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
-    assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 1), "not certain to be alone");
+    assert_eq!(
+        append(&mut log, 0, Payload::Blank).await,
+        (true, 1),
+        "not in single-member mode yet"
+    );
     log.set_single_member(true);
     assert_eq!(append(&mut log, 1, Payload::Blank).await, (true, 1));
     assert_eq!(append(&mut log, 2, Payload::Blank).await, (true, 1));
-    // Made when the state machine asks for it: the sync was before.
+    // The stream is lazy, so the assertion shows that the sync precedes the apply.
     let applied = |index| {
         let log = log.clone();
         stream::iter(iter::once_with(move || {
@@ -149,7 +154,7 @@ async fn single_member_does_not_apply_after_failed_sync() {
     let (_guard, mut log, mut store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
     log.set_single_member(true);
     assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 0));
-    // Without its file every sync fails, this one and those after.
+    // Once the log is closed, every sync fails.
     log.close();
     log.sync_now().unwrap_err();
     let entry = Entry { log_id: log_id(1, 0), payload: Payload::Blank };
@@ -167,13 +172,13 @@ async fn leaving_single_member_mode_forces_sync() {
     assert_eq!(append(&mut log, 0, Payload::Blank).await, (true, 0));
     // A learner joins, and would be sent both entries.
     assert_eq!(append(&mut log, 1, membership()).await, (true, 1));
-    // The same if somebody noticed before.
+    // The same applies if the mode is cleared before the append.
     assert_eq!(append(&mut log, 2, Payload::Blank).await, (true, 1));
     log.set_single_member(false);
     log.set_deferred(true);
     assert_eq!(append(&mut log, 3, Payload::Blank).await, (true, 2));
     assert_eq!(append(&mut log, 4, Payload::Blank).await, (false, 2));
-    // Another leader may come after a vote.
+    // After a vote, another member may become the leader.
     log.set_deferred(false);
     log.set_single_member(true);
     log.save_vote(&Vote::new(2, 2)).await.unwrap();
@@ -181,7 +186,8 @@ async fn leaving_single_member_mode_forces_sync() {
     assert_eq!(append(&mut log, 5, Payload::Blank).await, (true, syncs + 1));
 }
 
-/// An entry of an earlier leader is on the disk where the state has one of its successor.
+/// The log holds an entry from an earlier leader at an index where the state has applied a later
+/// leader's.
 #[tokio::test]
 async fn conflicting_log_restarts_after_applied_entry() {
     let (_guard, mut log, _store) = Builder { cache_bytes: 1 << 20 }.build().await.unwrap();
@@ -198,7 +204,7 @@ async fn conflicting_log_restarts_after_applied_entry() {
     log.append([Entry { log_id: log_id(2, 4), payload: Payload::Blank }], IOFlushed::noop())
         .await
         .unwrap();
-    // It may end earlier, and in a later term.
+    // The log may also end at a lower index but in a later term.
     log.reconcile_with_applied(log_id(1, 7)).unwrap();
     let state = log.get_log_state().await.unwrap();
     let applied = Some(log_id(1, 7));

@@ -1,4 +1,4 @@
-//! How a thread hands requests over and gets their answers back.
+//! The per-thread handle for submitting proposals and reads.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -10,8 +10,8 @@ use crate::{
     responses::{self, Dest, Outcome, ProposeResponse, SlotFuture, Slots},
 };
 
-/// Hands requests to the consensus thread. Clones share it; have one for each front-end thread and spawn
-/// [`Submitter::drive`] on that thread.
+/// Submits requests to the consensus thread. Create one per front-end thread and spawn
+/// [`Submitter::drive`] on that thread. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Submitter {
     shared: Arc<Slots>,
@@ -20,25 +20,25 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// `patience` is how long any request may wait at most.
+    /// `timeout` bounds how long any request waits.
     pub(crate) fn new(queues: Arc<Queues>, timeout: Duration) -> Self {
         let shared = Arc::<Slots>::default();
         queues.register(&shared);
         Self { shared, queues, timeout }
     }
 
-    /// Delivers answers to the futures of this submitter. Spawn it on the front-end thread; without
-    /// it none of them finishes. Needs a runtime with time. Returns when the member has stopped.
+    /// Delivers responses to this submitter's futures, which never complete without it. Spawn it on
+    /// the front-end thread, in a runtime with timers enabled. Returns when the member stops.
     pub fn drive(&self) -> impl Future<Output = ()> + Send + 'static {
         responses::drive(self.shared.clone(), self.timeout)
     }
 
-    /// Replicates `command` and returns its answer once this member has applied it, so that a
-    /// read here afterwards sees it. Enqueued at once, in call order; dropping the future does
-    /// not take the command back.
+    /// Replicates `command` and returns its response once this member has applied it, so later
+    /// local reads observe it. Commands are enqueued immediately, in call order. Dropping the
+    /// future does not cancel the command.
     ///
     /// # Errors
-    /// [`ProposeError`]; its texts say whether the command may have been applied.
+    /// The [`ProposeError`] variant indicates whether the command may have been applied.
     pub fn propose(
         &self,
         command: Command,
@@ -60,11 +60,11 @@ impl Submitter {
         }
     }
 
-    /// Returns once reading this member's state machine is linearizable: everything that was
-    /// acknowledged anywhere before the call is applied here.
+    /// Waits until local reads are linearizable: every write that any member acknowledged before
+    /// this call has been applied locally.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// See [`ReadError`].
     pub fn read_index(&self) -> impl Future<Output = Result<(), ReadError>> + Send + 'static {
         let wait = if self.queues.is_sole_voter() {
             self.shared.record_sole_voter_read();

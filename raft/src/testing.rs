@@ -1,7 +1,7 @@
-//! A network in memory between members of one process, with seeded faults, for tests.
+//! An in-memory network with seeded fault injection, for tests.
 //!
-//! Every connection is a pair of pipes with one pump for each direction. A pump delays, holds
-//! back what crosses a cut (as TCP does, it arrives after healing), or breaks the connection.
+//! Each connection has one pump task per direction. A pump can delay data, reset the connection, or
+//! hold data during a partition and deliver it after healing, as TCP does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use crate::{
     types::{NodeId, Peer},
 };
 
-/// Bytes under way in one direction of a connection.
+/// Buffer size per direction of a connection.
 const PIPE_BYTES: usize = 256 << 10;
 
 /// Bytes a pump moves at a time.
@@ -33,14 +33,14 @@ const PUMP_BYTES: usize = 64 << 10;
 /// Scheme of this network's URLs.
 const SCHEME: &str = "mem://";
 
-/// What the network does to traffic.
+/// The faults currently injected.
 #[derive(Clone, Debug, Default)]
 struct Faults {
-    /// Ordered pairs (from, to) that nothing crosses.
+    /// Blocked (from, to) pairs.
     blocked: BTreeSet<(NodeId, NodeId)>,
-    /// Shortest and longest delay of a piece of data.
+    /// Minimum and maximum delay per chunk.
     delay: (Duration, Duration),
-    /// Of a million pieces of data, how many break their connection.
+    /// Connection resets per million chunks.
     resets_per_million: u32,
 }
 
@@ -53,7 +53,7 @@ pub struct TestNetwork {
 }
 
 impl TestNetwork {
-    /// A network without faults; later faults are drawn from `seed`.
+    /// Creates a fault-free network. `seed` determines any later random faults.
     pub fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
             nodes: Mutex::default(),
@@ -62,27 +62,27 @@ impl TestNetwork {
         })
     }
 
-    /// The peer entry of member `id`.
+    /// Returns the [`Peer`] for member `id`.
     pub fn peer(id: NodeId) -> Peer {
         Peer::from_url(format!("{SCHEME}{id}"))
     }
 
-    /// The transport of member `from`.
+    /// Returns the transport for member `from`.
     pub fn transport(self: &Arc<Self>, from: NodeId) -> Arc<dyn PeerTransport> {
         Arc::new(TestTransport { network: self.clone(), from })
     }
 
-    /// Lets others reach `node`.
+    /// Makes `node` reachable as member `id`.
     pub fn attach(&self, id: NodeId, node: RaftNode) {
         self.nodes.lock().insert(id, node);
     }
 
-    /// Nobody reaches member `id` from now on; open connections stay.
+    /// Rejects new connections to member `id`. Existing connections stay open.
     pub fn detach(&self, id: NodeId) {
         self.nodes.lock().remove(&id);
     }
 
-    /// Nothing passes between any member of `left` and any of `right`.
+    /// Blocks all traffic between the members of `left` and those of `right`.
     pub fn partition(&self, left: &[NodeId], right: &[NodeId]) {
         self.faults.send_modify(|faults| {
             for &a in left {
@@ -93,29 +93,29 @@ impl TestNetwork {
         });
     }
 
-    /// Nothing passes from `from` to `to`; the other way stays open.
+    /// Blocks traffic from `from` to `to`, but not in the other direction.
     pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
         self.faults.send_modify(|faults| {
             faults.blocked.insert((from, to));
         });
     }
 
-    /// Everything passes again, also what was held back.
+    /// Removes all partitions and delivers the held data.
     pub fn heal(&self) {
         self.faults.send_modify(|faults| faults.blocked.clear());
     }
 
-    /// Delays every piece of data by something between `min` and `max`.
+    /// Delays each chunk by a random time between `min` and `max`.
     pub fn set_delay(&self, min: Duration, max: Duration) {
         self.faults.send_modify(|faults| faults.delay = (min, max));
     }
 
-    /// Breaks the connection of that many pieces of data in a million.
+    /// Sets the number of connection resets per million chunks.
     pub fn set_reset_rate(&self, per_million: u32) {
         self.faults.send_modify(|faults| faults.resets_per_million = per_million);
     }
 
-    /// The next number of an xorshift generator.
+    /// Returns the next number from an xorshift generator.
     fn random(&self) -> u64 {
         let mut state = self.random.lock();
         *state ^= *state << 13;
@@ -176,7 +176,7 @@ impl PeerTransport for TestTransport {
     }
 }
 
-/// Moves bytes in one direction until the connection ends or breaks.
+/// Copies bytes in one direction until the connection closes or is reset.
 async fn pump(
     network: Arc<TestNetwork>,
     direction: (NodeId, NodeId),
@@ -202,7 +202,7 @@ async fn pump(
             break;
         }
     }
-    // The other side sees the end of the stream; an end that is gone needs none.
+    // Signal EOF. The other end may already be closed.
     let _ = to.shutdown().await;
 }
 
@@ -232,14 +232,14 @@ impl PeerTransport for TcpTransport {
 pub fn serve_tcp(node: &RaftNode, listener: std::net::TcpListener) -> Result<(), crate::Error> {
     listener
         .set_nonblocking(true)
-        .map_err(|source| crate::Error::Io { action: "use the listener".into(), source })?;
+        .map_err(|source| crate::Error::Io { action: "configure the listener".into(), source })?;
     let server = node.clone();
     node.spawn_on_consensus(move || {
         Box::pin(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((stream, address)) = listener.accept().await {
                 let identity = PeerIdentity { address: address.to_string(), certificate: None };
-                // A connection that is gone already is noticed by its first read.
+                // If the connection is already closed, the first read reports it.
                 let _ = stream.set_nodelay(true);
                 let server = server.clone();
                 tokio::task::spawn_local(async move {

@@ -1,19 +1,19 @@
-//! States on their way to other members, for whose sake the log is not cut.
+//! Tracks outgoing snapshot transfers so that log purging waits for them.
 //!
-//! Who has received a state needs the entries behind it. Were they cut while it was on its way, it would need
-//! another state, and under load never catch up.
+//! The receiver needs the entries that follow its snapshot. If they were purged during the
+//! transfer, it would need another snapshot and might never catch up under load.
 
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Least time to catch up after a state has arrived.
+/// Minimum time allowed for catching up after a transfer.
 const CATCH_UP_MIN: Duration = Duration::from_secs(5);
-/// Longest time for which transfers keep the log, one or many in a row.
+/// Maximum time for which transfers can delay a purge, including back-to-back ones.
 pub(crate) const RETENTION_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// See the module. Clones share it.
+/// The outgoing snapshot transfers. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transfers {
     state: Arc<Mutex<State>>,
@@ -21,13 +21,13 @@ pub(crate) struct Transfers {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Beginnings of those under way.
+    /// Start times of the transfers in progress.
     running: Vec<Instant>,
-    /// Somebody may still catch up until then.
+    /// End of the catch-up period of completed transfers.
     retain_until: Option<Instant>,
 }
 
-/// A transfer that the other member has accepted, until dropped.
+/// Guard for a transfer that the peer has accepted.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     transfers: Transfers,
@@ -40,7 +40,7 @@ impl Transfers {
         Transfer { transfers: self.clone(), started }
     }
 
-    /// Whether somebody needs the log as it is.
+    /// Returns whether the log must be retained for a transfer.
     pub(crate) fn need_log(&self, now: Instant) -> bool {
         let state = self.state.lock();
         state.retain_until.is_some_and(|retain_until| now < retain_until)
@@ -49,7 +49,7 @@ impl Transfers {
 }
 
 impl Transfer {
-    /// The state has arrived: to catch up takes about as long as it took.
+    /// Completes the transfer and allows about as long again for the peer to catch up.
     pub(crate) fn complete(self, now: Instant) {
         let retain_until = now + (now - self.started).clamp(CATCH_UP_MIN, RETENTION_MAX);
         let mut state = self.transfers.state.lock();
@@ -82,8 +82,8 @@ mod tests {
         assert!(needed(39) && !needed(41));
         let hung = transfers.start(start + 50 * second);
         assert!(needed(60));
-        assert!(!transfers.need_log(start + 51 * second + RETENTION_MAX), "not for ever");
+        assert!(!transfers.need_log(start + 51 * second + RETENTION_MAX), "retention is bounded");
         drop(hung);
-        assert!(!needed(60), "it did not arrive");
+        assert!(!needed(60), "failed transfer gets no catch-up period");
     }
 }

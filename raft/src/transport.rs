@@ -1,4 +1,4 @@
-//! The seam to the root crate: how a byte stream to a peer comes about.
+//! The peer transport interface, which the root crate implements.
 
 use std::{fmt::Debug, io, sync::Arc};
 
@@ -10,23 +10,23 @@ pub trait PeerStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> PeerStream for T {}
 
-/// What a peer proved about itself, a verified certificate most likely.
+/// A peer's verified credentials, normally a TLS certificate.
 pub trait PeerCertificate: Debug + Send + Sync + 'static {
-    /// It proved to be this host: a name, or an address.
+    /// Returns whether the certificate is valid for `host`, a DNS name or IP address.
     fn is_valid_for(&self, host: &str) -> bool;
 }
 
-/// What the transport knows about the other end, before any frame.
+/// The transport-level identity of an inbound peer.
 #[derive(Clone, Debug, Default)]
 pub struct PeerIdentity {
     /// Address, for logs.
     pub address: String,
-    /// What it proved. With a proof the peer must own the host of one of the peer URLs of the
-    /// member it says it is; without one it is believed.
+    /// The verified certificate, which must match a peer URL host of the member that the peer
+    /// claims to be. Without one, the claim is trusted.
     pub certificate: Option<Arc<dyn PeerCertificate>>,
 }
 
-/// What a connection is for, so that bulk never delays votes.
+/// The traffic class of a connection. Separate connections keep bulk data from delaying votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Lane {
@@ -34,13 +34,13 @@ pub enum Lane {
     Append,
     /// Votes, heartbeats, read index, small calls.
     Control,
-    /// Proposals on their way to the leader.
+    /// Proposals forwarded to the leader.
     Forward,
-    /// Whole states.
+    /// Snapshots pushed by the leader.
     Snapshot,
-    /// What the cluster looks like, for a member that has yet to join it.
+    /// Cluster information for a joining member.
     Info,
-    /// The applied state, for a member that has lost its own or is far from the leader.
+    /// Snapshots pulled by a member that lost its state or is far from the leader.
     FetchSnapshot,
 }
 
@@ -72,7 +72,7 @@ impl Lane {
 
 /// Opens streams to peers. Called on the consensus thread, inside its tokio runtime.
 pub trait PeerTransport: Debug + Send + Sync + 'static {
-    /// Connects to one of `urls`, tried in order. The caller puts a deadline around it.
+    /// Connects to one of `urls`, trying them in order. The caller enforces the timeout.
     fn connect<'a>(
         &'a self,
         urls: &'a [String],

@@ -1,11 +1,11 @@
-//! What the log of this product holds: the openraft type configuration, peers and batches.
+//! The openraft type configuration and the log's payload types: peers and batches.
 //!
 //! Invariants:
-//! - a batch is encoded once, by whoever proposes it; the same bytes go to the write-ahead log
-//!   and to every follower;
-//! - the proposing leader applies the decoded form it already has, everybody else decodes the
-//!   bytes when the entry is applied; bytes that do not decode stop the member;
-//! - leaders are identified by their term (standard Raft: at most one leader a term).
+//! - a batch is encoded once by its proposer, and the same bytes go to the write-ahead log and to
+//!   every follower;
+//! - the leader reuses the decoded commands, while other members decode the bytes at apply time. A
+//!   decoding failure is fatal;
+//! - a leader is identified by its term (standard Raft: at most one leader per term).
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
@@ -18,31 +18,31 @@ use tripod_storage::{codec, command::Command};
 /// that lost its log but kept its id can split the cluster).
 pub type NodeId = u64;
 
-/// What the cluster knows about a member; part of the replicated membership.
+/// A member's entry in the replicated membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// URLs that other members connect to, in order of preference.
     pub peer_urls: Vec<String>,
-    /// Data center the member stands in; empty where none is configured.
+    /// The member's data center, or empty if not configured.
     #[serde(default)]
     pub center: String,
-    /// City the center stands in; empty where none is configured.
+    /// The site (city) of that center, or empty if not configured.
     #[serde(default)]
     pub site: String,
-    /// A learner that becomes a voter by itself once it has caught up.
+    /// Whether the member is promoted automatically when it is a caught-up learner.
     #[serde(default)]
     pub promote: bool,
 }
 
 impl Peer {
-    /// A peer at one URL, without placement.
+    /// Creates a peer with one URL and no location.
     pub fn from_url(url: impl Into<String>) -> Self {
         Self { peer_urls: vec![url.into()], ..Self::default() }
     }
 }
 
 openraft::declare_raft_types!(
-    /// Types of this product's Raft.
+    /// Tripod's openraft type configuration.
     pub TypeConfig:
         D = Batch,
         R = (),
@@ -61,19 +61,19 @@ pub(crate) type Membership = openraft::Membership<NodeId, Peer>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// The log id of `index` written by the leader of `term`.
+/// Returns the log ID for `term` and `index`.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
 
-/// All voters of every configuration of `membership`.
+/// Returns the voters of all configurations in `membership`.
 pub(crate) fn voters(membership: &Membership) -> BTreeSet<NodeId> {
     membership.voter_ids().collect()
 }
 
-/// Who proposed a batch: lets the proposer's own state machine find the callers that wait.
+/// Identifies a batch, so that the proposing member can find its callers at apply time.
 ///
-/// `incarnation` is drawn at every start, so that entries replayed after a restart meet nobody.
+/// `incarnation` is random for each start, so entries replayed after a restart match no caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct BatchId {
     pub(crate) node: NodeId,
@@ -81,27 +81,27 @@ pub(crate) struct BatchId {
     pub(crate) sequence: u64,
 }
 
-/// Bytes before the first command of a batch: format, batch id, number of commands.
+/// Size of the batch header: format, batch ID and command count.
 pub(crate) const BATCH_HEADER_BYTES: usize = 1 + 3 * 8 + 4;
 
 /// First byte of a batch.
 const BATCH_FORMAT: u8 = 1;
 
-/// Most bytes of one batch that are accepted from a peer or the log. Batches are cut at
-/// the queue's batch limit and may go over it by one request.
+/// Maximum size of a batch from a peer or the log. The queue closes batches at its own, lower
+/// limit, which one request may exceed.
 pub const BATCH_BYTES_LIMIT: usize = 16 << 20;
 
-/// Largest place that a writer keeps for the next batch.
+/// Maximum buffer capacity that a writer retains for reuse.
 const WRITER_CAPACITY_MAX: usize = 256 << 10;
 
-/// Bytes that are not a batch.
+/// A batch that failed to decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed batch: {0}")]
 pub struct MalformedBatch(String);
 
-/// The application payload of a log entry: commands in order, as bytes and perhaps decoded.
+/// The application payload of a log entry: an encoded sequence of commands.
 ///
-/// Clones share everything.
+/// Clones share the bytes and the cached decoded form.
 #[derive(Clone)]
 pub struct Batch {
     inner: Arc<BatchInner>,
@@ -109,22 +109,22 @@ pub struct Batch {
 
 struct BatchInner {
     bytes: Bytes,
-    /// The decoded commands until they are applied; `None` where only bytes arrived.
+    /// The decoded commands, if available and not yet applied.
     commands: Mutex<Option<Vec<Command>>>,
 }
 
 impl Batch {
-    /// A batch whose decoded form is at hand. `bytes` come from [`BatchWriter::finish`].
+    /// Creates a batch from its commands and their encoding from [`BatchWriter::finish`].
     pub(crate) fn decoded(bytes: Bytes, commands: Vec<Command>) -> Self {
         Self { inner: Arc::new(BatchInner { bytes, commands: Mutex::new(Some(commands)) }) }
     }
 
-    /// A batch from the log or a peer; decoded when it is applied.
+    /// Wraps bytes from the log or a peer. They are decoded at apply time.
     pub fn from_bytes(bytes: Bytes) -> Self {
         Self { inner: Arc::new(BatchInner { bytes, commands: Mutex::new(None) }) }
     }
 
-    /// A batch of `commands` that nobody waits for (tests, tools).
+    /// Creates a batch with no waiting callers, for tests and tools.
     pub fn from_commands(commands: Vec<Command>) -> Self {
         let mut writer = BatchWriter::default();
         for command in &commands {
@@ -133,12 +133,12 @@ impl Batch {
         Self::decoded(writer.finish(BatchId::default()), commands)
     }
 
-    /// The encoded form.
+    /// Returns the encoded form.
     pub fn bytes(&self) -> &Bytes {
         &self.inner.bytes
     }
 
-    /// The commands, for applying: the decoded form the first time where there is one.
+    /// Takes the cached commands, or decodes them if there are none.
     ///
     /// # Errors
     /// [`MalformedBatch`] if the bytes are not a batch.
@@ -149,18 +149,18 @@ impl Batch {
         decode(&self.inner.bytes)
     }
 
-    /// Who proposed it; `None` for malformed bytes.
+    /// Returns the batch ID, or `None` if the header is malformed.
     pub(crate) fn id(&self) -> Option<BatchId> {
         header(&self.inner.bytes).map(|(id, _)| id)
     }
 
-    /// Number of commands; 0 for malformed bytes.
+    /// Returns the number of commands, or 0 if the header is malformed.
     pub(crate) fn len(&self) -> usize {
         header(&self.inner.bytes).map_or(0, |(_, count)| count)
     }
 }
 
-/// Batch id and number of commands.
+/// Parses the batch ID and command count.
 fn header(bytes: &[u8]) -> Option<(BatchId, usize)> {
     if bytes.len() < BATCH_HEADER_BYTES || bytes[0] != BATCH_FORMAT {
         return None;
@@ -172,10 +172,10 @@ fn header(bytes: &[u8]) -> Option<(BatchId, usize)> {
     Some((id, usize::try_from(count).ok()?))
 }
 
-/// Decodes a batch. Never allocates more than the bytes given account for.
+/// Decodes a batch. Allocation is bounded by the input size.
 ///
 /// # Errors
-/// [`MalformedBatch`].
+/// Fails if the batch is malformed.
 fn decode(bytes: &[u8]) -> Result<Vec<Command>, MalformedBatch> {
     let malformed = |reason: &str| MalformedBatch(reason.to_string());
     let (_, count) = header(bytes).ok_or_else(|| malformed("no header"))?;
@@ -186,14 +186,14 @@ fn decode(bytes: &[u8]) -> Result<Vec<Command>, MalformedBatch> {
     }
     let mut commands = Vec::with_capacity(count);
     for _ in 0..count {
-        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(|| malformed("cut short"))?;
+        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(|| malformed("truncated"))?;
         let len = u32::from_le_bytes(*len) as usize;
-        let body = after.get(..len).ok_or_else(|| malformed("cut short"))?;
+        let body = after.get(..len).ok_or_else(|| malformed("truncated"))?;
         commands.push(codec::decode(body).map_err(|error| MalformedBatch(error.to_string()))?);
         rest = &after[len..];
     }
     if !rest.is_empty() {
-        return Err(malformed("bytes left over"));
+        return Err(malformed("trailing bytes"));
     }
     Ok(commands)
 }
@@ -222,12 +222,12 @@ impl BatchWriter {
         self.count += 1;
     }
 
-    /// Bytes so far.
+    /// Returns the encoded size so far.
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The bytes of the batch, in a place of their size: the log's cache keeps them for a while.
+    /// Returns the batch in an exact-size allocation, since the log cache retains it.
     pub(crate) fn finish(&mut self, id: BatchId) -> Bytes {
         let mut header = &mut self.bytes[..BATCH_HEADER_BYTES];
         header.put_u8(BATCH_FORMAT);
@@ -238,7 +238,7 @@ impl BatchWriter {
         Bytes::copy_from_slice(&self.bytes)
     }
 
-    /// For the next batch, without what this one wrote; `None` where its place is too large.
+    /// Clears the writer for reuse, or returns `None` if its buffer is too large to keep.
     pub(crate) fn recycle(mut self) -> Option<Self> {
         self.bytes.truncate(BATCH_HEADER_BYTES);
         self.count = 0;
@@ -265,7 +265,7 @@ impl PartialEq for Batch {
     }
 }
 
-/// Only so that openraft's `serde` bounds hold; entries travel as rows (`row.rs`).
+/// Required by openraft's `serde` bounds. Entries are actually encoded by the `record` module.
 impl Serialize for Batch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.inner.bytes.serialize(serializer)
@@ -315,7 +315,7 @@ mod tests {
         let mut encode_batch = |commands: &[Command]| {
             commands.iter().for_each(|command| writer.push(&codec::encode(command)));
             let bytes = writer.finish(BatchId::default());
-            writer = std::mem::take(&mut writer).recycle().expect("a small one");
+            writer = std::mem::take(&mut writer).recycle().expect("buffer is small");
             Batch::from_bytes(bytes)
         };
         let batches = [encode_batch(&first), encode_batch(&second)];

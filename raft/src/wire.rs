@@ -1,11 +1,12 @@
-//! What peers say to each other: a greeting, then frames with length, checksum and request id.
+//! The peer wire protocol: a handshake followed by checksummed, length-prefixed frames.
 //!
-//! Layout of the greeting (40 bytes, little endian): magic (8), version (2), lane (1), zero (1),
-//! cluster id (8), sender (8), intended receiver (8), crc32c of all before (4). The answer is
-//! 24 bytes: magic (8), version (2), status (1), zero (1), receiver's id (8), crc32c (4).
-//! Layout of a frame: body length (4), crc32c of what follows (4), kind (1), request id (8), body.
+//! Layouts, with sizes in bytes and little-endian integers:
+//! - hello (40): magic (8), version (2), lane (1), zero (1), cluster ID (8), sender (8), intended
+//!   receiver (8), CRC-32C of the preceding bytes (4);
+//! - welcome (24): magic (8), version (2), status (1), zero (1), receiver ID (8), CRC-32C (4);
+//! - frame: body length (4), CRC-32C of the rest (4), kind (1), request ID (8), body.
 //!
-//! Nothing here believes a length before the bytes are there, and no input panics.
+//! Decoders never allocate based on an untrusted length and never panic.
 
 use std::io;
 
@@ -22,26 +23,26 @@ use crate::{
     types::{Entry, LogId, NodeId, TypeConfig, Vote},
 };
 
-/// Version of greeting and frames.
+/// Protocol version.
 pub(crate) const WIRE_VERSION: u16 = 1;
 
 /// First bytes of a connection.
 const MAGIC: [u8; 8] = *b"TRIPODp\n";
 
-/// Bytes of the greeting.
+/// Size of the handshake request.
 pub(crate) const HELLO_BYTES: usize = 40;
-/// Bytes of its answer.
+/// Size of the handshake response.
 pub(crate) const WELCOME_BYTES: usize = 24;
-/// Bytes before a frame's body.
+/// Size of a frame header.
 pub(crate) const FRAME_HEADER_BYTES: usize = 17;
 
-/// Most bytes of a frame's body: the largest batch, with room for its envelope.
+/// Maximum size of a frame body: the largest batch plus its envelope.
 pub(crate) const FRAME_BYTES_MAX: usize = crate::types::BATCH_BYTES_LIMIT + (8 << 20);
 
-/// Memory set aside for a body before its bytes have come.
+/// Maximum buffer space reserved ahead of the received data.
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
-/// Who calls whom, and for what.
+/// The handshake request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) version: u16,
@@ -51,7 +52,7 @@ pub(crate) struct Hello {
     pub(crate) to: NodeId,
 }
 
-/// The receiver's verdict on a greeting.
+/// The result of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
     Accepted,
@@ -74,26 +75,28 @@ impl Status {
     ];
 }
 
-/// What a member that was refused by member `id` should know.
+/// Returns the error for a handshake that member `id` rejected.
 pub(crate) fn rejection_error(status: Status, id: NodeId) -> io::Error {
     let reason = match status {
         Status::WrongCluster => {
-            "it belongs to another cluster. Either the members were started with different --initial-cluster or \
-             --initial-cluster-token, or this one was to join with --initial-cluster-state=existing: start it so, \
-             with an empty data directory"
+            "it belongs to another cluster. Either the members were started with different \
+             --initial-cluster or --initial-cluster-token, or this member should join the \
+             cluster: restart it with --initial-cluster-state=existing and an empty data \
+             directory"
         }
         Status::WrongMember => "another member was expected at this address",
-        Status::WrongVersion => {
-            "it speaks another version of the peer protocol: upgrade all members"
-        }
+        Status::WrongVersion => "it uses another version of the peer protocol: upgrade all members",
         Status::Removed => "this member was removed from the cluster",
         Status::Busy => "it has too many peer connections",
-        Status::Accepted | Status::Unknown => "it did not say why",
+        Status::Accepted | Status::Unknown => "no reason given",
     };
-    io::Error::new(io::ErrorKind::ConnectionRefused, format!("member {id:x} refused: {reason}"))
+    io::Error::new(
+        io::ErrorKind::ConnectionRefused,
+        format!("member {id:x} rejected the connection: {reason}"),
+    )
 }
 
-/// Bytes that are not what the protocol says.
+/// A protocol violation.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed peer message: {0}")]
 pub(crate) struct Malformed(&'static str);
@@ -134,7 +137,7 @@ impl Hello {
     }
 }
 
-/// Encodes the answer to a greeting.
+/// Encodes the handshake response.
 pub(crate) fn encode_welcome(status: Status, node_id: NodeId) -> [u8; WELCOME_BYTES] {
     let mut out = [0; WELCOME_BYTES];
     let mut cursor = &mut out[..];
@@ -148,7 +151,7 @@ pub(crate) fn encode_welcome(status: Status, node_id: NodeId) -> [u8; WELCOME_BY
     out
 }
 
-/// Reads the answer to a greeting: status and the receiver's id.
+/// Decodes the handshake response into the status and the receiver's ID.
 pub(crate) fn decode_welcome(bytes: &[u8; WELCOME_BYTES]) -> Result<(Status, NodeId), Malformed> {
     let mut cursor = verify_handshake(bytes)?;
     cursor.advance(2);
@@ -158,9 +161,9 @@ pub(crate) fn decode_welcome(bytes: &[u8; WELCOME_BYTES]) -> Result<(Status, Nod
     Ok((status, cursor.get_u64_le()))
 }
 
-/// What a member of etcd answers to a greeting is HTTP.
-const HTTP_PEER_ERROR: &str = "an HTTP server answers there, such as etcd; members of etcd and of Tripod form no \
-                          cluster: move over by a snapshot";
+/// An etcd member responds to the handshake with HTTP.
+const HTTP_PEER_ERROR: &str = "the peer is an HTTP server, such as etcd; etcd and Tripod members cannot form a cluster: \
+ migrate with a snapshot";
 
 /// Puts the checksum into the last four bytes.
 fn write_checksum(out: &mut [u8]) {
@@ -177,7 +180,7 @@ fn verify_handshake(bytes: &[u8]) -> Result<&[u8], Malformed> {
         return Err(Malformed(if is_http { HTTP_PEER_ERROR } else { "not a peer connection" }));
     }
     if crc32c::crc32c(body) != crc.get_u32_le() {
-        return Err(Malformed("checksum of the greeting"));
+        return Err(Malformed("handshake checksum mismatch"));
     }
     Ok(&body[MAGIC.len()..])
 }
@@ -204,13 +207,13 @@ pub(crate) mod kind {
     pub(crate) const SNAPSHOT_END: u8 = 10;
     pub(crate) const MEMBER: u8 = 11;
     pub(crate) const CALL_MEMBER: u8 = 12;
-    /// Asks only for an answer.
+    /// A liveness and latency probe.
     pub(crate) const PROBE: u8 = 13;
-    /// Any answer; what it holds follows from the request of the same id.
+    /// A response. Its type depends on the request with the same ID.
     pub(crate) const REPLY: u8 = 128;
 }
 
-/// A whole frame as bytes. Cost: one copy of `parts`.
+/// Encodes a frame, copying `parts` once.
 ///
 /// # Errors
 /// [`Malformed`] if the body is over [`FRAME_BYTES_MAX`].
@@ -232,7 +235,7 @@ pub(crate) fn encode_frame(kind: u8, id: u64, parts: &[&[u8]]) -> Result<BytesMu
     Ok(out)
 }
 
-/// Takes one whole frame off the front of `buffer`; `None` if more bytes are needed.
+/// Removes a complete frame from the front of `buffer`. Returns `None` if more bytes are needed.
 pub(crate) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, Malformed> {
     let Some(mut header) = buffer.first_chunk::<FRAME_HEADER_BYTES>().map(|h| &h[..]) else {
         return Ok(None);
@@ -248,7 +251,7 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, Malform
     }
     let frame = buffer.split_to(FRAME_HEADER_BYTES + len).freeze();
     if crc32c::crc32c(&frame[8..]) != crc {
-        return Err(Malformed("checksum of a frame"));
+        return Err(Malformed("frame checksum mismatch"));
     }
     Ok(Some(Frame { kind, id, body: frame.slice(FRAME_HEADER_BYTES..) }))
 }
@@ -265,14 +268,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { stream, buffer: BytesMut::with_capacity(READ_AHEAD_BYTES / 4) }
     }
 
-    /// The next frame; `None` at a clean end between frames.
+    /// Reads the next frame, or returns `None` on EOF at a frame boundary.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some(frame) = take_frame(&mut self.buffer)? {
                 return Ok(Some(frame));
             }
             if self.buffer.capacity() - self.buffer.len() < READ_AHEAD_BYTES / 16 {
-                // Grows with what really arrives, not with what the header claims.
+                // Grow with the received data, not with the length that the header claims.
                 self.buffer.reserve(READ_AHEAD_BYTES.min(self.buffer.len().max(4096)));
             }
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
@@ -284,25 +287,25 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Part of a frame has arrived.
+    /// Returns whether part of a frame has been received.
     pub(crate) fn has_partial_frame(&self) -> bool {
         !self.buffer.is_empty()
     }
 }
 
-/// Envelope of AppendEntries; the rows follow it in the frame.
+/// The header of an AppendEntries frame. The records follow it.
 #[derive(Debug, Serialize, Deserialize)]
 struct AppendHeader {
     vote: Vote,
     prev_log_id: Option<LogId>,
     leader_commit: Option<LogId>,
-    /// Length of each row.
+    /// Length of each record.
     record_lens: Vec<u32>,
 }
 
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 
-/// The frame of an AppendEntries request.
+/// Encodes an AppendEntries request.
 pub(crate) fn encode_append(id: u64, request: &AppendRequest) -> Result<BytesMut, Malformed> {
     let records: Vec<_> = request.entries.iter().map(record::encode).collect();
     let lens = records
@@ -328,23 +331,24 @@ pub(crate) fn encode_append(id: u64, request: &AppendRequest) -> Result<BytesMut
 /// Reads an AppendEntries request; entries share the frame's memory.
 pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendRequest, Malformed> {
     if body.len() < 4 {
-        return Err(Malformed("append cut short"));
+        return Err(Malformed("truncated append request"));
     }
     let header_len = body.get_u32_le() as usize;
     if header_len > body.len() {
-        return Err(Malformed("append cut short"));
+        return Err(Malformed("truncated append request"));
     }
-    let header: AppendHeader =
-        codec::decode(&body.split_to(header_len)).map_err(|_| Malformed("append envelope"))?;
+    let header: AppendHeader = codec::decode(&body.split_to(header_len))
+        .map_err(|_| Malformed("invalid append header"))?;
     let mut entries: Vec<Entry> = Vec::with_capacity(header.record_lens.len());
     check_bounds(Some(&header.vote), [header.prev_log_id, header.leader_commit])?;
     let first = header.prev_log_id.map_or(0, |log_id| log_id.index + 1);
     for (index, len) in (first..).zip(header.record_lens) {
         let len = len as usize;
         if len > body.len() {
-            return Err(Malformed("append cut short"));
+            return Err(Malformed("truncated append request"));
         }
-        let entry = record::decode(body.split_to(len)).map_err(|_| Malformed("log entry"))?;
+        let entry =
+            record::decode(body.split_to(len)).map_err(|_| Malformed("invalid log entry"))?;
         if entry.log_id.index != index {
             return Err(Malformed("entries out of order"));
         }
@@ -352,7 +356,7 @@ pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendRequest, Malformed>
         entries.push(entry);
     }
     if !body.is_empty() {
-        return Err(Malformed("bytes left over"));
+        return Err(Malformed("trailing bytes"));
     }
     Ok(AppendRequest {
         vote: header.vote,
@@ -362,10 +366,11 @@ pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendRequest, Malformed>
     })
 }
 
-/// Terms and indexes above this are refused: nobody gets there, and consensus adds to them.
+/// Upper bound for terms and indexes. It is unreachable in practice, and leaves headroom for Raft's
+/// arithmetic.
 const TERM_OR_INDEX_MAX: u64 = u64::MAX / 4;
 
-/// Refuses terms and indexes that could overflow.
+/// Rejects terms and indexes that could overflow.
 pub(crate) fn check_bounds(
     vote: Option<&Vote>,
     log_ids: impl IntoIterator<Item = Option<LogId>>,
@@ -381,35 +386,35 @@ pub(crate) fn check_bounds(
 /// Reads a vote or pre-vote request.
 pub(crate) fn decode_vote(body: &[u8]) -> Result<VoteRequest<TypeConfig>, Malformed> {
     let request: VoteRequest<TypeConfig> =
-        codec::decode(body).map_err(|_| Malformed("vote request"))?;
+        codec::decode(body).map_err(|_| Malformed("invalid vote request"))?;
     check_bounds(Some(&request.vote), [request.last_log_id])?;
     Ok(request)
 }
 
-/// Reads a request to take over leadership.
+/// Reads a leadership transfer request.
 pub(crate) fn decode_transfer(body: &[u8]) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
     let request: TransferLeaderRequest<TypeConfig> =
-        codec::decode(body).map_err(|_| Malformed("transfer request"))?;
+        codec::decode(body).map_err(|_| Malformed("invalid transfer request"))?;
     check_bounds(Some(request.from_leader()), [request.last_log_id().copied()])?;
     Ok(request)
 }
 
-/// What became of a forwarded batch.
+/// The outcome of a forwarded batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ForwardReply {
     /// Applied on the leader, at this index.
     Applied(u64),
-    /// The receiver does not lead; nothing was appended.
+    /// The receiver is not the leader; nothing was appended.
     NotLeader,
     /// Appended, then leadership was lost; it may still be applied.
     LeaderLost,
-    /// The bytes are no batch; nothing was appended.
+    /// The batch is malformed; nothing was appended.
     Invalid,
-    /// The receiver stops; it may still be applied.
+    /// The receiver is stopping; the batch may still be applied.
     Stopped,
 }
 
-/// Answer to a read index request: the index that a linearizable read must wait for.
+/// The response to a ReadIndex request: the index that a linearizable read must wait for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReadIndexReply {
     Index(u64),
@@ -427,7 +432,7 @@ impl From<Result<u64, ReadError>> for ReadIndexReply {
     }
 }
 
-/// Answer to a generic call.
+/// The response to a generic call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CallReply {
     Response(Bytes),
@@ -438,7 +443,7 @@ pub(crate) enum CallReply {
 }
 
 impl CallReply {
-    /// `Ok(None)`: ask the leader.
+    /// Returns `Ok(None)` if the receiver is not the leader.
     pub(crate) fn into_result(self, kind: u8) -> Result<Option<Bytes>, CallError> {
         match self {
             Self::Response(bytes) => Ok(Some(bytes)),
@@ -503,7 +508,7 @@ mod tests {
         }
     }
 
-    /// CVE-2020-15106, for what peers send.
+    /// The peer protocol equivalent of CVE-2020-15106.
     #[tokio::test]
     async fn rejects_forged_length_without_allocating() {
         let mut forged = BytesMut::new();

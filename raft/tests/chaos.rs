@@ -1,11 +1,11 @@
-//! Seeded faults against a cluster under load: nothing acknowledged is lost, nothing is read
-//! that is older than what was acknowledged before, and all members end up equal.
+//! Injects seeded faults into a cluster under load. Checks that no acknowledged write is lost, no
+//! read is stale, and all members converge.
 //!
-//! `CHAOS_SEED` and `CHAOS_SECONDS` choose the run.
+//! `CHAOS_SEED` and `CHAOS_SECONDS` configure the run.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[expect(unreachable_pub, reason = "shared by several test programs")]
+#[expect(unreachable_pub, reason = "shared by several test binaries")]
 mod common;
 
 use std::{
@@ -20,7 +20,7 @@ use std::{
 use common::{Cluster, env_u64, eventually, get, put};
 use tripod_raft::RaftNode;
 
-/// xorshift: the faults of a seed are the same everywhere.
+/// An xorshift generator, so that a seed gives the same faults on every platform.
 struct Random(u64);
 
 impl Random {
@@ -34,8 +34,8 @@ impl Random {
 
 type Nodes = Arc<Mutex<BTreeMap<u64, RaftNode>>>;
 
-/// What one client wrote, each time a key of its own: a write without an answer may take effect
-/// at any later time, so it must not overwrite an acknowledged one.
+/// One client's writes. Each uses a new key, because an unacknowledged write may take effect at any
+/// later time and must not overwrite an acknowledged one.
 #[derive(Default)]
 struct WriteHistory {
     acknowledged: Vec<u64>,
@@ -46,7 +46,7 @@ fn key(client: u64, number: u64) -> String {
     format!("client-{client}-{number}")
 }
 
-/// Writes through changing members and reads back, linearizably, through the next one.
+/// Writes through each member in turn and reads back linearizably through the next.
 async fn client(
     id: u64,
     nodes: Nodes,
@@ -156,7 +156,7 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
         attempted += history.attempted;
     }
     let hash = |node: &RaftNode| node.state().read().hash_kv(0).unwrap().unwrap();
-    eventually("all members hold the same", || {
+    eventually("members converge", || {
         let mut hashes = cluster.nodes().map(|(_, node)| hash(node));
         let first = hashes.next()?;
         hashes.all(|other| other == first).then_some(())
@@ -164,8 +164,8 @@ async fn acknowledged_writes_survive_partitions_crashes_and_delays() {
     .await;
     let terms = node.status().term;
     eprintln!(
-        "seed {seed}: cuts {}, one-way {}, lag {}, breaks {}, crashes {}; term {terms}, {} reads \
-         checked, {acknowledged} writes acknowledged of {attempted}",
+        "seed {seed}: partitions {}, one-way {}, delays {}, resets {}, crashes {}; term \
+         {terms}, {} reads checked, {acknowledged} writes acknowledged of {attempted}",
         counts[0],
         counts[1],
         counts[2],

@@ -1,8 +1,8 @@
-//! Whole members in one process over the in-memory network, with real logs on disk.
+//! Cluster tests with in-process members, an in-memory network and real logs on disk.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[expect(unreachable_pub, reason = "shared by several test programs")]
+#[expect(unreachable_pub, reason = "shared by several test binaries")]
 mod common;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -41,7 +41,7 @@ async fn single_member_persists_writes_across_restarts() {
     cluster.shutdown().await;
 }
 
-/// Whoever asks all members right after a start must not find none.
+/// Code that queries all peers right after startup must not see an empty membership.
 #[tokio::test]
 async fn restarted_member_knows_membership_immediately() {
     let mut cluster = Cluster::new(3, 1).await;
@@ -62,7 +62,7 @@ async fn any_member_accepts_writes_and_cluster_survives_leader_crash() {
         let node = cluster.node(id);
         let key = format!("from-{id}");
         node.propose(put(&key, "x")).await.unwrap();
-        // Read your own write on the same member, without asking anybody.
+        // The write is visible on the same member without a ReadIndex.
         assert_eq!(get(&node, &key), Some("x".into()));
     }
     cluster.kill(leader).await;
@@ -70,7 +70,7 @@ async fn any_member_accepts_writes_and_cluster_survives_leader_crash() {
     let started = tokio::time::Instant::now();
     cluster.node(others[0]).propose(put("after", "y")).await.unwrap();
     let gap = started.elapsed();
-    assert!(gap < Duration::from_secs(4), "writes went on after {gap:?}");
+    assert!(gap < Duration::from_secs(4), "writes resumed after {gap:?}");
     let other = cluster.node(others[1]);
     other.read_index().await.unwrap();
     assert_eq!(get(&other, "after"), Some("y".into()));
@@ -99,11 +99,11 @@ fn hash(node: &RaftNode) -> (u32, i64) {
     (hash, revision)
 }
 
-/// Waits until all running members hold the same.
+/// Waits until all running members have the same state.
 async fn wait_converged(cluster: &Cluster) {
     let leader = cluster.leader().await;
     cluster.node(leader).propose(put("agreed", "now")).await.unwrap();
-    eventually("all members hold the same", || {
+    eventually("members converge", || {
         let mut hashes = cluster.nodes().map(|(_, node)| hash(node));
         let first = hashes.next()?;
         hashes.all(|other| other == first).then_some(())
@@ -124,7 +124,7 @@ async fn follower_behind_purged_log_catches_up_by_snapshot() {
     fill(&cluster.node(leader), "before-", 10).await;
     cluster.kill(offline).await;
     let node = cluster.node(leader);
-    // One entry each: the log is cut by entries, not by bytes.
+    // One entry per put, because purging is triggered by entry count.
     for index in 0..300 {
         node.propose(put(&format!("while-away-{index}"), "x")).await.unwrap();
     }
@@ -137,7 +137,7 @@ async fn follower_behind_purged_log_catches_up_by_snapshot() {
     restarted.read_index().await.unwrap();
     assert_eq!(get(&restarted, "while-away-299"), Some("x".into()));
     assert_eq!(get(&restarted, "before-0"), Some("filled".into()));
-    // What was installed survives a crash, and the member goes on from there.
+    // The installed snapshot survives a crash.
     drop(restarted);
     cluster.kill(offline).await;
     cluster.start(offline);
@@ -158,7 +158,7 @@ async fn adds_promotes_and_removes_members() {
     assert_eq!(first.add_learner(2, TestNetwork::peer(9)).await, Err(MemberError::IdExists));
     assert_eq!(first.add_learner(9, TestNetwork::peer(2)).await, Err(MemberError::PeerUrlExists));
     assert_eq!(first.promote(2).await, Err(MemberError::LearnerNotReady), "not started");
-    // A learner that is not there costs nothing.
+    // An unreachable learner does not affect writes.
     first.propose(put("alone", "x")).await.unwrap();
     cluster.start(2);
     let second = cluster.node(2);
@@ -166,7 +166,7 @@ async fn adds_promotes_and_removes_members() {
         .await;
     assert!(second.status().is_learner);
     assert!(first.status().members[&2].is_learner);
-    // Asked on the learner, done by the leader.
+    // The learner forwards the request to the leader.
     retry_until_ok("promote", || second.promote(2)).await;
     assert_eq!(first.promote(2).await, Err(MemberError::NotLearner));
     eventually("the second member votes", || (!second.status().is_learner).then_some(())).await;
@@ -199,12 +199,16 @@ async fn adds_promotes_and_removes_members() {
 
     first.update_urls(3, vec!["mem://3".into(), "mem://33".into()]).await.unwrap();
     assert_eq!(first.status().members[&3].peer.peer_urls.len(), 2);
-    // Down to one voter, the local read shortcut comes back only then.
+    // The read fast path is enabled again once a single voter remains.
     first.remove(3).await.unwrap();
     cluster.remove(3).await;
     first.propose(put("one", "left")).await.unwrap();
     first.read_index().await.unwrap();
-    assert_eq!(first.remove(1).await, Err(MemberError::NotEnoughStarted), "the last one stays");
+    assert_eq!(
+        first.remove(1).await,
+        Err(MemberError::NotEnoughStarted),
+        "cannot remove the last voter"
+    );
     cluster.shutdown().await;
 }
 
@@ -231,7 +235,9 @@ async fn leadership_transfers_only_to_ready_voter() {
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let mut old = cluster.node(leader).leadership();
-    let Some(LeaderState::Leader { term }) = old.next().await else { panic!("it leads") };
+    let Some(LeaderState::Leader { term }) = old.next().await else {
+        panic!("expected to be leader")
+    };
     let mut new = cluster.node(others[1]).leadership();
     assert_eq!(new.next().await, Some(LeaderState::NotLeader));
     let load = {
@@ -245,14 +251,16 @@ async fn leadership_transfers_only_to_ready_voter() {
             Ok(())
         })
     };
-    // Asked on a follower while writes go on.
+    // Request the transfer on a follower, under write load.
     retry_until_ok("transfer", || async {
         cluster.node(others[0]).transfer_leader(others[1]).await
     })
     .await;
     assert_eq!(cluster.leader().await, others[1]);
     assert_eq!(old.next().await, Some(LeaderState::NotLeader));
-    let Some(LeaderState::Leader { term: later }) = new.next().await else { panic!("it leads") };
+    let Some(LeaderState::Leader { term: later }) = new.next().await else {
+        panic!("expected to be leader")
+    };
     assert!(later > term);
     load.await.unwrap().unwrap();
     let new_leader = cluster.node(others[1]);
@@ -262,7 +270,7 @@ async fn leadership_transfers_only_to_ready_voter() {
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let rejected = new_leader.transfer_leader(others[0]).await;
     assert!(matches!(rejected, Err(MemberError::TransfereeNotReady(_))), "{rejected:?}");
-    // Refusing did not disturb the leader.
+    // The rejected transfer did not disrupt the leader.
     new_leader.propose(put("undisturbed", "x")).await.unwrap();
     assert_eq!(new_leader.leader(), Some(others[1]));
     cluster.shutdown().await;
@@ -276,7 +284,7 @@ async fn partitioned_leader_serves_no_linearizable_reads() {
     let deposed = cluster.node(old);
     deposed.propose(put("x", "old")).await.unwrap();
     cluster.network.partition(&[old], &others);
-    // Begun while it still believes to lead: must wait, whatever happens.
+    // The read starts while the member still believes that it is the leader, and must block.
     let read = tokio::spawn({
         let node = deposed.clone();
         async move {
@@ -290,15 +298,15 @@ async fn partitioned_leader_serves_no_linearizable_reads() {
     });
     let next = cluster.node(others[0]);
     next.propose(put("x", "new")).await.unwrap();
-    assert!(!read.is_finished(), "a read was answered without a quorum");
-    assert_eq!(get(&deposed, "x"), Some("old".into()), "a serializable read may be old");
+    assert!(!read.is_finished(), "a read completed without a quorum");
+    assert_eq!(get(&deposed, "x"), Some("old".into()), "a serializable read may be stale");
     cluster.network.heal();
     match read.await.unwrap() {
         Ok(value) => assert_eq!(value, Some("new".into())),
         Err(error) => assert_eq!(error, ReadError::Timeout),
     }
-    // Its own write was never committed by it; it is lost or committed later, but never both
-    // acknowledged and lost.
+    // The deposed leader's write may be lost or committed later, but must not be both acknowledged
+    // and lost.
     if write.await.unwrap().is_ok() {
         next.read_index().await.unwrap();
         assert_eq!(get(&next, "lost"), Some("x".into()));
@@ -307,7 +315,7 @@ async fn partitioned_leader_serves_no_linearizable_reads() {
     cluster.shutdown().await;
 }
 
-/// Over a long way a heartbeat is answered after the next one has left.
+/// On a high-latency link, a heartbeat's response arrives after the next one is due.
 #[tokio::test]
 async fn high_latency_cluster_serves_after_idle_period() {
     let cluster = Cluster::new(3, 31).await;
@@ -327,7 +335,7 @@ async fn high_latency_cluster_serves_after_idle_period() {
     cluster.shutdown().await;
 }
 
-/// Its log has a disk of its own, and goes on.
+/// Simulates a log on a separate disk that keeps working.
 #[tokio::test]
 async fn leader_with_stalled_store_steps_down() {
     let small = |config: &mut Config| {
@@ -341,7 +349,7 @@ async fn leader_with_stalled_store_steps_down() {
     let (mut longest, end) = (Duration::ZERO, tokio::time::Instant::now() + Duration::from_secs(8));
     while tokio::time::Instant::now() < end {
         let started = tokio::time::Instant::now();
-        // One that was under way may hear that its leader is gone.
+        // An in-flight write may fail when the leader changes.
         let _ = other.propose(put("a", &"x".repeat(1_000))).await;
         longest = longest.max(started.elapsed());
     }
@@ -368,7 +376,7 @@ async fn member_with_reverted_log_catches_up_without_crashing_leader() {
     cluster.start(other);
     fill(&cluster.node(leader), "b", 100).await;
     let last = cluster.node(leader).status().last_log_index;
-    eventually("it has all", || {
+    eventually("the follower has caught up", || {
         (cluster.node(other).status().last_log_index >= last).then_some(())
     })
     .await;
@@ -388,12 +396,12 @@ async fn requests_to_partitioned_leader_do_not_block_later_ones() {
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
     let node = cluster.node(others[0]);
     node.propose(put("before", "x")).await.unwrap();
-    // The leader's word that it is done comes a little after this member's own answer. Cut off, it would take the place
-    // of another batch.
+    // Wait for the leader's reply, which arrives shortly after the local apply. If it were lost,
+    // the batch would keep occupying an in-flight slot.
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.network.partition(&[old], &others);
     let started = tokio::time::Instant::now();
-    // On their way to the old leader, as far as anybody knows, until an election tells otherwise.
+    // These writes are routed to the old leader until the election.
     let mut writes = Vec::new();
     for index in 0..3 {
         writes.push(tokio::spawn(node.propose(put(&format!("given-{index}"), "x"))));
@@ -411,8 +419,8 @@ async fn requests_to_partitioned_leader_do_not_block_later_ones() {
         outcomes.push(write.await.unwrap().map(|_| ()));
     }
     let lost = Err(ProposeError::LeaderLost);
-    assert_eq!(outcomes, [lost.clone(), lost, Ok(())], "two were sent, the third was held");
-    assert!(started.elapsed() < Duration::from_secs(4), "told after {:?}", started.elapsed());
+    assert_eq!(outcomes, [lost.clone(), lost, Ok(())], "two were sent, the third was queued");
+    assert!(started.elapsed() < Duration::from_secs(4), "completed after {:?}", started.elapsed());
     cluster.network.heal();
     wait_converged(&cluster).await;
     assert_eq!(get(&node, "given-2"), Some("x".into()));
@@ -430,10 +438,10 @@ async fn pending_read_retries_on_new_leader_immediately() {
     let node = cluster.node(others[0]);
     node.read_index().await.unwrap();
     cluster.network.partition(&[old], &others);
-    // Shortly before the election: an answer of the old leader would be waited for until long after it.
+    // Start the read just before the election, so that its timeout expires well after it.
     tokio::time::sleep(ELECTION_TIMEOUT * 2 / 3).await;
     let read = tokio::spawn(node.read_index());
-    eventually("another one leads", || node.leader().filter(|leader| *leader != old)).await;
+    eventually("a new leader is elected", || node.leader().filter(|leader| *leader != old)).await;
     tokio::time::timeout(ELECTION_TIMEOUT * 2 / 3, read).await.unwrap().unwrap().unwrap();
     cluster.shutdown().await;
 }
@@ -445,7 +453,7 @@ async fn peer_url_update_takes_effect_immediately() {
     first.wait_leader(Duration::from_secs(5)).await.unwrap();
     first.add_learner(2, TestNetwork::peer(22)).await.unwrap();
     cluster.start(2);
-    // Until the pause before the next attempt is at its longest.
+    // Let the dial backoff reach its maximum.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let started = tokio::time::Instant::now();
     first.update_urls(2, TestNetwork::peer(2).peer_urls).await.unwrap();
@@ -494,7 +502,7 @@ async fn rejects_malformed_peer_traffic() {
     let cases = [
         ("http", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n0123456789abcdef".to_vec()),
         ("zeros", vec![0; 4096]),
-        ("half a greeting, then silence", handshake(77, 1, leader)[..20].to_vec()),
+        ("partial handshake", handshake(77, 1, leader)[..20].to_vec()),
         ("another cluster", handshake(78, 1, leader)),
         ("another member", handshake(77, 1, 99)),
         ("unknown lane", handshake(77, 9, leader)),
@@ -541,7 +549,7 @@ async fn any_member_can_call_leader() {
     cluster.shutdown().await;
 }
 
-/// The call began on this member, and it is its successor who knows.
+/// The call starts on the old leader, but only the new leader's handler responds.
 #[tokio::test]
 async fn leader_call_retries_after_leadership_transfer() {
     let cluster = Cluster::new(3, 11).await;
@@ -565,7 +573,7 @@ async fn leader_call_retries_after_leadership_transfer() {
     cluster.shutdown().await;
 }
 
-/// Writes share log entries, reads share rounds of confirmations.
+/// Writes share log entries, and reads share ReadIndex rounds.
 #[tokio::test]
 async fn concurrent_requests_are_batched() {
     const REQUESTS: usize = 400;
@@ -604,7 +612,7 @@ async fn handles_dropped_futures_and_rejected_requests() {
     let huge = "x".repeat(2 << 20);
     assert_eq!(submitter.propose(put("huge", &huge)).await, Err(ProposeError::TooLarge));
     submitter.propose(put("last", "x")).await.unwrap();
-    assert_eq!(get(&node, "dropped-0"), Some("x".into()), "a dropped proposal still happens");
+    assert_eq!(get(&node, "dropped-0"), Some("x".into()), "a dropped proposal is still applied");
     assert_eq!(get(&node, "huge"), None);
     let waiting = submitter.propose(put("at-the-end", "x"));
     cluster.shutdown().await;
@@ -628,7 +636,7 @@ async fn tcp_cluster_survives_leader_crash_and_restart() {
         let engine = DiskEngine::open(&dir.join("db")).unwrap();
         let mut config = Config::new(id, 5, dir);
         config.wal_segment_bytes = 1 << 20;
-        let hook = Arc::new(|reason: &str| eprintln!("must stop: {reason}"));
+        let hook = Arc::new(|reason: &str| eprintln!("fatal: {reason}"));
         let node =
             RaftNode::start(config, bootstrap, Arc::new(engine), Arc::new(TcpTransport), hook)
                 .unwrap();
@@ -647,12 +655,12 @@ async fn tcp_cluster_survives_leader_crash_and_restart() {
     let started = tokio::time::Instant::now();
     let survivor = nodes.values().next().unwrap().clone();
     survivor.propose(put("after", "x")).await.unwrap();
-    eprintln!("writes went on after {:?}", started.elapsed());
+    eprintln!("writes resumed after {:?}", started.elapsed());
     drop(survivor);
     for node in std::mem::take(&mut nodes).into_values() {
         node.shutdown().await;
     }
-    // All from disk, the killed one too.
+    // Restart all members from disk, including the killed one.
     nodes = (1..=3).map(|id| (id, start(id, Bootstrap::Existing))).collect();
     for node in nodes.values() {
         node.wait_leader(Duration::from_secs(10)).await.unwrap();

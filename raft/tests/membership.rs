@@ -1,8 +1,8 @@
-//! Who belongs to the cluster: joining, leaving, going on alone, and never by accident.
+//! Membership tests: joining, removal, demotion and forcing a new cluster.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[expect(unreachable_pub, reason = "shared by several test programs")]
+#[expect(unreachable_pub, reason = "shared by several test binaries")]
 mod common;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -12,13 +12,13 @@ use tripod_raft::{Bootstrap, ClusterInfo, MemberError, RaftNode, testing::TestNe
 
 /// Seeds of the random membership changes.
 const SEEDS: [u64; 3] = [1, 2, 3];
-/// Changes tried with each of them.
+/// Number of changes per seed.
 const STEPS: usize = 40;
-/// Ids used: the first one leads, the others come and go.
+/// Number of member IDs. Member 1 is the leader; the others are added and removed.
 const IDS: u64 = 5;
 
 fn url(id: u64, generation: u64) -> Vec<String> {
-    // The first is the address in the test network, the second only makes them differ.
+    // The first URL is the real address. The second only makes each generation distinct.
     vec![format!("mem://{id}"), format!("mem://x{id}-{generation}")]
 }
 
@@ -28,7 +28,7 @@ enum Role {
     Learner,
 }
 
-/// What the members should be: id, role and URLs.
+/// The expected role and URLs of each member.
 type Model = BTreeMap<u64, (Role, Vec<String>)>;
 
 fn members(node: &RaftNode) -> Model {
@@ -48,8 +48,8 @@ impl Random {
     }
 }
 
-/// An update of URLs changes URLs: it makes no learner a voter (etcd 3.6.12) and no voter a
-/// learner; a removed id never comes back; every refusal changes nothing.
+/// A URL update never changes a member's role (etcd 3.6.12), a removed ID is never reused, and a
+/// rejected change has no effect.
 #[tokio::test]
 async fn membership_matches_model_after_every_change() {
     for seed in SEEDS {
@@ -174,7 +174,7 @@ async fn force_new_cluster_keeps_all_data() {
     }
     assert_eq!(members(&survivor).keys().copied().collect::<Vec<_>>(), [leader]);
     survivor.propose(put("after", "1")).await.unwrap();
-    // The others may not come back, and a second start changes nothing.
+    // Removed members cannot rejoin, and forcing again changes nothing.
     let other = if leader == 1 { 2 } else { 1 };
     let readded = survivor.add_learner(other, TestNetwork::peer(other)).await;
     assert_eq!(readded, Err(MemberError::NotFound));
@@ -193,7 +193,7 @@ async fn running_member_stops_when_removed() {
     let mut cluster = Cluster::new(3, 9).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    // One that runs hears of it, or is refused by all others from then on.
+    // The member either applies its own removal or is rejected by its peers.
     cluster.node(leader).remove(others[0]).await.unwrap();
     let running = cluster.node(others[0]);
     eventually("the running member stops", || running.has_failed().then_some(())).await;
@@ -216,7 +216,7 @@ async fn member_removed_while_down_stops_on_restart() {
     cluster.shutdown().await;
 }
 
-/// Two of five are lost, and then a third: without the votes of the first two the others go on.
+/// After two of five voters are demoted, the cluster survives a third failure.
 #[tokio::test]
 async fn demoted_voters_are_promoted_when_they_return() {
     let mut cluster = Cluster::new(5, 11).await;
@@ -228,7 +228,7 @@ async fn demoted_voters_are_promoted_when_they_return() {
     }
     node.propose(put("before", "1")).await.unwrap();
     let result = node.demote_voters([leader].into()).await;
-    assert_eq!(result, Err(MemberError::NotFound), "the leader never rests");
+    assert_eq!(result, Err(MemberError::NotFound), "the leader cannot be demoted");
     node.demote_voters(others[..2].iter().copied().collect()).await.unwrap();
     let voters =
         |node: &RaftNode| members(node).values().filter(|(role, _)| *role == Role::Voter).count();
@@ -242,13 +242,14 @@ async fn demoted_voters_are_promoted_when_they_return() {
     cluster.shutdown().await;
 }
 
-/// The leader dies between the two steps that take their votes: whoever makes the second one must not make them leave.
+/// The leader fails in the joint configuration. Its successor must keep the demoted voters as
+/// learners.
 #[tokio::test]
 async fn demotion_survives_leader_failure() {
     let mut cluster = Cluster::new(5, 12).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
-    // Nothing can be committed any more, but one other member has the first step.
+    // Quorum is lost, but one follower receives the joint configuration.
     for id in &others[..3] {
         cluster.kill(*id).await;
     }
@@ -257,10 +258,12 @@ async fn demotion_survives_leader_failure() {
     let node = cluster.node(leader);
     let lost = others[..2].iter().copied().collect();
     let demotion = tokio::spawn(async move { node.demote_voters(lost).await });
-    eventually("the first step", || (successor.status().last_log_index > before).then_some(()))
-        .await;
+    eventually("the joint configuration", || {
+        (successor.status().last_log_index > before).then_some(())
+    })
+    .await;
     cluster.kill(leader).await;
-    assert_ne!(demotion.await.unwrap(), Ok(()), "it was not done");
+    assert_ne!(demotion.await.unwrap(), Ok(()), "demotion must not complete");
     for id in [leader, others[2]] {
         cluster.start_as(id, Bootstrap::Existing);
     }
@@ -268,7 +271,7 @@ async fn demotion_survives_leader_failure() {
     eventually("three voters", || {
         let members = members(&successor);
         let voters = members.values().filter(|(role, _)| is_voter(role)).count();
-        (voters == 3).then(|| assert_eq!(members.len(), 5, "the others stay"))
+        (voters == 3).then(|| assert_eq!(members.len(), 5, "demoted voters remain members"))
     })
     .await;
     for id in &others[..2] {

@@ -1,11 +1,11 @@
-//! Power cuts without a file system: every member's log lies on a simulated disk, which forgets, keeps or
-//! tears what was not synced, sector by sector.
+//! Power loss tests. Each member's log is on a simulated disk that drops, keeps or tears unsynced
+//! writes sector by sector.
 //!
-//! `POWER_SEED` and `POWER_CUTS` choose the run.
+//! `POWER_SEED` and `POWER_CUTS` configure the run.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[expect(unreachable_pub, reason = "shared by several test programs")]
+#[expect(unreachable_pub, reason = "shared by several test binaries")]
 mod common;
 
 use std::{
@@ -20,12 +20,12 @@ use common::{Cluster, env_u64, get, put};
 use tripod_raft::{Platform, SystemPlatform};
 use tripod_storage::disk::{Disk, FaultDisk, Faults};
 
-/// Operations of one disk within which its power fails.
+/// Maximum number of disk operations before a power loss.
 const OPERATIONS_MAX: u64 = 300;
-/// Writes that wait at a time.
+/// Number of concurrent writes.
 const CLIENTS: u64 = 8;
 
-/// Machines whose disks are simulated.
+/// A platform with simulated disks.
 #[derive(Debug, Default)]
 struct SimulatedPlatform {
     disks: Mutex<BTreeMap<PathBuf, FaultDisk>>,
@@ -48,7 +48,7 @@ impl Platform for SimulatedPlatform {
     }
 }
 
-/// Cuts the power of all members again and again, each in the middle of an operation of its disk.
+/// Repeatedly simulates a power loss on all members, each during a disk operation.
 async fn run_power_losses(members: u64, rounds: u64) {
     let (seed, rounds) = (env_u64("POWER_SEED", 1), env_u64("POWER_CUTS", rounds));
     let simulated = Arc::new(SimulatedPlatform { seed, ..SimulatedPlatform::default() });
@@ -100,11 +100,14 @@ async fn run_power_losses(members: u64, rounds: u64) {
         node.read_index().await.unwrap();
         for number in &acknowledged {
             let value = get(&node, &format!("k{number}"));
-            assert!(value.is_some(), "cut {round}: k{number} was acknowledged and is lost");
+            assert!(value.is_some(), "round {round}: acknowledged write k{number} was lost");
         }
     }
-    eprintln!("power: {members} members, {rounds} cuts, {} writes kept", acknowledged.len());
-    assert!(acknowledged.len() as u64 > 10 * rounds, "too little to prove anything");
+    eprintln!(
+        "power: {members} members, {rounds} power losses, {} writes kept",
+        acknowledged.len()
+    );
+    assert!(acknowledged.len() as u64 > 10 * rounds, "too few acknowledged writes");
     cluster.shutdown().await;
 }
 

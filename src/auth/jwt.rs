@@ -1,13 +1,12 @@
-//! Signed tokens: JSON web tokens with etcd's claims, and no more of JOSE than that.
+//! A minimal JWT implementation with etcd's claims.
 //!
-//! A token is trusted only if its header names the configured algorithm, its signature is good
-//! and its `exp` is in the future; there is no "none" and no choice by the token. Time in seconds
-//! since 1970 is an argument.
+//! A token is accepted only if its header names the configured algorithm, its signature is valid
+//! and its `exp` is in the future. A token cannot select the algorithm, and "none" is not
+//! supported. Callers pass the current Unix time in seconds.
 //!
-//! ES512 comes from a crate of its own: ring has no P-521. Its arithmetic is portable code, slower
-//! than that of the others.
+//! ES512 uses the `p521` crate because ring lacks P-521. It is slower than the other algorithms.
 //!
-//! Absent: encryption, key ids, other claims.
+//! Encryption, key IDs and other claims are not supported.
 //! Source: RFC 7515, RFC 7518, RFC 8037; claims and options as etcd's `--auth-token jwt`.
 
 mod keys;
@@ -22,19 +21,19 @@ use crate::config::JwtOptions;
 
 pub use keys::KeyError;
 
-/// What a token says (etcd's claims).
+/// etcd's JWT claims.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claims {
-    /// Seconds since 1970 from which on it is nothing any more.
+    /// Expiry as Unix time in seconds.
     #[serde(skip_deserializing)]
     exp: u64,
     /// Auth revision of the login.
     pub(super) revision: u64,
-    /// Who logged in.
+    /// The authenticated user.
     pub(super) username: String,
 }
 
-/// When a token counts, as others write it too: with parts of seconds. One without an end is none.
+/// A token's validity period. Other issuers may write fractional seconds. `exp` is required.
 #[derive(Deserialize)]
 struct Validity {
     exp: f64,
@@ -96,7 +95,7 @@ impl Algorithm {
     }
 }
 
-/// A key that signs.
+/// A signing key.
 pub(super) enum Signer {
     Hmac(hmac::Key),
     Rsa(signature::RsaKeyPair, &'static dyn signature::RsaEncoding),
@@ -105,18 +104,18 @@ pub(super) enum Signer {
     Ed25519(signature::Ed25519KeyPair),
 }
 
-/// A key that verifies.
+/// A verification key.
 pub(super) enum Verifier {
     Hmac(hmac::Key),
     Public(signature::UnparsedPublicKey<Vec<u8>>),
     P521(Box<p521::ecdsa::VerifyingKey>),
 }
 
-/// Makes and checks tokens.
+/// Signs and verifies tokens.
 pub(super) struct Jwt {
     method: String,
     ttl_s: u64,
-    /// `None`: this member can only check.
+    /// `None` if this member can only verify.
     signer: Option<Signer>,
     verifier: Verifier,
 }
@@ -128,10 +127,10 @@ impl std::fmt::Debug for Jwt {
 }
 
 impl Jwt {
-    /// Reads the keys that the options name.
+    /// Loads the configured keys.
     ///
     /// # Errors
-    /// [`KeyError`]: a file that cannot be read or used, keys that do not belong together.
+    /// Returns [`KeyError`] if a key is unreadable or invalid, or the keys do not match.
     pub(super) fn load(options: &JwtOptions) -> Result<Self, KeyError> {
         let read = |path: &str| {
             let bytes = (!path.is_empty()).then(|| std::fs::read(path)).transpose();
@@ -157,10 +156,10 @@ impl Jwt {
         Ok(jwt)
     }
 
-    /// A token for a user.
+    /// Signs a token for `username`.
     ///
     /// # Errors
-    /// [`TokenError`].
+    /// Returns [`TokenError`] if there is no private key or signing fails.
     pub(super) fn sign(
         &self,
         username: &str,
@@ -183,7 +182,7 @@ impl Jwt {
         Ok(token)
     }
 
-    /// The claims of a token, if it is to be trusted now.
+    /// Returns the claims of `token` if it is valid at `now_s`.
     pub(super) fn verify(&self, token: &str, now_s: u64) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;

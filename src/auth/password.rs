@@ -1,10 +1,9 @@
-//! bcrypt, kept away from the threads that serve: slow by intent, so a flood of logins must not
-//! take the processor from everybody else.
+//! Runs bcrypt off the serving threads, so that a flood of logins cannot starve other requests.
 //!
-//! At most half of the processors hash at a time; [`QUEUE_MAX`] logins wait, more are refused.
-//! A caller who has gone away gives his place in the queue up.
+//! Hashing uses at most half of the CPUs. Up to [`QUEUE_MAX`] logins are queued and the rest are
+//! rejected. A canceled call frees its queue slot.
 //!
-//! Like etcd 3.5, only the first 72 bytes of a password count.
+//! As in etcd 3.5, only the first 72 bytes of a password are significant.
 
 use std::sync::{
     Arc,
@@ -14,15 +13,15 @@ use std::sync::{
 use tokio::sync::Semaphore;
 use tripod_storage::auth::PasswordHash;
 
-/// Logins that run or wait; about six seconds' worth at the default cost on one processor.
+/// Maximum running or queued logins: about six seconds of work on one CPU at the default cost.
 const QUEUE_MAX: usize = 64;
 
-/// Too many passwords wait already; try again later.
+/// The hashing queue is full. Retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("etcdserver: too many requests")]
 pub(crate) struct Busy;
 
-/// See the module.
+/// A bcrypt hasher with bounded concurrency and a bounded queue.
 #[derive(Debug)]
 pub(crate) struct Hasher {
     cost: u32,
@@ -30,7 +29,7 @@ pub(crate) struct Hasher {
     queued: Arc<AtomicUsize>,
 }
 
-/// A place in the queue.
+/// Frees a queue slot when dropped.
 struct QueueSlot(Arc<AtomicUsize>);
 
 impl Drop for QueueSlot {
@@ -46,21 +45,21 @@ impl Hasher {
         Self { cost, permits, queued: Arc::default() }
     }
 
-    /// The hash of a password.
+    /// Hashes a password.
     ///
     /// # Errors
-    /// [`Busy`].
+    /// Returns [`Busy`] if the queue is full.
     pub(crate) async fn hash(&self, password: String) -> Result<PasswordHash, Busy> {
         let cost = self.cost;
         let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
-        // The cost was validated and the system's randomness does not end.
+        // This cannot fail in practice: the cost was validated, and the OS supplies the salt.
         hashed.map(PasswordHash::new).map_err(|_| Busy)
     }
 
-    /// Whether the password is the one of the hash.
+    /// Returns whether `password` matches `hash`.
     ///
     /// # Errors
-    /// [`Busy`].
+    /// Returns [`Busy`] if the queue is full.
     pub(crate) async fn verify(
         &self,
         password: Arc<str>,
@@ -79,7 +78,7 @@ impl Hasher {
     ) -> Result<T, Busy> {
         let queue_slot = self.reserve_slot()?;
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| Busy)?;
-        // What runs is not stopped when its caller goes away, so it keeps slot and place.
+        // A blocking task outlives a canceled caller, so it owns the permit and the queue slot.
         let task = tokio::task::spawn_blocking(move || {
             let _held = (permit, queue_slot);
             work()
@@ -132,7 +131,7 @@ mod tests {
         assert_eq!(hasher.run(noop).await, Err(Busy));
         drop(waiting.pop());
         let mut next = Box::pin(hasher.run(noop));
-        assert!(futures::poll!(next.as_mut()).is_pending(), "there is room again");
+        assert!(futures::poll!(next.as_mut()).is_pending(), "a slot was freed");
         drop(all_permits);
         waiting.push(next);
         for result in futures::future::join_all(waiting).await {

@@ -1,7 +1,7 @@
 //! Simple tokens: 16 random letters, a dot and the log index of the login.
 //!
-//! Each member knows all of them from the log, by digest; lifetimes are each member's own, as in
-//! etcd. Pure but for [`random`]: time in milliseconds is an argument.
+//! Every member learns the token digests from the log and, as in etcd, tracks expiry locally. Apart
+//! from [`random`], this module is deterministic: callers pass the time in milliseconds.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -15,11 +15,11 @@ use ring::{
 };
 use tripod_storage::auth::{LoginChange, LoginChanges, TokenDigest};
 
-/// Letters before the dot: more than 90 bits, beyond any search for a digest.
+/// Length of the random part: over 90 bits, enough to prevent brute-forcing a digest.
 const RANDOM_LEN: usize = 16;
-/// Tokens known at once; beyond it the one that would expire first goes.
+/// Maximum number of tokens. Beyond it, the token closest to expiry is evicted.
 const TOKENS_MAX: usize = 100_000;
-/// A use moves the deadline only by steps of this many milliseconds.
+/// Minimum amount by which using a token extends its expiry.
 const RENEW_STEP_MS: u64 = 1000;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ struct Token {
     expires_ms: u64,
 }
 
-/// See the module.
+/// The valid simple tokens, indexed by digest and by expiry.
 #[derive(Debug)]
 pub(super) struct Tokens {
     ttl_ms: u64,
@@ -43,7 +43,7 @@ impl Tokens {
         Self { ttl_ms, by_digest: HashMap::new(), by_expiry: BTreeSet::new() }
     }
 
-    /// Takes in what happened to logins; after a gap no earlier token is trusted.
+    /// Applies login changes. If some were missed, all earlier tokens are invalidated.
     pub(super) fn apply(&mut self, batch: LoginChanges, now_ms: u64) {
         if batch.gap {
             self.clear();
@@ -86,7 +86,7 @@ impl Tokens {
         self.by_expiry.insert((expires_ms, digest));
     }
 
-    /// Whose token it is; using it gives it its whole lifetime again.
+    /// Returns the token's user and resets its TTL.
     pub(super) fn renew(
         &mut self,
         digest: &TokenDigest,
@@ -106,7 +106,7 @@ impl Tokens {
         Some(Arc::clone(&token.name))
     }
 
-    /// Lets go of expired tokens.
+    /// Removes expired tokens.
     pub(super) fn expire(&mut self, now_ms: u64) {
         while let Some(&(expires_ms, digest)) = self.by_expiry.first()
             && expires_ms <= now_ms
@@ -117,7 +117,7 @@ impl Tokens {
     }
 }
 
-/// What the log says about a token of these letters.
+/// Returns the digest of a token's random part, as stored in the log.
 pub(super) fn digest(letters: &str) -> TokenDigest {
     let mut digest = [0; 32];
     for (to, from) in digest.iter_mut().zip(ring_digest(&SHA256, letters.as_bytes()).as_ref()) {
@@ -126,13 +126,13 @@ pub(super) fn digest(letters: &str) -> TokenDigest {
     digest
 }
 
-/// The index behind the dot, in its one spelling.
+/// Parses the index after the dot, accepting only canonical decimal.
 pub(super) fn parse_index(digits: &str) -> Option<u64> {
     let is_canonical = digits.bytes().all(|byte| byte.is_ascii_digit()) && !digits.starts_with('0');
     digits.parse().ok().filter(|_| is_canonical)
 }
 
-/// Fresh letters; `None` where the system has no randomness.
+/// Generates the random part of a token, or returns `None` if the system RNG fails.
 pub(super) fn random() -> Option<String> {
     const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let source = SystemRandom::new();
@@ -140,7 +140,7 @@ pub(super) fn random() -> Option<String> {
     while letters.len() < RANDOM_LEN {
         let mut bytes = [0; 2 * RANDOM_LEN];
         source.fill(&mut bytes).ok()?;
-        // Bytes from 208 on would make some letters likelier than others.
+        // Discard bytes of 208 and above to avoid modulo bias.
         let unbiased = bytes.iter().filter(|&&byte| byte < 208).map(|&byte| usize::from(byte) % 52);
         let remaining = RANDOM_LEN - letters.len();
         letters.extend(
@@ -175,11 +175,11 @@ mod tests {
     fn use_extends_token_lifetime() {
         let mut tokens = tokens();
         assert_eq!(tokens.renew(&[1; 32], 7, 9_000).as_deref(), Some("a"));
-        assert_eq!(tokens.renew(&[1; 32], 8, 9_000), None, "the index is part of it");
+        assert_eq!(tokens.renew(&[1; 32], 8, 9_000), None, "the index must match");
         tokens.expire(10_000);
         assert_eq!(tokens.renew(&[2; 32], 7, 10_000), None, "never used");
         assert_eq!(tokens.renew(&[1; 32], 7, 18_999).as_deref(), Some("a"));
-        assert_eq!(tokens.renew(&[1; 32], 7, 28_999), None, "expired, though not yet let go");
+        assert_eq!(tokens.renew(&[1; 32], 7, 28_999), None, "expired but not yet removed");
         tokens.expire(28_999);
         assert!(tokens.by_digest.is_empty() && tokens.by_expiry.is_empty());
     }
@@ -196,7 +196,7 @@ mod tests {
             let mut tokens = tokens();
             tokens.apply(changes, 0);
             assert_eq!(tokens.renew(&[3; 32], 8, 0), None);
-            assert_eq!(tokens.by_expiry.len(), expected_len, "what follows a gap is kept");
+            assert_eq!(tokens.by_expiry.len(), expected_len, "tokens issued after a gap are kept");
         }
     }
 

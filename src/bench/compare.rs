@@ -1,14 +1,15 @@
-//! The real etcd against a candidate, in alternation on the same machine.
+//! Benchmarks upstream etcd against a candidate, alternating between them on the same machine.
 //!
-//! Each round starts either side afresh: new data directory, new ports, the same flags, fsync on.
-//! Which side goes first changes from round to round. A row's figure is the median of its rounds, and its
-//! ratio the median of the ratios within rounds, so that slow drift of the machine cancels out.
+//! Each round starts both sides from scratch: new data directory, new ports, identical flags, fsync
+//! enabled. The side that runs first alternates between rounds. A row reports the median across
+//! rounds, and its ratio is the median of the per-round ratios, which cancels out slow drift in
+//! machine performance.
 //!
 //! Invariants:
-//! - the sides never run at the same time;
-//! - every process started is ended: at the end of its round, on an error or panic, and on Ctrl-C or
+//! - the two sides never run at the same time;
+//! - every spawned process is killed at the end of its round, on error or panic, and on Ctrl-C or
 //!   SIGTERM;
-//! - a run with failed requests or wrong values is marked, never shown as a clean figure.
+//! - a run with failed requests or incorrect values is flagged and never reported as clean.
 
 mod certificates;
 mod environment;
@@ -39,108 +40,109 @@ pub use rows::{Filter, FilterError, Row, RowOp};
 use server::{Cluster, Supervisor};
 pub use server::{Side, StartError};
 
-/// Clients that write the keys before reads, whatever the row measures.
+/// Number of clients that preload keys for read workloads, regardless of the row.
 const FILL_CLIENTS: usize = 64;
-/// Clients that write in the memory row.
+/// Number of writing clients in the memory benchmark.
 const MEMORY_CLIENTS: usize = 256;
-/// Keys of the memory row.
+/// Number of keys in the memory benchmark.
 const MEMORY_KEYS: u64 = 100_000;
-/// Value size of the memory row in bytes.
+/// Value size in the memory benchmark.
 const MEMORY_VALUE_BYTES: usize = 256;
-/// Rest after the writes of the memory row, so that background work counts as little as possible.
+/// Delay between the last write and the memory measurement, to let background work finish.
 const MEMORY_SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Rest after a start, so that the start itself is not measured.
+/// Delay after startup, to keep startup work out of the measurement.
 const START_SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// What a comparison does.
+/// Parameters of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    /// Binary of the real etcd.
+    /// Path to the upstream etcd binary.
     pub etcd: PathBuf,
-    /// Another build of this program, which takes etcd's place.
+    /// Another Tripod build to use as the baseline instead of etcd.
     pub baseline: Option<PathBuf>,
-    /// Words of the candidate's command, with `{flags}` where etcd's flags go if not at the end.
+    /// Candidate command line. The etcd flags replace `{flags}`, or are appended if it is absent.
     pub candidate: Vec<String>,
-    /// Times each row is measured on either side.
+    /// Number of times each row is measured on each side.
     pub rounds: usize,
-    /// Which rows.
+    /// Selects the rows to run.
     pub filter: Filter,
-    /// Measured time of a load row.
+    /// Measurement duration of each load row.
     pub seconds: Duration,
-    /// Time before measuring starts.
+    /// Warm-up time before measurement starts.
     pub warmup: Duration,
-    /// Keys of load rows.
+    /// Number of keys in load rows.
     pub key_space: u64,
     /// Value size of load rows in bytes.
     pub value_bytes: usize,
-    /// Seed of keys and values.
+    /// Random seed for keys and values.
     pub seed: u64,
-    /// Threads that make load.
+    /// Number of load generator threads.
     pub threads: usize,
-    /// Writes of the memory row.
+    /// Number of puts in the memory benchmark.
     pub memory_puts: u64,
-    /// The watch row.
+    /// Parameters of the watch benchmark.
     pub watch: WatchPlan,
-    /// Folder in which data directories are made.
+    /// Parent directory for the data directories.
     pub dir: PathBuf,
-    /// Time a cluster may take to get healthy.
+    /// How long to wait for a cluster to become healthy.
     pub start_timeout: Duration,
-    /// Encrypt clients and peers.
+    /// Whether to use TLS for client and peer connections.
     pub tls: bool,
 }
 
-/// Why a comparison could not go on.
+/// An error that aborts a comparison.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompareError {
-    /// The real etcd is not to be had.
+    /// No usable etcd binary was found.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
     /// A server did not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Load could not be made.
+    /// The load generator failed.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// An endpoint failed outside of load.
+    /// An RPC outside the measured workload failed.
     #[error(transparent)]
     Rpc(#[from] RpcError),
-    /// A plan makes no sense.
+    /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The certificates of the run cannot be made.
+    /// Certificate generation failed.
     #[error(transparent)]
     Tls(#[from] crate::net::tls::Error),
-    /// Nothing to measure.
-    #[error("no row matches the selection")]
+    /// The filter matches no rows.
+    #[error("no benchmark matches the filter")]
     NoMatchingRows,
 }
 
 /// One measurement of one row on one side.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Sample {
-    /// Round, from 0.
+    /// Zero-based round number.
     pub round: usize,
-    /// What the row measures: requests per second, bytes, or microseconds of CPU.
+    /// Measured value: requests per second, bytes, or microseconds of CPU time.
     pub value: f64,
     /// Median latency in microseconds.
     pub p50_us: Option<f64>,
     /// 99th percentile of latency in microseconds.
     pub p99_us: Option<f64>,
-    /// CPU of all servers per request in microseconds.
+    /// CPU time of all servers per request, in microseconds.
     pub server_cpu_us: Option<f64>,
-    /// CPU of the generator per request in microseconds.
+    /// CPU time of the load generator per request, in microseconds.
     pub client_cpu_us: Option<f64>,
-    /// Further figures by name.
+    /// Additional metrics by name.
     pub more: Vec<(&'static str, f64)>,
-    /// What makes the figure doubtful.
+    /// Problems that make this sample unreliable.
     pub faults: Vec<String>,
 }
 
 /// Runs the comparison.
 ///
 /// # Errors
-/// What keeps either side from being measured at all. Failed requests are faults of samples.
+/// Fails if either side cannot be measured at all. Failed requests are recorded in
+/// [`Sample::faults`] instead.
 pub fn run(comparison: &Comparison, progress: &mut Progress) -> Result<Report, CompareError> {
     let reference = match &comparison.baseline {
         Some(binary) => Side::baseline(binary),
@@ -315,7 +317,7 @@ impl Bench<'_> {
         #[expect(clippy::cast_precision_loss, reason = "bytes of memory are far below 2^52")]
         let total = |field: fn(&Memory) -> u64| memory.iter().map(field).sum::<u64>() as f64;
         if memory.is_empty() {
-            sample.faults.push("memory cannot be read".into());
+            sample.faults.push("failed to read memory usage".into());
         }
         sample.more = vec![
             ("puts_per_second", sample.value),
@@ -357,7 +359,7 @@ fn total_cpu_time(pids: &[u32]) -> Option<Duration> {
     pids.iter().map(|&pid| process::cpu_time(pid)).sum()
 }
 
-/// Measures the servers' CPU in the measured window.
+/// Measures server CPU time during the measurement window.
 struct CpuMeter {
     pids: Vec<u32>,
     cpu_at_start: Option<Duration>,
@@ -380,7 +382,8 @@ impl Observer for CpuMeter {
     }
 }
 
-/// The folder for data directories if none is named: beside the build, on the disk of the sources.
+/// Returns the default parent of the data directories: under `target`, on the same disk as the
+/// sources.
 pub fn default_dir() -> PathBuf {
     Path::new("target").join("bench-data")
 }

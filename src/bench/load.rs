@@ -1,13 +1,15 @@
-//! Drives one workload: connections as tasks of one or two threads, clients as slots on them.
+//! Runs one workload. Connections are tasks on one or two threads, and each client occupies a slot
+//! on a connection.
 //!
-//! A closed loop: a client sends its next request when the answer to the one before has arrived.
-//! With a rate, requests become due at fixed times and latency counts from then, so that a slow
-//! server cannot hide behind the requests it kept from being sent.
+//! The load is closed-loop: a client sends its next request after receiving the previous response.
+//! With a target rate, requests are scheduled at fixed times and latency is measured from the
+//! scheduled time, which avoids coordinated omission.
 //!
 //! Invariants:
-//! - only requests that complete in the measured window count, and only successful ones;
-//! - every request ends as a success, a failure or unanswered; none is forgotten;
-//! - the window is closed by time or count, then requests in flight are awaited, not measured.
+//! - only requests that succeed within the measurement window are counted;
+//! - every request is accounted for as succeeded, failed or unanswered;
+//! - the window closes by time or count; requests still in flight are then drained but not
+//!   measured.
 
 mod connection;
 mod worker;
@@ -28,69 +30,70 @@ use super::{
     verify::AckedWrites,
 };
 
-/// Time between looks at the progress.
+/// Interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// Time from the last connection to the first request, so that all threads start together.
+/// Delay between the last connection and the first request, so that all threads start together.
 const START_DELAY: Duration = Duration::from_millis(20);
 
-/// Why a run could not be carried out.
+/// An error that aborts a run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
-    /// The plan makes no sense.
+    /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// A connection could not be made or did not get through its handshake.
+    /// Connecting or the handshake failed.
     #[error("cannot connect to {endpoint}")]
     Connect {
-        /// Which endpoint.
+        /// The target endpoint.
         endpoint: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The server allows fewer requests on a connection than clients share it.
+    /// More clients share a connection than the server's concurrent stream limit allows.
     #[error(
-        "{endpoint} allows {allowed} requests per connection, {needed} clients share one: use more --conns"
+        "{endpoint} allows {allowed} concurrent requests per connection, but {needed} are \
+         needed; increase --conns"
     )]
     TooManyStreams {
-        /// Which endpoint.
+        /// The target endpoint.
         endpoint: String,
-        /// What it allows.
+        /// The server's limit.
         allowed: usize,
-        /// What the plan needs.
+        /// Number of clients per connection.
         needed: usize,
     },
-    /// A load thread could not be run.
-    #[error("cannot run a load thread")]
+    /// A load thread failed to start.
+    #[error("failed to start load thread")]
     Thread(#[source] std::io::Error),
-    /// A load thread ended without a result.
-    #[error("a load thread ended early")]
+    /// A load thread exited without a result.
+    #[error("load thread exited unexpectedly")]
     ThreadExited,
 }
 
-/// Gets told about the course of a run, on the calling thread.
+/// Receives progress callbacks on the calling thread.
 pub trait Observer {
-    /// Measuring starts.
+    /// Called when measurement starts.
     fn on_window_open(&mut self) {}
-    /// Measuring has ended; requests may still be in flight.
+    /// Called when measurement ends. Requests may still be in flight.
     fn on_window_close(&mut self) {}
-    /// Ten times a second: requests completed so far, warm-up included.
+    /// Called ten times per second with the number of completed requests, including warm-up.
     fn on_progress(&mut self, _completed: u64, _elapsed: Duration) {}
 }
 
-/// An observer that does not care.
+/// The no-op observer.
 impl Observer for () {}
 
-/// A finished run: its figures, and what is needed to check what it wrote.
+/// The results of a run and the data needed to verify its writes.
 #[derive(Debug)]
 pub struct RunResult {
-    /// The figures.
+    /// Summary statistics.
     pub summary: Summary,
-    /// What each client saw acknowledged.
+    /// The acknowledged writes of each client.
     pub acked_writes: Vec<AckedWrites>,
 }
 
-/// What a load thread tells the calling one.
+/// A message from a load thread to the calling thread.
 enum Message {
     Connected,
     WindowClosed,
@@ -98,7 +101,7 @@ enum Message {
     Failed(LoadError),
 }
 
-/// What a load thread comes to.
+/// The result of one load thread.
 struct ThreadResult {
     stats: ThreadStats,
     opened: Instant,
@@ -107,11 +110,11 @@ struct ThreadResult {
     acked_writes: Vec<AckedWrites>,
 }
 
-/// Runs a plan to its end.
+/// Runs a plan to completion.
 ///
 /// # Errors
-/// A plan out of bounds, or endpoints that cannot be reached at the start. Connections lost later
-/// are made anew and counted.
+/// Fails if the plan is invalid or an endpoint is unreachable at startup. Connections lost later
+/// are counted and reestablished.
 pub fn run(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
     plan.validate()?;
     let threads = plan.thread_count();
@@ -137,14 +140,14 @@ pub fn run(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadEr
     }
     let start = Instant::now() + START_DELAY;
     for sender in &start_txs {
-        // A thread that is gone is noticed below.
+        // A thread that has exited is detected below.
         let _ = sender.send(start);
     }
     let results = collect_results(&messages, observer, start, start + plan.warmup, &completed)?;
     Ok(combine(plan, results))
 }
 
-/// Follows the threads to their end.
+/// Waits for all threads to finish, reporting progress to `observer`.
 fn collect_results(
     messages: &mpsc::Receiver<Message>,
     observer: &mut dyn Observer,
@@ -191,10 +194,10 @@ fn combine(plan: &Plan, results: Vec<ThreadResult>) -> RunResult {
     RunResult { summary: Summary::new(plan, &stats, window, cpu), acked_writes }
 }
 
-/// Writes every key of the plan's key space once, so that reads find something.
+/// Preloads every key in the plan's key space, so that reads do not miss.
 ///
 /// # Errors
-/// As [`run`]; failed writes are an error too.
+/// Fails under the same conditions as [`run`]. Failed writes are reported in the summary.
 pub fn fill(plan: &Plan, observer: &mut dyn Observer) -> Result<RunResult, LoadError> {
     let plan = Plan {
         op: super::Op::Put,

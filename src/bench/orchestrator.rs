@@ -1,8 +1,9 @@
-//! How fast pods get their nodes: Deployments on simulated nodes, on a member of its own, and what the API's other
-//! callers notice meanwhile.
+//! Measures pod scheduling throughput and concurrent API latency, using Deployments on simulated
+//! nodes.
 //!
-//! Some nodes have a label that some templates want, some a taint that some tolerate. The member runs as a process of
-//! its own, so that its memory is not this program's; both share the machine's cores.
+//! Some nodes have a label that some pod templates select, and some have a taint that some
+//! templates tolerate. The member runs in a separate process so that its memory can be measured
+//! independently. It shares the machine's cores with the benchmark.
 
 use std::{
     collections::HashSet,
@@ -36,58 +37,58 @@ use super::{
     wire::Stream,
 };
 
-/// Time between two questions of the same kind.
+/// Interval between probe requests of the same kind.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
-/// Time between two looks at what is there.
+/// Polling interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest time that is told apart, in microseconds.
+/// Largest latency the histogram can record.
 const LATENCY_US_MAX: u64 = 60_000_000;
-/// Longest time that the member may take to start, and to make its nodes.
+/// How long to wait for the member to start, and for it to create its nodes.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// What is measured.
+/// Benchmark parameters.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Simulated nodes.
+    /// Number of simulated nodes.
     pub nodes: usize,
-    /// Pods, all templates together.
+    /// Total number of pods.
     pub pods: usize,
-    /// Deployments, each with a template of its own.
+    /// Number of Deployments, each with a distinct pod template.
     pub templates: usize,
-    /// Folder for the member's data.
+    /// Directory for the member's data.
     pub dir: PathBuf,
-    /// When to give up.
+    /// How long to wait for all pods to be running.
     pub timeout: Duration,
 }
 
-/// Why there is no figure.
+/// An error that aborts the benchmark.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The member did not start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The API did not answer, or not as it should.
+    /// An API request failed or returned an unexpected response.
     #[error("{operation}: {reason}")]
     Api {
-        /// What was asked.
+        /// The operation that failed.
         operation: String,
-        /// What came.
+        /// The cause of the failure.
         reason: String,
     },
-    /// Not all pods run in time.
-    #[error("after {after:?} only {running} of {pods} pods run, {bound} have a node")]
+    /// Not all pods were running before the timeout.
+    #[error("timed out after {after:?}: {running} of {pods} pods running, {bound} bound")]
     Timeout {
-        /// The deadline.
+        /// The timeout.
         after: Duration,
-        /// Pods that run.
+        /// Number of running pods.
         running: usize,
-        /// Pods that have a node.
+        /// Number of pods bound to a node.
         bound: usize,
-        /// Pods wanted.
+        /// Desired number of pods.
         pods: usize,
     },
 }
@@ -97,25 +98,25 @@ fn api_error(operation: &str) -> impl FnOnce(&dyn std::fmt::Display) -> Error {
     move |reason| Error::Api { operation, reason: reason.to_string() }
 }
 
-/// Times of one kind of question, in microseconds.
+/// Latencies of one kind of probe request, in microseconds.
 #[derive(Debug)]
 pub struct ProbeLatency {
     operation: &'static str,
     latencies: Histogram<u64>,
 }
 
-/// What came out.
+/// Benchmark results.
 #[derive(Debug)]
 pub struct Report {
-    /// Until all pods had a node.
+    /// Time until all pods were bound.
     pub bound: Duration,
-    /// Until all of them ran.
+    /// Time until all pods were running.
     pub running: Duration,
-    /// What others noticed.
+    /// Latencies of concurrent API requests.
     pub probes: Vec<ProbeLatency>,
-    /// The member's processor time.
+    /// The member's CPU time.
     pub cpu: Option<Duration>,
-    /// The member's memory in bytes, at the end and at most.
+    /// The member's final and peak resident memory, in bytes.
     pub memory: Option<(u64, u64)>,
 }
 
@@ -125,7 +126,7 @@ fn ms(us: u64) -> f64 {
 }
 
 impl Report {
-    /// The kind of question that waited longest, and within how many milliseconds 99 % of them were answered.
+    /// Returns the probe with the highest p99 latency, and that latency in milliseconds.
     #[must_use]
     pub fn slowest(&self) -> (&'static str, f64) {
         let p99 = |probe: &ProbeLatency| (probe.operation, probe.latencies.value_at_quantile(0.99));
@@ -134,7 +135,7 @@ impl Report {
         (operation, ms(us))
     }
 
-    /// For people.
+    /// Formats the report as text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let ms = |us| format!("{:.1}", ms(us));
@@ -165,7 +166,7 @@ impl Report {
         if let (Some(cpu), Some((resident, peak))) = (self.cpu, self.memory) {
             let _ = write!(
                 text,
-                "\nserver: {:.1} s of processor time, {} MB, {} MB at most",
+                "\nserver: {:.1} s CPU time, {} MB resident, {} MB peak",
                 cpu.as_secs_f64(),
                 resident >> 20,
                 peak >> 20
@@ -175,10 +176,10 @@ impl Report {
     }
 }
 
-/// Measures. Blocks the calling thread.
+/// Runs the benchmark, blocking the calling thread.
 ///
 /// # Errors
-/// [`Error`].
+/// Fails if the member does not start, an API request fails, or the run times out.
 pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report, Error> {
     let io = |source| StartError::Io { action: "prepare the run".to_owned(), source };
     let port = free_ports(1).map_err(io)?.first().copied().unwrap_or_default();
@@ -207,7 +208,7 @@ pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report
     })
 }
 
-/// The way to the API server.
+/// Address and credentials of the API server.
 #[derive(Clone, Debug)]
 struct ApiClient {
     address: String,
@@ -215,7 +216,7 @@ struct ApiClient {
 }
 
 impl ApiClient {
-    /// With the administrator's certificate, which the member writes when it serves.
+    /// Loads the admin certificate, which the member writes once it is serving.
     async fn open(address: String, dir: &Path) -> Result<Self, Error> {
         let to_error = |reason: &dyn std::fmt::Display| {
             api_error("read the administrator's certificate")(reason)
@@ -237,7 +238,7 @@ impl ApiClient {
                 config.lines().find_map(|line| line.trim().strip_prefix(field)).unwrap_or_default();
             let text = STANDARD.decode(data).map_err(|error| to_error(&error))?;
             *path = dir.join(name);
-            // The folder is its owner's alone.
+            // Only the owner can access this directory.
             fs::write(&path, text).map_err(|error| to_error(&error))?;
         }
         Ok(Self { address, tls: TlsConnectors::new(&files).map_err(|error| to_error(&error))? })
@@ -315,7 +316,7 @@ impl Connection {
     }
 }
 
-/// Waits for the nodes, and makes them differ.
+/// Waits for the nodes, then labels and taints them.
 async fn prepare_nodes(client: &ApiClient, plan: &Plan) -> Result<(), Error> {
     let mut connection = client.connect().await?;
     let started = Instant::now();
@@ -389,7 +390,7 @@ async fn measure(
     let running = loop {
         let (bound, running) = *counts_rx.borrow_and_update();
         progress.set(u64::try_from(running).unwrap_or(0), total, || {
-            format!("pods run, {bound} have a node")
+            format!("pods running, {bound} bound")
         });
         if bound >= plan.pods {
             all_bound.get_or_insert(started.elapsed());
@@ -400,7 +401,7 @@ async fn measure(
         if started.elapsed() > plan.timeout {
             return Err(Error::Timeout { after: plan.timeout, running, bound, pods: plan.pods });
         }
-        // An end of the stream shows as a standstill, and that in the deadline.
+        // If the watch ends, progress stalls and the timeout above fires.
         let _ = tokio::time::timeout(POLL_INTERVAL, counts_rx.changed()).await;
     };
     progress.finish();
@@ -408,12 +409,12 @@ async fn measure(
     counter_task.abort();
     let mut probes = Vec::new();
     for task in probe_tasks {
-        probes.push(task.await.map_err(|error| api_error("ask meanwhile")(&error))??);
+        probes.push(task.await.map_err(|error| api_error("run API probe")(&error))??);
     }
     Ok(Report { bound: all_bound.unwrap_or(running), running, probes, cpu: None, memory: None })
 }
 
-/// As much of an event as is counted.
+/// The parts of a watch event needed for counting.
 #[derive(Deserialize)]
 struct Event {
     object: Pod,
@@ -447,7 +448,7 @@ struct PodStatus {
     phase: String,
 }
 
-/// Tells how many pods have a node, and how many run, for as long as the watch goes on.
+/// Publishes the number of bound and running pods until the watch ends.
 async fn count_pods(mut events: Incoming, counts: watch::Sender<(usize, usize)>) {
     let (mut buffer, mut bound, mut running) = (BytesMut::new(), HashSet::new(), HashSet::new());
     while let Some(Ok(frame)) = events.frame().await {
@@ -467,7 +468,7 @@ async fn count_pods(mut events: Incoming, counts: watch::Sender<(usize, usize)>)
     }
 }
 
-/// Asks the same again and again until `stopped` closes.
+/// Repeats one request and records its latency until `stopped` closes.
 async fn run_probe(
     client: ApiClient,
     operation: &'static str,
@@ -486,7 +487,7 @@ async fn run_probe(
         let started = Instant::now();
         match operation {
             "get a Deployment" => {
-                // The first one comes a moment later.
+                // The Deployment may not exist yet.
                 let _ = connection
                     .call(Method::GET, &format!("{DEPLOYMENTS}/load-0"), &Value::Null)
                     .await;

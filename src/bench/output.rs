@@ -1,13 +1,13 @@
-//! What the benchmark prints on standard output: text and aligned tables.
+//! Text and table output.
 
 use std::io::Write as _;
 
-/// Prints a line on standard output. A reader that has gone needs none.
+/// Prints a line to stdout, ignoring errors such as a closed pipe.
 pub fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// Lays out rows in columns: the first line is the head, numbers align right.
+/// Formats a table with a header row. Numeric columns are right-aligned.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let columns = header.len();
     let width = |column: usize| {
@@ -50,7 +50,7 @@ fn is_numeric(text: &str) -> bool {
     text.is_empty() || text == "-" || text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// A count with thousands separated.
+/// Formats a count with thousands separators.
 pub fn format_thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! What a benchmark run does: plain data, checked once.
+//! Benchmark parameters and their validation.
 
 use std::{net::ToSocketAddrs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -6,45 +6,45 @@ use serde::Serialize;
 
 use crate::net::tls::{Connector, Settings, Trust};
 
-/// Clients that share a connection unless told otherwise, as in etcd's own benchmark guide
-/// (100 connections for 1,000 clients).
+/// Default number of clients per connection, matching etcd's benchmark guide (100 connections for
+/// 1,000 clients).
 const CLIENTS_PER_CONNECTION: usize = 10;
-/// Most clients of one run; each costs a slot and, in JSON mode, a socket.
+/// Maximum number of clients. Each uses a slot and, in JSON mode, a socket.
 pub const CLIENTS_MAX: usize = 100_000;
-/// Largest value in bytes; etcd refuses requests above 1.5 MiB.
+/// Maximum value size; etcd rejects requests larger than 1.5 MiB.
 pub const VALUE_BYTES_MAX: usize = 1_400_000;
-/// Threads that make load; more would take the server's cores.
+/// Maximum number of load threads; more would compete with the server for cores.
 pub const THREADS_MAX: usize = 2;
 
-/// What each request does.
+/// The operation performed by each request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Op {
     /// Write one key.
     Put,
-    /// Read one key, linearizable.
+    /// Read one key (linearizable).
     Get,
-    /// Read one key from the member asked, possibly stale.
+    /// Read one key (serializable, possibly stale).
     Serializable,
-    /// Reads (linearizable) and writes, in the proportion of [`Plan::read_percent`].
+    /// Mix linearizable reads and writes according to --read-percent.
     Mixed,
-    /// A transaction of one comparison and one write.
+    /// Run a transaction with one comparison and one write.
     Txn,
 }
 
 impl Op {
-    /// Whether keys must exist before the run.
+    /// Returns whether the workload reads keys, which must then be preloaded.
     pub fn reads(self) -> bool {
         matches!(self, Self::Get | Self::Serializable | Self::Mixed)
     }
 
-    /// Whether the run writes keys.
+    /// Returns whether the workload writes keys.
     pub fn writes(self) -> bool {
         matches!(self, Self::Put | Self::Mixed | Self::Txn)
     }
 }
 
-/// How requests travel.
+/// The client protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
@@ -54,34 +54,34 @@ pub enum Protocol {
     Http,
 }
 
-/// When a run ends.
+/// The stop condition of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stop {
     /// After this many measured requests.
     Total(u64),
-    /// After this time of measuring.
+    /// After measuring for this long.
     After(Duration),
 }
 
-/// Certificates of a run with TLS. Empty paths are unset.
+/// TLS files for a run. An empty path means unset.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
-    /// Authorities of the servers' certificates; unset: the system's.
+    /// CA bundle for verifying servers. Defaults to the system roots.
     pub cacert: PathBuf,
     /// Client certificate.
     pub cert: PathBuf,
-    /// Its private key.
+    /// Client private key.
     pub key: PathBuf,
-    /// Believe any server.
+    /// Skip server certificate verification.
     pub skip_verify: bool,
 }
 
 impl TlsFiles {
-    /// What connects with these files and speaks `protocol` inside TLS.
+    /// Builds a connector that negotiates `protocol` with ALPN.
     ///
     /// # Errors
-    /// The first file that cannot be used.
+    /// Fails if a file is unreadable or invalid.
     fn connector(&self, protocol: Protocol) -> Result<Arc<Connector>, crate::net::tls::Error> {
         let trust = if self.skip_verify {
             Trust::Insecure
@@ -103,7 +103,7 @@ impl TlsFiles {
     }
 }
 
-/// Connectors of a run with TLS; the server tells the protocols apart by what they negotiate.
+/// One TLS connector per protocol, because the server selects the protocol with ALPN.
 #[derive(Clone, Debug)]
 pub struct TlsConnectors {
     /// For gRPC.
@@ -113,16 +113,16 @@ pub struct TlsConnectors {
 }
 
 impl TlsConnectors {
-    /// Both connectors with these files.
+    /// Builds both connectors from `files`.
     ///
     /// # Errors
-    /// The first file that cannot be used.
+    /// Fails if a file is unreadable or invalid.
     pub fn new(files: &TlsFiles) -> Result<Self, crate::net::tls::Error> {
         let (grpc, http) = (files.connector(Protocol::Grpc)?, files.connector(Protocol::Http)?);
         Ok(Self { grpc, http })
     }
 
-    /// The connector of a protocol.
+    /// Returns the connector for `protocol`.
     pub fn for_protocol(&self, protocol: Protocol) -> &Arc<Connector> {
         match protocol {
             Protocol::Grpc => &self.grpc,
@@ -131,38 +131,38 @@ impl TlsConnectors {
     }
 }
 
-/// One run.
+/// Parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// `host:port` of each endpoint; connections are spread over them in turn.
+    /// `host:port` of each endpoint. Connections are distributed round-robin.
     pub endpoints: Vec<String>,
-    /// How to encrypt; `None`: not at all.
+    /// TLS connectors, or `None` for plaintext.
     pub tls: Option<TlsConnectors>,
-    /// Clients, each with one request in flight.
+    /// Number of clients, each with one request in flight.
     pub clients: usize,
-    /// Connections of the gRPC mode; `None`: one for ten clients.
+    /// Number of gRPC connections. Defaults to one per ten clients.
     pub connections: Option<usize>,
-    /// Threads that make load.
+    /// Number of load generator threads.
     pub threads: usize,
-    /// Time before measuring starts.
+    /// Warm-up time before measurement starts.
     pub warmup: Duration,
-    /// When the run ends.
+    /// Stop condition.
     pub stop: Stop,
-    /// What requests do.
+    /// Operation to benchmark.
     pub op: Op,
     /// Share of reads in [`Op::Mixed`], in percent.
     pub read_percent: u8,
-    /// How requests travel.
+    /// Client protocol.
     pub protocol: Protocol,
     /// Number of keys.
     pub key_space: u64,
     /// Size of a value in bytes.
     pub value_bytes: usize,
-    /// Keys in turn instead of at random.
+    /// Use sequential instead of random keys.
     pub sequential: bool,
-    /// Seed of keys and values.
+    /// Random seed for keys and values.
     pub seed: u64,
-    /// Requests per second of all clients together; `None`: as fast as answers come.
+    /// Total requests per second across all clients, or `None` for unlimited.
     pub rate: Option<f64>,
 }
 
@@ -188,35 +188,35 @@ impl Default for Plan {
     }
 }
 
-/// A plan that cannot be run.
+/// A plan validation error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// A number outside its bounds.
-    #[error("{name} is {value}, it must be between {min} and {max}")]
+    /// A value is out of range.
+    #[error("{name} is {value}, but must be between {min} and {max}")]
     OutOfRange {
-        /// The flag.
+        /// The flag name.
         name: &'static str,
-        /// What it was set to.
+        /// The supplied value.
         value: u128,
-        /// Smallest value.
+        /// Minimum allowed value.
         min: u128,
-        /// Largest value.
+        /// Maximum allowed value.
         max: u128,
     },
-    /// No endpoint at all.
+    /// No endpoint was given.
     #[error("no endpoint given")]
     NoEndpoint,
-    /// An endpoint we cannot talk to.
+    /// An endpoint is invalid.
     #[error("endpoint {endpoint:?}: {reason}")]
     Endpoint {
-        /// As given.
+        /// The endpoint as supplied.
         endpoint: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         reason: String,
     },
-    /// A rate that is no positive number.
-    #[error("rate is {0}, it must be at least 1 request per second")]
+    /// The rate is below 1 or not finite.
+    #[error("rate is {0}, but must be at least 1 request per second")]
     Rate(f64),
 }
 
@@ -224,7 +224,7 @@ impl Plan {
     /// Checks all bounds.
     ///
     /// # Errors
-    /// The first value out of bounds.
+    /// Returns an error for the first value that is out of range.
     pub fn validate(&self) -> Result<(), PlanError> {
         let check_range = |name, value: u128, min: u128, max: u128| {
             if (min..=max).contains(&value) {
@@ -254,7 +254,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Connections of the run: one per client in JSON mode.
+    /// Returns the number of connections. JSON mode uses one per client.
     pub fn connection_count(&self) -> usize {
         match self.protocol {
             Protocol::Http => self.clients,
@@ -264,16 +264,16 @@ impl Plan {
         }
     }
 
-    /// Threads of the run: no more than connections.
+    /// Returns the number of threads, capped at the number of connections.
     pub fn thread_count(&self) -> usize {
         self.threads.min(self.connection_count())
     }
 }
 
-/// Takes `http://host:port`, `https://host:port`, `host:port` or `host` apart into `host:port`.
+/// Normalizes `http://host:port`, `https://host:port`, `host:port` or `host` to `host:port`.
 ///
 /// # Errors
-/// What is no endpoint, and names that do not resolve.
+/// Fails if the endpoint is malformed or its host does not resolve.
 pub fn parse_authority(endpoint: &str) -> Result<String, PlanError> {
     let fail =
         |reason: &str| PlanError::Endpoint { endpoint: endpoint.into(), reason: reason.into() };
@@ -289,7 +289,7 @@ pub fn parse_authority(endpoint: &str) -> Result<String, PlanError> {
     let authority = if has_port { rest.to_owned() } else { format!("{rest}:2379") };
     match authority.to_socket_addrs().map(|mut addrs| addrs.next()) {
         Ok(Some(_)) => Ok(authority),
-        Ok(None) => Err(fail("the name has no address")),
+        Ok(None) => Err(fail("host resolves to no addresses")),
         Err(error) => Err(fail(&error.to_string())),
     }
 }

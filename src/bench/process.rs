@@ -1,45 +1,45 @@
-//! What the kernel tells about a process: CPU time and memory.
+//! Reads process CPU time and memory usage from `/proc`.
 //!
-//! Source: proc(5). Elsewhere than on Linux everything here is `None`.
+//! See proc(5). All functions return `None` on systems other than Linux.
 
 use std::{fs, time::Duration};
 
 use serde::Serialize;
 
-/// Clock ticks per second of `/proc/PID/stat`; Linux shows 100 to user space on every
-/// architecture in use, whatever the kernel's own timer does.
+/// Clock ticks per second in `/proc/PID/stat`. `USER_HZ` is 100 on all current architectures,
+/// regardless of the kernel's timer frequency.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Memory of a process in bytes.
+/// Memory usage of a process, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Memory {
-    /// Resident, all of it.
+    /// Total resident set size.
     pub(crate) resident_bytes: u64,
-    /// Resident and not backed by a file.
+    /// Anonymous (not file-backed) resident memory.
     pub(crate) anonymous_bytes: u64,
-    /// Highest resident size so far.
+    /// Peak resident set size.
     pub(crate) peak_bytes: u64,
 }
 
-/// User and system time a process has used, exited threads included. Resolution 10 ms.
+/// Returns the user and system time of a process, including exited threads, with 10 ms resolution.
 pub(crate) fn cpu_time(pid: u32) -> Option<Duration> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
 fn parse_stat(stat: &str) -> Option<Duration> {
-    // The command stands in parentheses and may contain anything; fields count from behind it.
+    // The parenthesized command name may contain any character, so count fields from its end.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     Some(Duration::from_millis(ticks * (1000 / TICKS_PER_SECOND)))
 }
 
-/// CPU time of the calling thread, in nanoseconds' resolution.
+/// Returns the CPU time of the calling thread, with nanosecond resolution.
 pub(crate) fn thread_cpu_time() -> Option<Duration> {
     let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     Some(Duration::from_nanos(text.split_whitespace().next()?.parse().ok()?))
 }
 
-/// Memory of a process.
+/// Returns the memory usage of a process.
 pub(crate) fn memory_usage(pid: u32) -> Option<Memory> {
     parse_status(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }

@@ -1,4 +1,4 @@
-//! Progress on standard error: a bar on a terminal, plain lines elsewhere.
+//! Progress reporting on stderr: a bar on a terminal, plain lines otherwise.
 
 use std::{
     io::{IsTerminal, Write},
@@ -7,10 +7,10 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Time between plain lines.
+/// Minimum interval between lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Shows how far something is.
+/// A progress indicator.
 #[derive(Debug)]
 pub struct Progress {
     bar: Option<ProgressBar>,
@@ -19,7 +19,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Progress of something of `length` steps.
+    /// Creates an indicator for a task with `length` steps.
     pub fn new(length: u64) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
             let style = ProgressStyle::with_template("{wide_bar} {percent:>3}% {elapsed} {msg}")
@@ -29,12 +29,12 @@ impl Progress {
         Self { bar, quiet: false, last_line: Instant::now() }
     }
 
-    /// Progress that shows nothing.
+    /// Creates an indicator that prints nothing.
     pub fn hidden() -> Self {
         Self { bar: None, quiet: true, last_line: Instant::now() }
     }
 
-    /// Shows a position; on plain output at most one line in five seconds.
+    /// Updates the position. Without a terminal, prints at most one line every five seconds.
     pub fn set(&mut self, position: u64, length: u64, message: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_length(length);
@@ -46,7 +46,7 @@ impl Progress {
         }
     }
 
-    /// Says something that must be seen.
+    /// Prints a message without rate limiting.
     pub fn println(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| print_line(text)),
@@ -64,6 +64,6 @@ impl Progress {
 }
 
 fn print_line(text: &str) {
-    // Nobody is left to tell if standard error is gone.
+    // A failure to write to stderr cannot be reported.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

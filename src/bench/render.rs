@@ -1,7 +1,7 @@
-//! Keys, values and request bodies, rendered without going through message types.
+//! Encodes keys, values and request bodies directly, bypassing the generated message types.
 //!
-//! Every value names the key, client and request that wrote it, so that reading it back tells
-//! whether it is the right one. The rest of a value is filler from the seed.
+//! Each value starts with a stamp that identifies the key, client and request, so it can be
+//! verified when read back. The rest is filler derived from the seed.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
@@ -10,16 +10,16 @@ use super::{
     wire::Method,
 };
 
-/// Length of every key: a prefix and twelve digits. A multiple of three, so that its base64 has no
+/// Key length: a prefix and twelve digits. A multiple of three, so its base64 encoding needs no
 /// padding.
 pub(crate) const KEY_BYTES: usize = 18;
 const KEY_PREFIX: &[u8; 6] = b"bench/";
 const KEY_BASE64_BYTES: usize = KEY_BYTES / 3 * 4;
-/// Length of the part of a value that says who wrote it; a multiple of three likewise.
+/// Length of the stamp at the start of each value. Also a multiple of three.
 pub(crate) const STAMP_BYTES: usize = 24;
 const STAMP_BASE64_BYTES: usize = STAMP_BYTES / 3 * 4;
 
-/// Small seeded generator (splitmix64); keys only need to be spread.
+/// A small seeded PRNG (splitmix64), sufficient for distributing keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -36,22 +36,22 @@ impl Rng {
         z ^ z >> 31
     }
 
-    /// A number below `bound`; the bias is irrelevant at these sizes.
+    /// Returns a number below `bound`. Modulo bias is negligible at these sizes.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 }
 
-/// Who wrote a value.
+/// Identifies the request that wrote a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    /// Number of the key.
+    /// Key index.
     pub(crate) key: u64,
-    /// Number of the request among the client's.
+    /// Per-client sequence number.
     pub(crate) sequence: u64,
-    /// Number of the client.
+    /// Client index.
     pub(crate) client: u32,
-    /// Tag of the run: values of another seed are recognised.
+    /// Run ID, used to detect values written with a different seed.
     pub(crate) run: u32,
 }
 
@@ -76,7 +76,7 @@ impl Stamp {
     }
 }
 
-/// What one request does; a mixed workload has been decided by now.
+/// The operation of a single request, with mixed workloads resolved to a read or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Put,
@@ -99,7 +99,7 @@ impl Action {
     }
 }
 
-/// Renders bodies of one run.
+/// Encodes the request bodies of one run.
 #[derive(Debug)]
 pub(crate) struct Renderer {
     protocol: Protocol,
@@ -107,7 +107,7 @@ pub(crate) struct Renderer {
     read_percent: u64,
     run: u32,
     value_bytes: usize,
-    /// What follows the stamp.
+    /// The bytes that follow the stamp.
     filler: Vec<u8>,
     filler_base64: Vec<u8>,
 }
@@ -130,7 +130,7 @@ impl Renderer {
         }
     }
 
-    /// Decides what the next request does.
+    /// Chooses the operation for the next request.
     pub(crate) fn next_action(&self, rng: &mut Rng) -> Action {
         match self.op {
             Op::Put => Action::Put,
@@ -142,12 +142,12 @@ impl Renderer {
         }
     }
 
-    /// The stamp of a write.
+    /// Returns the stamp for a write.
     pub(crate) fn stamp(&self, key: u64, sequence: u64, client: u32) -> Stamp {
         Stamp { key, sequence, client, run: self.run }
     }
 
-    /// Writes a request body into `body`, whose earlier content is dropped.
+    /// Encodes a request into `body`, replacing its contents.
     pub(crate) fn write_body(&self, body: &mut Vec<u8>, action: Action, stamp: Stamp) {
         body.clear();
         match self.protocol {
@@ -167,8 +167,8 @@ impl Renderer {
                 }
             }
             Action::Txn => {
-                // compare { result: GREATER, target: VERSION, key, version: 0 }: both branches
-                // write, so that each transaction is one write whatever was there.
+                // compare { result: GREATER, target: VERSION, key, version: 0 }. Both branches put,
+                // so each transaction performs one write whether or not the key exists.
                 let mut compare = vec![1 << 3, 1];
                 encode_field(&mut compare, 3, &key);
                 compare.extend_from_slice(&[4 << 3, 0]);
@@ -231,7 +231,8 @@ impl Renderer {
         out.extend_from_slice(b"\"}");
     }
 
-    /// Whether `value` is one this run wrote under `key`; who wrote it, if it has room to tell.
+    /// Checks that this run wrote `value` under `key`. Returns the stamp if the value is long
+    /// enough to hold one.
     pub(crate) fn check(&self, key: u64, value: &[u8]) -> Result<Option<Stamp>, String> {
         if value.len() != self.value_bytes {
             return Err(format!("{} bytes instead of {}", value.len(), self.value_bytes));
@@ -248,7 +249,7 @@ impl Renderer {
     }
 }
 
-/// The key of this number.
+/// Returns the key with the given index.
 pub(crate) fn key(number: u64) -> [u8; KEY_BYTES] {
     let mut key = [b'0'; KEY_BYTES];
     key[..KEY_PREFIX.len()].copy_from_slice(KEY_PREFIX);
@@ -261,7 +262,7 @@ pub(crate) fn key(number: u64) -> [u8; KEY_BYTES] {
 }
 
 fn base64(input: &[u8], output: &mut [u8]) {
-    STANDARD.encode_slice(input, output).expect("the output has the size of the input's base64");
+    STANDARD.encode_slice(input, output).expect("output is sized for the encoded input");
 }
 
 fn append_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
@@ -270,7 +271,7 @@ fn append_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
     }
 }
 
-/// A length-delimited protobuf field with a number below 16.
+/// Appends a length-delimited protobuf field. `number` must be below 16.
 pub(crate) fn encode_field(out: &mut Vec<u8>, number: u8, data: &[u8]) {
     out.push(number << 3 | 2);
     encode_varint(out, data.len());

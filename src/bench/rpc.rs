@@ -1,4 +1,4 @@
-//! Single calls over the lean gRPC client: reading back, asking who leads, preparing a watch.
+//! Ad hoc RPCs over the minimal gRPC client, for verification, leader lookup and watch setup.
 
 use std::{future::poll_fn, io, pin::Pin, sync::Arc, task::Poll, time::Duration};
 
@@ -14,38 +14,38 @@ use crate::{
     net::tls::Connector,
 };
 
-/// Calls in flight at a time on one session.
+/// Maximum number of calls in flight per session.
 const CONCURRENT_CALLS_MAX: usize = 64;
-/// Time an answer may take.
+/// How long to wait for a batch of responses.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 64 * 1024;
 
-/// Why a call failed.
+/// An RPC error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RpcError {
     /// The connection failed.
     #[error("connection to {endpoint} failed")]
     Io {
-        /// Which endpoint.
+        /// The target endpoint.
         endpoint: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The server refused the call or broke the protocol.
+    /// The server rejected the call or violated the protocol.
     #[error("{endpoint}: {reason}")]
     Rejected {
-        /// Which endpoint.
+        /// The target endpoint.
         endpoint: String,
-        /// What it said.
+        /// The error message.
         reason: String,
     },
 }
 
-/// How to encrypt, if at all.
+/// A TLS connector, or `None` for plaintext.
 pub(crate) type Tls<'a> = Option<&'a Arc<Connector>>;
 
-/// A connection for single calls.
+/// A connection for ad hoc calls.
 pub(crate) struct Session {
     endpoint: String,
     stream: Stream,
@@ -55,12 +55,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Connects with room for the usual number of calls.
+    /// Connects with the default number of slots.
     pub(crate) async fn connect(endpoint: &str, tls: Tls<'_>) -> Result<Self, RpcError> {
         Self::with_slots(endpoint, tls, CONCURRENT_CALLS_MAX).await
     }
 
-    /// Connects with room for `slots` streams.
+    /// Connects with capacity for `slots` streams.
     pub(crate) async fn with_slots(
         endpoint: &str,
         tls: Tls<'_>,
@@ -77,7 +77,7 @@ impl Session {
         RpcError::Rejected { endpoint: self.endpoint.clone(), reason: reason.to_string() }
     }
 
-    /// Writes what there is, waits for input, adds what happened to `events`.
+    /// Writes pending output, waits for input and appends the resulting events to `events`.
     pub(crate) async fn exchange(&mut self, events: &mut Vec<Event>) -> Result<(), RpcError> {
         enum ExchangeError {
             Io(io::Error),
@@ -118,7 +118,7 @@ impl Session {
         })
     }
 
-    /// Makes calls, a number of them at a time; answers come in the order of `bodies`.
+    /// Sends the calls in concurrent batches and returns the responses in request order.
     pub(crate) async fn call_all(
         &mut self,
         method: Method,
@@ -131,7 +131,7 @@ impl Session {
             }
             match tokio::time::timeout(CALL_TIMEOUT, self.collect(chunk.len())).await {
                 Ok(result) => responses.extend(result?),
-                Err(_) => return Err(self.rejection("no answer in 30 s")),
+                Err(_) => return Err(self.rejection("no response within 30 s")),
             }
         }
         Ok(responses)
@@ -160,7 +160,7 @@ impl Session {
     }
 }
 
-/// Reads keys, linearizable: the value of each, if it exists.
+/// Returns the value of each key, if it exists, using linearizable reads.
 pub(crate) async fn read(
     session: &mut Session,
     keys: &[impl AsRef<[u8]>],
@@ -184,7 +184,7 @@ pub(crate) async fn read(
         .collect()
 }
 
-/// The endpoint whose member leads, `None` if none of them says so.
+/// Returns the endpoint that reports itself as the leader, if any.
 pub(crate) async fn find_leader(
     endpoints: &[String],
     tls: Tls<'_>,
@@ -201,7 +201,7 @@ pub(crate) async fn find_leader(
     Ok(None)
 }
 
-/// Runs a few calls to their end on the calling thread.
+/// Runs `calls` to completion on the calling thread.
 pub(crate) fn block_on<T>(calls: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

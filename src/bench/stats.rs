@@ -1,4 +1,4 @@
-//! Counting: latencies, failures, and what a run comes to.
+//! Latency and failure statistics, and the summary of a run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,32 +11,32 @@ use super::{
     wire::{Failure, Outcome},
 };
 
-/// Longest latency told apart, in nanoseconds; longer ones count as this.
+/// Largest recordable latency. Higher values are clamped.
 const LATENCY_NS_MAX: u64 = 120_000_000_000;
-/// Decimal digits of a latency that are kept.
+/// Significant digits of the latency histogram.
 const LATENCY_DIGITS: u8 = 3;
-/// Kinds of failure told apart; the rest is counted together.
+/// Maximum number of distinct failure kinds. Further kinds are counted as "other".
 const FAILURE_KINDS_MAX: usize = 32;
 
-/// What one thread counted.
+/// Statistics collected by one thread.
 #[derive(Debug)]
 pub(crate) struct ThreadStats {
-    /// Nanoseconds of successful measured requests.
+    /// Latency of successful measured requests, in nanoseconds.
     latency: Histogram<u64>,
     /// Measured requests that succeeded.
     pub(crate) succeeded: u64,
     /// Requests that failed at any time, by kind: count and an example.
     failures: BTreeMap<String, (u64, String)>,
-    /// Reads whose answer is too short to hold a value.
+    /// Reads whose response was too short to contain a value.
     pub(crate) short_reads: u64,
-    /// Connections that broke.
+    /// Number of connections lost.
     pub(crate) connections_lost: u64,
 }
 
 impl Default for ThreadStats {
     fn default() -> Self {
         let latency = Histogram::new_with_bounds(1_000, LATENCY_NS_MAX, LATENCY_DIGITS)
-            .expect("constant bounds in the order the histogram wants");
+            .expect("histogram bounds are valid");
         Self {
             latency,
             succeeded: 0,
@@ -48,13 +48,13 @@ impl Default for ThreadStats {
 }
 
 impl ThreadStats {
-    /// Counts a measured success.
+    /// Records a successful request within the measurement window.
     pub(crate) fn record_success(&mut self, latency: Duration) {
         self.succeeded += 1;
         self.latency.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_NS_MAX));
     }
 
-    /// Counts an outcome if it is a failure.
+    /// Records `outcome` if it is a failure.
     pub(crate) fn record_outcome(&mut self, outcome: &Outcome) {
         if let Err(failure) = outcome {
             let kind = match failure.as_ref() {
@@ -67,7 +67,7 @@ impl ThreadStats {
         }
     }
 
-    /// Counts failures of a kind.
+    /// Records `count` failures of the given kind.
     pub(crate) fn record_failure(&mut self, kind: String, count: u64, example: &impl ToString) {
         let full = self.failures.len() >= FAILURE_KINDS_MAX && !self.failures.contains_key(&kind);
         let kind = if full { "other".into() } else { kind };
@@ -75,7 +75,7 @@ impl ThreadStats {
         entry.0 += count;
     }
 
-    /// Adds what another thread counted.
+    /// Merges another thread's statistics into these.
     pub(crate) fn merge(&mut self, other: Self) {
         self.latency.add(&other.latency).expect("all histograms have the same bounds");
         self.succeeded += other.succeeded;
@@ -97,7 +97,7 @@ impl ThreadStats {
             .collect()
     }
 
-    /// Percentiles of the successes.
+    /// Returns the latency percentiles of successful requests.
     pub(crate) fn latencies(&self) -> Latency {
         let us = |ns: u64| Duration::from_nanos(ns).as_secs_f64() * 1e6;
         let percentile = |quantile| us(self.latency.value_at_quantile(quantile));
@@ -115,17 +115,17 @@ impl ThreadStats {
 /// Failures of one kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FailureCount {
-    /// What went wrong.
+    /// The failure kind.
     pub kind: String,
-    /// How often.
+    /// Number of occurrences.
     pub count: u64,
-    /// The first one's text.
+    /// Message of the first occurrence.
     pub example: String,
 }
 
 /// Latencies of successful requests in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "named by what they are")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Latency {
     pub p50: f64,
     pub p90: f64,
@@ -135,53 +135,53 @@ pub struct Latency {
     pub mean: f64,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
-    /// What requests did.
+    /// The benchmarked operation.
     pub op: Op,
-    /// How they travelled.
+    /// Client protocol.
     pub protocol: Protocol,
-    /// Where they went.
+    /// Target endpoints.
     pub endpoints: Vec<String>,
-    /// Clients with one request in flight each.
+    /// Number of clients, each with one request in flight.
     pub clients: usize,
-    /// Connections they shared.
+    /// Number of connections.
     pub connections: usize,
-    /// Threads that made the load.
+    /// Number of load generator threads.
     pub threads: usize,
     /// Number of keys.
     pub key_space: u64,
     /// Size of a value in bytes.
     pub value_bytes: usize,
-    /// Whether keys came in turn.
+    /// Whether keys were sequential.
     pub sequential: bool,
-    /// Seed of keys and values.
+    /// Random seed for keys and values.
     pub seed: u64,
-    /// Length of the measured window in seconds.
+    /// Length of the measurement window in seconds.
     pub seconds: f64,
     /// Requests that succeeded in the window.
     pub requests: u64,
     /// Successful requests per second.
     pub per_second: f64,
-    /// Latencies of those, in microseconds.
+    /// Latency of successful requests, in microseconds.
     pub latency_us: Latency,
     /// Requests that failed, warm-up included.
     pub failed: u64,
-    /// The same by kind.
+    /// Failures by kind.
     pub failures: Vec<FailureCount>,
-    /// Reads whose answer was too short to hold a value.
+    /// Reads whose response was too short to contain a value.
     pub short_reads: u64,
-    /// Connections that broke.
+    /// Number of connections lost.
     pub connections_lost: u64,
-    /// CPU time of the load threads per request in microseconds; `None` where the system does not tell.
+    /// CPU time of the load threads per request in microseconds, if the OS reports it.
     pub client_cpu_us_per_request: Option<f64>,
-    /// Read-back of what was written.
+    /// Result of reading back the written data.
     pub verification: Option<Verification>,
 }
 
 impl Summary {
-    /// Puts together what the threads counted.
+    /// Builds a summary from the merged thread statistics.
     pub(crate) fn new(
         plan: &Plan,
         stats: &ThreadStats,
@@ -218,7 +218,7 @@ impl Summary {
         }
     }
 
-    /// Whether anything went wrong that makes the figures doubtful.
+    /// Returns whether the run had no faults that make its results unreliable.
     pub fn is_clean(&self) -> bool {
         self.failed == 0
             && self.short_reads == 0
@@ -226,7 +226,7 @@ impl Summary {
             && self.verification.as_ref().is_none_or(|v| v.mismatches == 0)
     }
 
-    /// What keeps the run from being [clean](Self::clean), one text each.
+    /// Describes each fault that keeps the run from being [clean](Self::is_clean).
     pub fn faults(&self) -> Vec<String> {
         let mut faults: Vec<String> = self
             .failures
@@ -247,7 +247,7 @@ impl Summary {
     }
 }
 
-/// The middle of `values`; the mean of the two middle ones if their number is even.
+/// Returns the median of the finite values, averaging the middle two for an even count.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted: Vec<f64> = values.iter().copied().filter(|v| v.is_finite()).collect();
     sorted.sort_by(f64::total_cmp);

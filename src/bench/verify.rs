@@ -1,9 +1,9 @@
-//! Reads back what a run wrote.
+//! Verifies the writes of a run.
 //!
-//! Each client remembers its first and last acknowledged write. Afterwards those keys are read,
-//! linearizable: the value must be one this run wrote under this key, and if the client
-//! itself wrote it last, not an older one than was acknowledged. Other keys of the key space are
-//! sampled for values that do not belong there.
+//! Each client records its first and last acknowledged write. After the run, those keys are read
+//! with linearizable consistency. The value must have been written to that key by this run and, if
+//! it came from the same client, must not be older than the acknowledged write. A random sample of
+//! other keys is checked for unexpected values.
 
 use serde::Serialize;
 
@@ -14,15 +14,15 @@ use super::{
     rpc::{self, Session},
 };
 
-/// Clients whose writes are checked; more are sampled evenly.
+/// Maximum number of clients to verify. Larger runs are sampled evenly.
 const CLIENTS_MAX: usize = 1_000;
-/// Further keys that are read.
+/// Number of additional random keys to check.
 const RANDOM_KEYS: u64 = 256;
 
-/// What a client saw acknowledged.
+/// The first and last acknowledged write of a client.
 #[derive(Clone, Debug)]
 pub struct AckedWrites {
-    /// Number of the client.
+    /// Client index.
     pub(crate) client: u32,
     /// Its first acknowledged write.
     pub(crate) first: Option<Stamp>,
@@ -31,43 +31,43 @@ pub struct AckedWrites {
 }
 
 impl AckedWrites {
-    /// Notes a write the server acknowledged.
+    /// Records an acknowledged write.
     pub(crate) fn record(&mut self, stamp: Stamp) {
         self.first.get_or_insert(stamp);
         self.last = Some(stamp);
     }
 }
 
-/// What the read-back found.
+/// The result of verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Verification {
     /// Keys read.
     pub checked: u64,
     /// Keys with a wrong, stale or missing value.
     pub mismatches: u64,
-    /// What was wrong with the first one.
+    /// Description of the first mismatch.
     pub example: Option<String>,
 }
 
-/// What is asked of a key.
+/// The expected state of one key.
 struct KeyCheck {
     key: u64,
-    /// The write that must not be lost; `None`: the key need not exist.
+    /// The write that must not be lost, or `None` if the key may be absent.
     acknowledged: Option<Stamp>,
 }
 
-/// Reads back a sample of what a run of `plan` saw acknowledged.
+/// Reads back a sample of the writes acknowledged during a run of `plan`.
 ///
 /// # Errors
-/// The endpoints cannot be read.
+/// Fails if a read fails.
 pub fn run(plan: &Plan, acked_writes: &[AckedWrites]) -> Result<Verification, RpcError> {
     rpc::block_on(read_back(plan, acked_writes))
 }
 
-/// The endpoint of the plan whose member leads, `None` if none says that it does.
+/// Returns the endpoint in `plan` that reports itself as the leader, if any.
 ///
 /// # Errors
-/// An endpoint cannot be asked.
+/// Fails if a status request fails.
 pub fn find_leader(plan: &Plan) -> Result<Option<String>, RpcError> {
     rpc::block_on(rpc::find_leader(&plan.endpoints, plan.tls.as_ref().map(|tls| &tls.grpc)))
 }
@@ -88,7 +88,7 @@ async fn read_back(plan: &Plan, acked_writes: &[AckedWrites]) -> Result<Verifica
             .map(|_| KeyCheck { key: rng.below(plan.key_space), acknowledged: None }),
     );
     let mut verification = Verification::default();
-    // The questions are dealt out over the endpoints: every member must know the answers.
+    // Distribute the checks across all endpoints, since every member must have the data.
     let endpoints = plan.endpoints.len();
     for (index, endpoint) in plan.endpoints.iter().enumerate() {
         let mut session =
@@ -142,13 +142,13 @@ mod tests {
         let acknowledged = renderer.stamp(5, 10, 1);
         let check = |acknowledged| KeyCheck { key: 5, acknowledged };
         let cases = [
-            ("the write itself", Some(value(acknowledged)), true),
-            ("a later write of the client", Some(value(renderer.stamp(5, 11, 1))), true),
-            ("a write of another client", Some(value(renderer.stamp(5, 2, 9))), true),
-            ("an older write of the client", Some(value(renderer.stamp(5, 9, 1))), false),
+            ("the acknowledged write", Some(value(acknowledged)), true),
+            ("later write by the same client", Some(value(renderer.stamp(5, 11, 1))), true),
+            ("write by another client", Some(value(renderer.stamp(5, 2, 9))), true),
+            ("older write by the same client", Some(value(renderer.stamp(5, 9, 1))), false),
             ("the value of another key", Some(value(renderer.stamp(6, 11, 1))), false),
             ("garbage", Some(vec![1, 2, 3]), false),
-            ("nothing", None, false),
+            ("missing key", None, false),
         ];
         for (name, found, want) in cases {
             let got = check_value(&renderer, &check(Some(acknowledged)), found.as_deref());

@@ -1,8 +1,8 @@
-//! Watch fan-out: what it costs the server to deliver one write to many watchers.
+//! Watch fan-out benchmark: the server's cost of delivering one write to many watchers.
 //!
-//! A few keys are put once each second, evenly spread over it, first without and then with
-//! watchers. The difference in the servers' CPU, divided by the events delivered, is the cost of a
-//! delivery. Every watcher has to see every put of its key once and in order.
+//! Each of a few keys is put once per second, evenly spaced, first without watchers and then with
+//! them. The cost per delivery is the difference in server CPU time divided by the number of events
+//! delivered. Every watcher must see every put to its key exactly once and in order.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,35 +23,35 @@ use super::{
 };
 use crate::etcd::proto::etcdserverpb::WatchResponse;
 
-/// Time all watchers may take to be created.
+/// How long to wait for all watchers to be created.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Rest between the phases.
+/// Delay between the two phases.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Time the last events may take to arrive.
+/// How long to wait for the last events.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between looks at what has arrived.
+/// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a fan-out run does.
+/// Parameters of a fan-out run.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
-    /// `host:port` of each endpoint; connections are spread over them in turn.
+    /// `host:port` of each endpoint. Connections are distributed round-robin.
     pub endpoints: Vec<String>,
-    /// How to encrypt; `None`: not at all.
+    /// TLS connectors, or `None` for plaintext.
     pub tls: Option<TlsConnectors>,
-    /// Watchers; watcher n watches key n modulo the number of keys.
+    /// Number of watchers. Watcher n watches key n modulo `keys`.
     pub watchers: usize,
     /// Watchers that share a stream.
     pub watchers_per_stream: usize,
     /// Streams that share a connection.
     pub streams_per_connection: usize,
-    /// Keys, each put once a second.
+    /// Number of keys, each put once per second.
     pub keys: u64,
-    /// Seconds of each phase.
+    /// Duration of each phase in seconds.
     pub seconds: u32,
     /// Size of a value in bytes.
     pub value_bytes: usize,
-    /// Seed of the values.
+    /// Random seed for values.
     pub seed: u64,
 }
 
@@ -80,7 +80,7 @@ impl WatchPlan {
         self.streams().div_ceil(self.streams_per_connection.max(1))
     }
 
-    /// Watchers of a key.
+    /// Returns the number of watchers on `key`.
     fn watcher_count(&self, key: u64) -> u64 {
         let (watchers, keys) = (u64::try_from(self.watchers).unwrap_or(u64::MAX), self.keys.max(1));
         watchers / keys + u64::from(key < watchers % keys)
@@ -91,43 +91,43 @@ impl WatchPlan {
     }
 }
 
-/// What a fan-out run came to.
+/// The results of a fan-out run.
 #[derive(Clone, Debug, Serialize)]
 pub struct WatchSummary {
     /// Watchers created.
     pub watchers: usize,
-    /// Streams they shared.
+    /// Number of watch streams.
     pub streams: usize,
-    /// Connections those shared.
+    /// Number of connections.
     pub connections: usize,
-    /// Keys, each put once a second.
+    /// Number of keys, each put once per second.
     pub keys: u64,
     /// Events that should have arrived.
     pub expected: u64,
     /// Events that arrived.
     pub delivered: u64,
-    /// Events out of order, twice, or for a key not watched.
+    /// Events that were out of order, duplicated or for the wrong key.
     pub wrong: u64,
-    /// Watchers the server ended.
+    /// Watchers or streams canceled by the server.
     pub ended: u64,
-    /// Puts that were refused.
+    /// Puts that failed.
     pub failed_puts: u64,
-    /// Seconds the phase with watchers took.
+    /// Duration of the phase with watchers, in seconds.
     pub seconds: f64,
     /// Time from sending a put to the arrival of its event, in microseconds.
     pub latency_us: Latency,
-    /// CPU of the servers with watchers, in seconds.
+    /// Server CPU time with watchers, in seconds.
     pub server_cpu_s: Option<f64>,
-    /// The same without watchers.
+    /// Server CPU time without watchers, in seconds.
     pub server_cpu_without_watchers_s: Option<f64>,
-    /// Seconds the phase without watchers took.
+    /// Duration of the phase without watchers, in seconds.
     pub seconds_without_watchers: f64,
-    /// CPU of the servers per event delivered, less what the puts alone cost, in microseconds.
+    /// Server CPU time per delivered event, excluding the cost of the puts, in microseconds.
     pub server_cpu_us_per_delivery: Option<f64>,
 }
 
 impl WatchSummary {
-    /// Figures by name, for a report.
+    /// Returns named metrics for the report.
     pub(crate) fn metrics(&self) -> Vec<(&'static str, f64)> {
         #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
         let mut metrics = vec![
@@ -144,13 +144,13 @@ impl WatchSummary {
         metrics
     }
 
-    /// What went wrong.
+    /// Describes the faults observed during the run.
     pub(crate) fn faults(&self) -> Vec<String> {
         let missing = self.expected.saturating_sub(self.delivered);
         [
             (missing, "events missing"),
-            (self.wrong, "events out of order, twice or of another key"),
-            (self.ended, "streams or watchers ended by the server"),
+            (self.wrong, "events out of order, duplicated or for the wrong key"),
+            (self.ended, "streams or watchers canceled by the server"),
             (self.failed_puts, "puts failed"),
         ]
         .into_iter()
@@ -160,15 +160,15 @@ impl WatchSummary {
     }
 }
 
-/// Runs a fan-out; `cpu` tells the CPU time the servers have used so far.
+/// Runs the benchmark. `cpu` returns the servers' cumulative CPU time.
 ///
 /// # Errors
-/// An endpoint cannot be reached or refuses a watcher.
+/// Fails if an endpoint is unreachable or rejects a watcher.
 pub fn run(plan: &WatchPlan, cpu: &dyn Fn() -> Option<Duration>) -> Result<WatchSummary, RpcError> {
     block_on(LocalSet::new().run_until(fan_out(plan, cpu)))
 }
 
-/// What the watchers of all connections share.
+/// State shared by all watcher connections.
 struct Shared {
     plan: WatchPlan,
     renderer: Renderer,
@@ -177,7 +177,7 @@ struct Shared {
     invalid: Cell<u64>,
     canceled: Cell<u64>,
     latency: RefCell<ThreadStats>,
-    /// When each put was sent: by round, by key.
+    /// Send time of each put, ordered by round and then by key.
     sent: RefCell<Vec<Instant>>,
     failure: RefCell<Option<RpcError>>,
 }
@@ -219,7 +219,7 @@ async fn fan_out(
 }
 
 impl Shared {
-    /// Waits until something is so, at most for `limit`; whether it is is for the caller to see.
+    /// Waits up to `timeout` for `done` to return true. Timing out is not an error.
     async fn wait_until(&self, timeout: Duration, done: impl Fn() -> bool) -> Result<(), RpcError> {
         let deadline = Instant::now() + timeout;
         while !done() && Instant::now() < deadline {
@@ -232,7 +232,7 @@ impl Shared {
     }
 }
 
-/// What one phase of puts cost.
+/// Measurements of one phase.
 struct Phase {
     seconds: f64,
     cpu: Option<Duration>,
@@ -255,7 +255,7 @@ impl Phase {
     }
 }
 
-/// Sends the puts of a phase; returns how many were refused.
+/// Sends the puts of one phase and returns the number that failed.
 async fn put_all(shared: &Shared) -> Result<u64, RpcError> {
     let plan = &shared.plan;
     let slots = usize::try_from(plan.keys).unwrap_or(usize::MAX);
@@ -271,7 +271,7 @@ async fn put_all(shared: &Shared) -> Result<u64, RpcError> {
         let due = start + interval * u32::try_from(sent).unwrap_or(u32::MAX);
         let now = Instant::now();
         if sent < total && due <= now {
-            // The sequence of a stamp is the round, so that watchers can tell order.
+            // Use the round as the sequence number so that watchers can check ordering.
             let (key, round) = (sent % plan.keys, sent / plan.keys);
             let stamp = Stamp { key, ..shared.renderer.stamp(key, round, 0) };
             shared.renderer.write_body(&mut body, Action::Put, stamp);
@@ -305,7 +305,7 @@ struct Watcher {
     next_round: u64,
 }
 
-/// Creates the watchers of one connection and follows them until the task is ended.
+/// Creates the watchers of one connection and processes their events until the task is aborted.
 async fn run_watchers(shared: Rc<Shared>, mut session: Session, connection: usize) {
     let plan = &shared.plan;
     let per_connection = plan.streams_per_connection * plan.watchers_per_stream;
@@ -348,7 +348,7 @@ async fn run_watchers(shared: Rc<Shared>, mut session: Session, connection: usiz
     }
 }
 
-/// Handles the whole messages in `body`; returns the start of the next one.
+/// Handles all complete messages in `body` and returns the remaining bytes.
 fn handle_messages(
     shared: &Shared,
     watchers: &mut [Watcher],
@@ -364,7 +364,7 @@ fn handle_messages(
             break;
         };
         rest = &after[message.len()..];
-        // Bytes of one message are shared by its events instead of copied for each.
+        // Decode from `Bytes` so that the events share one buffer.
         match WatchResponse::decode(Bytes::copy_from_slice(message)) {
             Ok(response) => on_response(shared, watchers, slot, &response, now),
             Err(_) => shared.invalid.set(shared.invalid.get() + 1),

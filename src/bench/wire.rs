@@ -1,14 +1,15 @@
-//! Lean client protocols without I/O (but for [`Stream`]): bytes in, [`Event`]s and bytes out.
+//! Minimal sans-I/O client protocols: bytes in, [`Event`]s and bytes out. Only [`Stream`] performs
+//! I/O.
 //!
-//! A [`Codec`] is one connection carrying up to `slots` requests at a time, each named by its slot
-//! (the index of the client that waits for it). The caller reads and writes the socket, so
-//! parsing can be tested with input split anywhere, and one read or write serves many requests.
+//! A [`Codec`] holds the state of one connection. Each request in flight is identified by its slot,
+//! the index of the client that sent it. The caller owns the socket, so parsing can be tested with
+//! arbitrarily split input and one read or write can serve many requests.
 //!
 //! Invariants:
-//! - every request ends in exactly one [`Event::Done`], or the connection in a [`WireError`],
-//!   after which every open slot counts as failed;
-//! - a call is successful only if the server said so: `:status 200` and `grpc-status 0`, or an
-//!   HTTP/1.1 status of 200 with its whole body.
+//! - every request produces exactly one [`Event::Done`], unless the connection fails with a
+//!   [`WireError`], in which case all open slots count as failed;
+//! - a call succeeds only with `:status 200` and `grpc-status 0`, or with an HTTP/1.1 status of 200
+//!   and a complete body.
 
 mod fields;
 mod h2;
@@ -19,16 +20,16 @@ pub(crate) use h2::{Grpc, MESSAGE_PREFIX_BYTES};
 pub(crate) use http1::Json;
 pub(crate) use stream::Stream;
 
-/// How a request that did not succeed ended.
+/// The reason a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The server answered with a gRPC status other than 0.
+    /// The server returned a nonzero gRPC status.
     Grpc(u32, String),
-    /// The server answered with an HTTP status other than 200; the start of the body.
+    /// The server returned an HTTP status other than 200. Includes the start of the body.
     Http(u16, String),
     /// The server reset the stream with this HTTP/2 error code.
     Reset(u32),
-    /// The answer ended without saying whether it succeeded.
+    /// The response ended without a status.
     MissingStatus,
 }
 
@@ -38,7 +39,7 @@ impl std::fmt::Display for Failure {
             Self::Grpc(code, message) => write!(f, "grpc-status {code}: {message}"),
             Self::Http(status, body) => write!(f, "HTTP status {status}: {}", body.trim_end()),
             Self::Reset(code) => write!(f, "stream reset with HTTP/2 error {code}"),
-            Self::MissingStatus => write!(f, "answer without a status"),
+            Self::MissingStatus => write!(f, "response has no status"),
         }
     }
 }
@@ -46,40 +47,40 @@ impl std::fmt::Display for Failure {
 /// Outcome of one request; boxed because failures are rare and events are many.
 pub(crate) type Outcome = Result<(), Box<Failure>>;
 
-/// What arrived.
+/// An event produced by parsing input.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// Bytes were added to the captured body of a slot (only while capturing).
     Data {
-        /// Which request.
+        /// The request's slot.
         slot: u32,
     },
-    /// A request ended.
+    /// A request completed.
     Done {
-        /// Which request.
+        /// The request's slot.
         slot: u32,
-        /// Length of its answer's body in bytes.
+        /// Length of the response body in bytes.
         received: usize,
         /// Whether it succeeded.
         outcome: Outcome,
     },
 }
 
-/// The connection cannot go on.
+/// A fatal connection error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
-    /// A frame or message broke the protocol.
+    /// A frame or message violated the protocol.
     #[error("protocol violation: {0}")]
     Protocol(&'static str),
-    /// The server ends the connection.
+    /// The server sent GOAWAY.
     #[error("server sent GOAWAY with HTTP/2 error {0}")]
     GoAway(u32),
-    /// The server closes the connection after its last answer.
-    #[error("server closed the connection after an answer")]
+    /// The server sent `connection: close`.
+    #[error("server closed the connection after a response")]
     Closed,
 }
 
-/// The methods used here: their gRPC path and their JSON path.
+/// The RPC methods used by the benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
     Put,
@@ -89,7 +90,7 @@ pub(crate) enum Method {
     Status,
 }
 
-/// How many methods there are.
+/// Number of [`Method`] variants.
 pub(super) const METHOD_COUNT: usize = 5;
 
 impl Method {
@@ -127,7 +128,7 @@ impl Method {
     }
 }
 
-/// One connection of either protocol.
+/// Protocol state of one connection.
 #[derive(Debug)]
 pub(crate) enum Codec {
     /// gRPC over HTTP/2.
@@ -137,7 +138,7 @@ pub(crate) enum Codec {
 }
 
 impl Codec {
-    /// Whether requests may be sent: the handshake, if any, is over.
+    /// Returns whether the handshake, if any, is complete.
     pub(crate) fn ready(&self) -> bool {
         match self {
             Self::Grpc(codec) => codec.ready(),
@@ -145,7 +146,7 @@ impl Codec {
         }
     }
 
-    /// How many requests the server allows at a time.
+    /// Returns the maximum number of concurrent requests.
     pub(crate) fn slots_max(&self) -> usize {
         match self {
             Self::Grpc(codec) => codec.streams_max(),
@@ -163,7 +164,7 @@ impl Codec {
         }
     }
 
-    /// Takes bytes from the server, adds what happened to `events`.
+    /// Processes bytes from the server and appends the resulting events to `events`.
     pub(crate) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
         match self {
             Self::Grpc(codec) => codec.feed(input, events),

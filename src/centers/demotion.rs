@@ -1,6 +1,7 @@
-//! A center that stays lost loses its votes until it is back, so that one more member may fail meanwhile.
+//! Demotes the voters of a failed center until it recovers, which restores fault tolerance.
 //!
-//! `tripod-centers` decides; here is what the leader sees, and the change.
+//! The policy is in [`voters_to_demote`]. This module tracks reachability and changes the
+//! membership.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,14 +13,15 @@ use tripod_storage::codec;
 
 use crate::centers::planning::demotion::{Voter, voters_to_demote};
 
-/// Time between two looks at the others.
+/// Interval between reachability checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of the question among the members' whether one of some others is reached. Nobody is asked for: an answer is enough.
+/// Member call kind that checks whether the callee can reach any of the listed members. With an
+/// empty list, it is a ping.
 const CALL_PROBE: u8 = 6;
-/// Members that one question may name.
+/// Maximum number of members probed per call.
 const PROBE_TARGETS_MAX: usize = 16;
 
-/// Runs until the member stops. Centers are lost after `patience`; zero: never.
+/// Runs until the member stops. A center counts as failed after `timeout`; zero disables demotion.
 pub(super) async fn run(node: RaftNode, timeout: Duration) {
     register_handler(&node);
     let mut outages = OutageTracker::default();
@@ -39,11 +41,12 @@ pub(super) async fn run(node: RaftNode, timeout: Duration) {
         }
         let ids: Vec<String> = lost.iter().map(|id| format!("{id:x}")).collect();
         if is_reachable_indirectly(&node, &voters, &lost).await {
-            // Only the line to it is cut. Should this center be lost next, the others need its votes.
+            // Only the leader's link to it is down. If the leader's center fails next, the others
+            // need those votes.
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(
                     members = ids.join(" "),
-                    "only others reach this center: its members keep their votes"
+                    "center is reachable only from other members; not demoting its voters"
                 );
             }
             continue;
@@ -51,16 +54,16 @@ pub(super) async fn run(node: RaftNode, timeout: Duration) {
         match node.demote_voters(lost.into_iter().collect()).await {
             Ok(()) => tracing::warn!(
                 members = ids.join(" "),
-                "a center is lost: its members have no vote until they are back"
+                "center is unreachable; demoted its voters to learners until they recover"
             ),
             Err(error) => {
-                tracing::info!(members = ids.join(" "), %error, "the votes of a lost center stay for now")
+                tracing::info!(members = ids.join(" "), %error, "failed to demote voters of unreachable center")
             }
         }
     }
 }
 
-/// Answers the leader whether this member reaches any of those that it names.
+/// Registers the handler for [`CALL_PROBE`].
 fn register_handler(node: &RaftNode) {
     let weak = node.downgrade();
     node.on_member_call(CALL_PROBE, move |request| {
@@ -73,7 +76,7 @@ fn register_handler(node: &RaftNode) {
     });
 }
 
-/// Whether a voter that answers this member reaches one of the `lost`.
+/// Returns whether any reachable voter can reach one of `lost`.
 async fn is_reachable_indirectly(node: &RaftNode, voters: &[Voter], lost: &[u64]) -> bool {
     let local_id = node.status().node_id;
     let running =
@@ -82,9 +85,9 @@ async fn is_reachable_indirectly(node: &RaftNode, voters: &[Voter], lost: &[u64]
     probe(node, &running, lost).await
 }
 
-/// Whether one of `members` answers, and says that it reaches one of `named` where these are given.
+/// Returns whether any of `members` responds and, unless `targets` is empty, can reach one of them.
 async fn probe(node: &RaftNode, members: &[u64], targets: &[u64]) -> bool {
-    // Whoever is asked about others waits for them first.
+    // An indirect probe includes the callee's own probe timeout.
     let timeout = node.config().election_timeout() * if targets.is_empty() { 1 } else { 2 };
     let request = codec::encode(&targets);
     let call = |id: &u64| node.call_member(*id, CALL_PROBE, &request, timeout);
@@ -95,7 +98,7 @@ async fn probe(node: &RaftNode, members: &[u64], targets: &[u64]) -> bool {
         .any(|response| targets.is_empty() || codec::decode(&response).unwrap_or(false))
 }
 
-/// Since when each voter has been silent.
+/// Tracks since when each voter has been unreachable.
 #[derive(Debug, Default)]
 struct OutageTracker(BTreeMap<u64, Instant>);
 
@@ -111,7 +114,7 @@ impl OutageTracker {
             }
             let unreachable_for =
                 self.0.get(id).map_or(Duration::ZERO, |since| now.duration_since(*since));
-            // Just gone silent is not answering either.
+            // Zero means reachable, so round up for an outage that has just started.
             let unreachable_for = if self.0.contains_key(id) {
                 unreachable_for.max(CHECK_INTERVAL)
             } else {

@@ -1,8 +1,8 @@
-//! Writes that are answered only when another site has them on disk, too.
+//! Site durability: writes that are acknowledged only once a remote site has persisted them.
 //!
-//! The write itself goes its usual way and takes effect in the home site as soon as a quorum has it. Then its member
-//! asks the leader, who knows what each member has on disk, to tell when enough remote ones have it. Who should lead
-//! also says which site is home: that of the first center of `--leader-preference`.
+//! The write commits normally and is visible as soon as a quorum has it. The member then calls the
+//! leader, which tracks replication progress and responds when enough remote members have the
+//! entry. The primary site is the site of the first center in `--leader-preference`.
 
 use std::{
     sync::{
@@ -24,26 +24,27 @@ use crate::{
     durability::{Durability, WhenSiteLost},
 };
 
-/// Number of this question among the leader's.
+/// ID of the leader RPC that waits for remote replication.
 pub(crate) const CALL_SITE: u8 = 3;
-/// How long the leader waits for the remote site before it gives up; less than questions to it may take.
+/// How long the leader waits for the remote site. Shorter than the leader RPC timeout.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
-/// Pause of a leader that has not applied yet what it is asked about.
+/// Polling interval while the leader has not yet applied the requested index.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The leader's answer where enough remote members have the write.
+/// The leader's response when enough remote members have the write.
 pub(crate) const CONFIRMED: &[u8] = b"1";
 
-/// What a cluster over several sites does for writes.
+/// The write durability policy of a multi-site cluster.
 #[derive(Debug, Default)]
 pub(crate) struct SitePolicy {
-    /// Centers that should lead; the first stands in the home site.
+    /// Preferred leader centers. The first is in the primary site.
     pub(crate) leader_preference: Vec<String>,
-    /// What writes wait for that do not say it themselves.
+    /// Durability of writes that do not specify one.
     pub(crate) default_durability: Durability,
     pub(crate) when_lost: WhenSiteLost,
-    /// Somebody has asked for a write that the other site confirms: from then on its silence is worth an alarm.
+    /// Whether site durability has ever been requested. Only then does an unreachable remote site
+    /// raise an alarm.
     pub(crate) is_requested: AtomicBool,
-    /// What the leader last told members of another site.
+    /// The last replication watermark received from the leader.
     pub(crate) last_watermark: LastWatermark,
 }
 
@@ -59,7 +60,7 @@ impl SitePolicy {
     }
 }
 
-/// Answers the question on the leader.
+/// Registers the leader's handler for confirmation requests.
 pub(crate) fn register_handler(node: &RaftNode, site_policy: Arc<SitePolicy>) {
     let weak = node.downgrade();
     node.on_call(CALL_SITE, move |request| {
@@ -75,19 +76,19 @@ pub(crate) fn register_handler(node: &RaftNode, site_policy: Arc<SitePolicy>) {
     });
 }
 
-/// Waits until more than half of the listed members have the log up to `index` on disk, and members of two sites.
+/// Waits until `index` is persisted by a majority of the remote members, and in two sites.
 async fn wait_confirmed(node: &RaftNode, index: u64) {
     let remote_ids = || node.state().read().remote_members().to_vec();
     loop {
         let members = remote_ids();
-        // The list may have changed in an entry before this write, or meanwhile.
+        // The remote member list may change in an earlier entry or while waiting.
         let is_persisted = !members.is_empty()
             && node.status().applied_index >= index
             && node
                 .wait_replicated(index, &members, majority(members.len()), CONFIRM_TIMEOUT)
                 .await;
         if is_persisted && remote_ids() == members {
-            // With home lost this member may stand where those of the list do.
+            // If the primary site is lost, this leader may itself be in the remote site.
             let status = node.status();
             let other_site_members =
                 members_in_other_sites(status.node_id, &member_locations(&status));
@@ -99,7 +100,7 @@ async fn wait_confirmed(node: &RaftNode, index: u64) {
     }
 }
 
-/// The members outside the home site.
+/// Returns the members outside the primary site.
 pub(crate) fn remote_member_ids(status: &Status, leader_preference: &[String]) -> Vec<u64> {
     if leader_preference.is_empty() {
         Vec::new()
@@ -108,7 +109,7 @@ pub(crate) fn remote_member_ids(status: &Status, leader_preference: &[String]) -
     }
 }
 
-/// Where all members stand.
+/// Returns the center and site of every member.
 pub(crate) fn member_locations(status: &Status) -> Vec<MemberLocation<'_>> {
     let members = status.members.iter();
     members

@@ -1,24 +1,25 @@
-//! The learners that the configuration names: the leader adds each once.
+//! Adds the learners from the configuration to the cluster, once each.
 //!
-//! One that was removed stays away, since ids never come back.
+//! A learner that was removed is not added again, because IDs are never reused.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tripod_raft::{Peer, RaftNode};
 
-/// Time between looks at the membership.
+/// Interval between membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps at it until the membership has known all of `wanted`, by name and place, or the member stops.
+/// Runs until every learner in `pending` is or has been a member, or until this member stops.
 pub(super) async fn add(node: RaftNode, mut pending: BTreeMap<u64, (String, Peer)>) {
     while !pending.is_empty() && !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        // Before anything is applied nobody is known, removed ones included.
+        // Until entries are applied, neither current nor removed members are known.
         if node.leader().is_none() {
             continue;
         }
         let members = node.status().members;
-        // One that has moved, or was added by hand, has another id; its name or its place tells.
+        // A learner that moved or was added manually has a different ID, so also match by name or
+        // URL.
         let is_member = |name: &str, learner: &Peer| {
             let state = node.state().read();
             members.iter().any(|(id, member)| {
@@ -35,9 +36,9 @@ pub(super) async fn add(node: RaftNode, mut pending: BTreeMap<u64, (String, Peer
         }
         let Some((id, (_, peer))) = pending.first_key_value() else { return };
         match node.add_learner(*id, peer.clone()).await {
-            Ok(()) => tracing::info!(node_id = id, "added a learner of the configuration"),
+            Ok(()) => tracing::info!(node_id = id, "added configured learner"),
             Err(error) => {
-                tracing::info!(node_id = id, %error, "learner not added yet, trying again")
+                tracing::info!(node_id = id, %error, "failed to add learner; retrying")
             }
         }
     }

@@ -1,14 +1,14 @@
-//! Where a member stands: the cluster is told when its configuration says something new.
+//! Publishes this member's center and site when they differ from the membership.
 
 use std::time::Duration;
 
 use tripod_raft::RaftNode;
 
-/// Time between looks at what the cluster knows.
+/// Interval between membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps at it until the membership has this center and site for the member, or the member stops.
-/// Costs nothing where it has them already.
+/// Retries until the membership has this center and site for the member, or the member stops. Does
+/// nothing if they already match.
 pub(super) async fn publish(node: RaftNode, member_id: u64, center: String, site: String) {
     let mut has_logged = false;
     while !node.is_stopped() {
@@ -19,13 +19,13 @@ pub(super) async fn publish(node: RaftNode, member_id: u64, center: String, site
             }
             match node.set_location(member_id, center.clone(), site.clone()).await {
                 Ok(()) => {
-                    tracing::info!(%center, %site, "the cluster knows where this member stands")
+                    tracing::info!(%center, %site, "published member location")
                 }
-                // Another change is under way, or nobody leads yet.
-                Err(error) if has_logged => tracing::debug!(%error, "placement not told yet"),
+                // Another change is in progress, or there is no leader yet.
+                Err(error) if has_logged => tracing::debug!(%error, "failed to publish location"),
                 Err(error) => {
                     has_logged = true;
-                    tracing::info!(%error, "placement not told yet, trying again");
+                    tracing::info!(%error, "failed to publish location; retrying");
                 }
             }
         }

@@ -1,18 +1,18 @@
-//! A cluster over several data centers, as data: one manifest, and all that follows from it.
+//! Planning and policy for clusters that span several data centers.
 //!
-//! Pure: no clock, randomness, network or files. `tripod center` reads the manifest, writes the files and starts
-//! the members; a member asks [`preference`] who should lead.
+//! This code is pure: it uses no clock, randomness, network or files. `tripod center` does the I/O,
+//! and running members call the policy functions, such as [`preference`].
 //!
-//! | room | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`manifest`] | the file that a person writes: sites, centers, members, round trips; refusals with their line |
-//! | [`plan`] | what each failure costs; `plan/faults.rs` the failures, `plan/text.rs` the table, `plan/page.rs` the map to click |
-//! | [`deploy`] | what each machine needs: its configuration and its systemd unit |
-//! | [`durability`] | how safe a write is before it is answered |
-//! | [`preference`] | who should lead, and whether it is time to hand over |
-//! | [`demotion`] | the votes of a center that stays lost |
+//! | [`manifest`] | the manifest format and its validation |
+//! | [`plan`] | RTO and RPO for each failure, as a table or an HTML page |
+//! | [`deploy`] | per-machine configuration and systemd units |
+//! | [`durability`] | write durability levels |
+//! | [`preference`] | leader preference |
+//! | [`demotion`] | demotion of the voters of a failed center |
 //!
-//! A *site* is a city, a *center* one data center in it.
+//! A *site* is a city, and a *center* is a data center in a site.
 
 pub mod demotion;
 pub mod deploy;

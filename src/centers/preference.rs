@@ -1,6 +1,6 @@
-//! Leadership goes home: to the center that should lead, as soon as a member there has kept up for a while.
+//! Transfers leadership to a more preferred center once a member there is stable.
 //!
-//! `tripod-centers` decides; here is what the leader sees, and the transfer.
+//! The policy is in [`successor`]. This module tracks follower health and performs the transfer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,12 +9,12 @@ use tripod_raft::{RaftNode, Status};
 
 use crate::centers::planning::preference::{Candidate, successor};
 
-/// Time between two looks at the others.
+/// Interval between follower health checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A member further behind, in entries, does not keep up.
+/// Maximum lag, in entries, for a follower to count as caught up.
 const LAG_MAX: u64 = 1_000;
 
-/// Runs until the member stops. `order` has the centers that should lead, the first before all others.
+/// Runs until the member stops. `order` lists the centers from most to least preferred.
 pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String]>) {
     let mut tracker = StabilityTracker::default();
     let mut last_transfer: Option<Instant> = None;
@@ -33,10 +33,11 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
         last_transfer = Some(Instant::now());
         let successor_id = format!("{successor:x}");
         match node.transfer_leader(successor).await {
-            Ok(()) => tracing::info!(successor_id, "handed over to the center that should lead"),
+            Ok(()) => tracing::info!(successor_id, "transferred leadership to preferred center"),
             Err(error) => {
-                tracing::info!(successor_id, %error, "not handed over, trying again soon");
-                // It has not been away: only whoever is to have it has to be steady anew.
+                tracing::info!(successor_id, %error, "failed to transfer leadership; retrying");
+                // Leadership did not move, so skip the cooldown, but require the target to be
+                // stable again.
                 last_transfer = None;
                 tracker = StabilityTracker::default();
             }
@@ -44,7 +45,7 @@ pub(super) async fn run(node: RaftNode, local_center: String, order: Arc<[String
     }
 }
 
-/// Since when each voter has answered and kept up.
+/// Tracks since when each voter has been responsive and caught up.
 #[derive(Debug, Default)]
 struct StabilityTracker(BTreeMap<u64, Instant>);
 
@@ -102,8 +103,8 @@ mod tests {
         };
         assert_eq!(observe(5_000, 10, 0), Some(0));
         assert_eq!(observe(4_500, 10, 7), Some(7));
-        assert_eq!(observe(3_000, 10, 8), None, "behind");
+        assert_eq!(observe(3_000, 10, 8), None, "lagging");
         assert_eq!(observe(5_000, 10, 9), Some(0));
-        assert_eq!(observe(5_000, 1_500, 10), None, "silent");
+        assert_eq!(observe(5_000, 1_500, 10), None, "unresponsive");
     }
 }

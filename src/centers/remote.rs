@@ -1,7 +1,8 @@
-//! The other site: which of its members confirm writes, and an alarm while they do not. They are told how far
-//! the home site is.
+//! The leader's side of site durability.
 //!
-//! `tripod-centers` says how the list may change; here is what the leader sees, and the changes in the log.
+//! Maintains the set of remote members that acknowledge writes, sends them the replication
+//! watermark, and raises the REMOTE alarm while they are unavailable. [`next_ack_set`] decides how
+//! the set may change.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -21,10 +22,10 @@ use crate::centers::{
     watermark::{INTERVAL, Watermark, send},
 };
 
-/// The alarm is of the whole cluster.
+/// The member ID of a cluster-wide alarm.
 const CLUSTER_WIDE: u64 = 0;
 
-/// Runs until the member stops. Costs next to nothing in a single site.
+/// Runs until the member stops. Nearly free in a single-site cluster.
 pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
     let mut tracker = RemoteTracker::default();
     while !sites.leader_preference.is_empty() && !node.is_stopped() {
@@ -48,15 +49,16 @@ pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
             let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
             tracing::info!(
                 members = ids.join(" "),
-                "these members confirm writes for the other site"
+                "updating the members that acknowledge site-durable writes"
             );
             propose(&node, fenced(status.term, Command::RemoteMembers { ids: next })).await;
         }
-        // Where there is no other site any more nobody waits for it.
+        // Without a remote site, there is nothing to wait for.
         let is_available =
             remote.is_empty() || is_available(&ack_set, &status, node.config().election_timeout());
         let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
-        // A leader that is new has seen little, and leaves an alarm alone until the other site answers.
+        // A new leader has no history, so it keeps an existing alarm until the remote site
+        // responds.
         let is_lost = if is_raised {
             !is_available
         } else {
@@ -67,18 +69,18 @@ pub(super) async fn run(node: RaftNode, sites: Arc<SitePolicy>) {
         }
         let action = if is_lost { AlarmAction::Activate } else { AlarmAction::Deactivate };
         if is_lost {
-            tracing::warn!("the other site confirms no writes: raised the alarm REMOTE");
+            tracing::warn!("remote site is not acknowledging writes; raising the REMOTE alarm");
         } else {
-            tracing::info!("the other site confirms writes again");
+            tracing::info!("remote site is acknowledging writes again");
         }
         let alarm = Command::Alarm { action, member_id: CLUSTER_WIDE, alarm: AlarmKind::Remote };
-        // Clients may raise alarms, too, so this one says who it is from.
+        // Clients can raise alarms too, so mark this one as coming from the system.
         let command = Box::new(fenced(status.term, alarm));
         propose(&node, Command::As { caller: Caller::System, command }).await;
     }
 }
 
-/// Tells the members `remote` how far this one is, and how far they are behind.
+/// Sends each of `remote` the leader's last log index and its own lag.
 fn send_watermarks(node: &RaftNode, status: &Status, remote: &[u64], added: u64) {
     let local = status.members.get(&status.node_id);
     let site = local.map(|member| member.peer.site.clone()).unwrap_or_default();
@@ -92,24 +94,25 @@ fn send_watermarks(node: &RaftNode, status: &Status, remote: &[u64], added: u64)
 
 async fn propose(node: &RaftNode, command: Command) {
     if let Err(error) = node.propose(command).await {
-        tracing::info!(%error, "not written, trying again soon");
+        tracing::info!(%error, "failed to propose remote site update; retrying");
     }
 }
 
-/// What a leader has decided on what it saw: one that was frozen since must not change what its successor relies on.
+/// Fences `command` to `term`, so that a stalled, deposed leader cannot change what its successor
+/// relies on.
 fn fenced(term: u64, command: Command) -> Command {
     Command::InTerm { term, command: Box::new(command) }
 }
 
-/// What a leader remembers between two looks.
+/// The state that the leader keeps between checks.
 #[derive(Debug, Default)]
 struct RemoteTracker {
-    /// The list and the members there are for it, and the end of the log when both were first seen: who has that, has all
-    /// that was committed before.
+    /// The ack set and the remote members, with the last log index at which either changed. A
+    /// member at that index has all earlier committed entries.
     baseline: Option<([Vec<u64>; 2], u64)>,
-    /// Since when the other site confirms nothing.
+    /// When the remote site became unavailable.
     unavailable_since: Option<Instant>,
-    /// The end of the log at the last look.
+    /// The last log index at the previous check.
     last_index: Option<u64>,
 }
 
@@ -135,7 +138,7 @@ impl RemoteTracker {
         next_ack_set(ack_set, remote, is_caught_up)
     }
 
-    /// The other site has confirmed nothing for as long as a write waits.
+    /// Returns whether the remote site has been unavailable for as long as a write's timeout.
     fn has_timed_out(&mut self, is_available: bool, now: Instant) -> bool {
         if is_available {
             self.unavailable_since = None;
@@ -145,7 +148,8 @@ impl RemoteTracker {
     }
 }
 
-/// As many of the list answer as have to have a write, and somebody outside this member's site does.
+/// Returns whether a majority of the ack set and at least one member in another site are
+/// responsive.
 fn is_available(ack_set: &[u64], status: &Status, election_timeout: Duration) -> bool {
     let is_responsive = |id: u64| {
         let ago = status.members.get(&id).and_then(|member| member.acknowledged_ago);
@@ -181,7 +185,7 @@ mod tests {
         };
         assert!(is_available(4, [Some(0), Some(0), None, None]), "two of three are enough");
         assert!(!is_available(4, [Some(0), Some(5), None, None]));
-        assert!(!is_available(1, [None, Some(0), Some(0), None]), "all that is left is one site");
+        assert!(!is_available(1, [None, Some(0), Some(0), None]), "only one site remains");
         assert!(is_available(1, [None, Some(0), None, Some(0)]));
     }
 
@@ -192,7 +196,7 @@ mod tests {
             tracker.has_timed_out(is_available, start + Duration::from_secs(now_s))
         };
         assert!(!observe(true, 0) && !observe(false, 1) && observe(false, 5));
-        assert!(!observe(true, 6), "it is back");
-        assert!(!observe(false, 7), "its time begins anew");
+        assert!(!observe(true, 6), "recovered");
+        assert!(!observe(false, 7), "the timer restarts");
     }
 }

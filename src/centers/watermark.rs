@@ -1,6 +1,7 @@
-//! What the members of the other site know of the home site once it is silent: how far it was when they last heard of it.
+//! Replication watermarks, which let a remote site estimate its data loss when the primary site
+//! fails.
 //!
-//! The leader tells them every half a second. Whoever has to go on without it learns so what is gone for good.
+//! The leader sends its log position to the remote members twice a second.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -13,31 +14,31 @@ use tripod_storage::codec;
 
 use super::durability::SitePolicy;
 
-/// Number of this message among the members'.
+/// ID of the member RPC that carries a watermark.
 const CALL_WATERMARK: u8 = 5;
-/// Time between two messages, and for one to arrive.
+/// Interval between watermarks, and the timeout for sending one.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How far the leader is.
+/// The leader's progress, as reported to a remote member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Watermark {
-    /// The site that it speaks for.
+    /// The site that this watermark describes.
     pub(crate) site: String,
-    /// The end of its log.
+    /// The leader's last log index.
     pub(crate) last_log_index: u64,
-    /// Writes up to there that whoever is told has not confirmed.
+    /// Writes up to that index that the recipient has not acknowledged.
     pub(crate) missing: u64,
-    /// Writes since the last message.
+    /// Writes since the previous watermark.
     pub(crate) added: u64,
 }
 
-/// The last message, and when it came.
+/// The most recent watermark and its arrival time.
 #[derive(Debug, Default)]
 pub(crate) struct LastWatermark(Mutex<Option<(Instant, Watermark)>>);
 
 impl LastWatermark {
-    /// What a member whose log ends at `last_log_index` lacks of the silent site. What was written after the last
-    /// message nobody here knows: as much as before it, at most.
+    /// Estimates the writes missing from a log that ends at `last_log_index`. Writes after the last
+    /// watermark are unknown, so the previous interval's count is used for them.
     pub(crate) fn estimate_loss(&self, last_log_index: u64, now: Instant) -> Option<SiteLoss> {
         let (received_at, watermark) = self.0.lock().clone()?;
         let missing = if last_log_index < watermark.last_log_index { watermark.missing } else { 0 };
@@ -47,16 +48,16 @@ impl LastWatermark {
     }
 }
 
-/// Tells the member `id`, without waiting for it. On the consensus thread.
+/// Sends a watermark to member `id` in the background. Must be called on the consensus thread.
 pub(crate) fn send(node: &RaftNode, id: u64, watermark: &Watermark) {
     let (node, watermark) = (node.clone(), codec::encode(watermark));
-    // Who does not hear it hears the next one.
+    // Failures are ignored, since the next watermark supersedes this one.
     tokio::task::spawn_local(async move {
         let _ = node.call_member(id, CALL_WATERMARK, &watermark, INTERVAL).await;
     });
 }
 
-/// Hears what the leader tells.
+/// Registers the handler that records incoming watermarks.
 pub(crate) fn register_handler(node: &RaftNode, site_policy: Arc<SitePolicy>) {
     node.on_member_call(CALL_WATERMARK, move |request| {
         if let Ok(watermark) = codec::decode(&request) {

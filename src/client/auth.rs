@@ -1,8 +1,8 @@
-//! Users, roles, logins; and on whose behalf a client acts.
+//! The auth API, and authorization of client calls.
 //!
-//! Every operation of a [`Client`] is decided for its [`Caller`]: writes at apply, through the
-//! envelope that [`Client::signed`] puts around a command; reads under the lock that reads. The
-//! embedding program's own client acts as the system, which may do everything.
+//! Every [`Client`] operation is authorized for its [`Caller`]. Writes are checked at apply time,
+//! using the caller that [`Client::attach_caller`] adds to the command, and reads are checked under
+//! the read lock. An embedding application's client acts as the system, which has full access.
 
 use std::sync::Arc;
 
@@ -17,20 +17,21 @@ use tripod_storage::{
 use super::{Client, ClientResult, Error, Header, reserved};
 use crate::auth::{Busy, Credentials, TokenError};
 
-/// Password checks of one login, each undone by a change of users meanwhile.
+/// Maximum password checks per login. A concurrent auth change forces a retry.
 const LOGIN_ATTEMPTS_MAX: usize = 10;
-/// Bytes below which a new password is warned of. It is taken all the same, as by etcd: clients of
-/// etcd rely on it, and a hash says nothing of its length.
+/// Shorter passwords log a warning. They are still accepted, because etcd clients rely on that and
+/// the length of a pre-hashed password is unknown.
 const PASSWORD_BYTES_RECOMMENDED: usize = 8;
-/// Longest name of a user or role, as a key of etcd's database: a backup could not hold a longer one.
+/// Maximum length of a user or role name. Names are keys in etcd's database, so a snapshot could
+/// not hold a longer one.
 const NAME_BYTES_MAX: usize = 32 << 10;
 
-/// State of authentication (etcd `AuthStatusResponse`).
+/// Authentication status (etcd `AuthStatusResponse`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthStatus {
-    /// It is on.
+    /// Whether authentication is enabled.
     pub enabled: bool,
-    /// Counts changes of users and roles, from 1.
+    /// The auth revision. It starts at 1 and increases with every user or role change.
     pub revision: u64,
 }
 
@@ -51,49 +52,50 @@ fn check_name_length(name: &str) -> Result<(), Error> {
 }
 
 impl Client {
-    /// The same client on behalf of somebody else.
+    /// Returns a client that acts as `caller`.
     #[must_use]
     pub fn with_caller(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
 
-    /// The same client, which keeps the orchestrator's keys from callers without proof if `reserves`.
+    /// Returns a client that protects the orchestrator's keys from anonymous callers if
+    /// `protect_reserved` is set.
     #[must_use]
     pub(crate) fn with_reserved_keys(&self, protect_reserved: bool) -> Self {
         Self { protect_reserved, ..self.clone() }
     }
 
-    /// Who shows a certificate, or a user's token, is let to keys that others are not.
+    /// Returns whether reserved keys require a certificate or token.
     pub(crate) fn protects_reserved_keys(&self) -> bool {
         self.protect_reserved
     }
 
-    /// On whose behalf this client acts.
+    /// Returns the caller that this client acts as.
     #[must_use]
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// Authentication is on, as far as this member has applied.
+    /// Returns whether authentication is enabled in this member's applied state.
     #[must_use]
     pub fn auth_enabled(&self) -> bool {
         self.auth.is_enabled()
     }
 
-    /// Who shows these credentials.
+    /// Resolves credentials to a caller.
     pub(crate) async fn resolve_caller(&self, credentials: Credentials<'_>) -> Caller {
         self.auth.caller(credentials).await
     }
 
-    /// Decides in this member's present state.
+    /// Authorizes `access` against this member's current state.
     ///
     /// # Errors
-    /// [`Error::Rejected`] as `tripod_storage::auth` decides.
+    /// Returns [`Error::Rejected`] or [`Error::Reserved`] if access is denied.
     pub(crate) fn check_permission(&self, access: &AccessRequest<'_>) -> Result<(), Error> {
         self.authorize(&self.node.state().read(), access)
     }
 
-    /// As [`Client::permit`], in a state that is read already.
+    /// Like [`Client::check_permission`], for callers that already hold the state lock.
     pub(super) fn authorize(
         &self,
         state: &StateMachine,
@@ -110,7 +112,7 @@ impl Client {
         }
     }
 
-    /// Refuses what shows or changes the orchestrator's own, to whom has not proven who he is.
+    /// Denies anonymous callers access to reserved keys.
     pub(super) fn check_reserved_access(&self) -> Result<(), Error> {
         if self.protect_reserved && !reserved::is_authenticated(&self.caller) {
             Err(Error::Reserved)
@@ -119,8 +121,8 @@ impl Client {
         }
     }
 
-    /// As [`Client::permit`], but what this member would refuse is decided again after it has
-    /// caught up with the cluster: the right may have been given on another member.
+    /// Like [`Client::check_permission`], but on denial catches up with the cluster and checks
+    /// again, since the permission may have just been granted through another member.
     pub(super) async fn check_permission_synced(
         &self,
         access: &AccessRequest<'_>,
@@ -132,8 +134,8 @@ impl Client {
         self.check_permission(access)
     }
 
-    /// Puts the envelope around a command: always for the system, otherwise while
-    /// authentication is on. What would be refused takes no log entry.
+    /// Wraps `command` with the caller's identity if the caller is the system or authentication is
+    /// enabled. Unauthorized commands fail here and never reach the log.
     pub(super) async fn attach_caller(&self, command: Command) -> Result<Command, Error> {
         if self.caller != Caller::System {
             if !self.auth.is_enabled() {
@@ -147,7 +149,7 @@ impl Client {
         Ok(Command::As { caller: self.caller.clone(), command: Box::new(command) })
     }
 
-    /// Proposes what this member does by itself, whoever the client acts for.
+    /// Proposes a command as the system, regardless of this client's caller.
     pub(super) async fn propose_as_system(
         &self,
         command: Command,
@@ -161,7 +163,7 @@ impl Client {
         Ok((header, ()))
     }
 
-    /// Reads the auth tables after a majority confirmed that this member is up to date.
+    /// Performs a linearizable read of the auth tables.
     async fn read_auth<T>(
         &self,
         access: AccessRequest<'_>,
@@ -177,26 +179,27 @@ impl Client {
         Ok((self.header(revision), response?))
     }
 
-    /// Switches authentication on; user and role root must be there.
+    /// Enables authentication. The root user must exist and have the root role.
     ///
     /// # Errors
-    /// [`Rejected::RootUserMissing`], [`Rejected::RootRoleMissing`], the availability errors.
+    /// Returns [`Rejected::RootUserMissing`] or [`Rejected::RootRoleMissing`], or fails if the
+    /// cluster is unavailable.
     pub async fn auth_enable(&self) -> ClientResult<()> {
         self.change_auth(AuthChange::Enable).await
     }
 
-    /// Switches it off; all tokens end.
+    /// Disables authentication and invalidates all tokens.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn auth_disable(&self) -> ClientResult<()> {
         self.change_auth(AuthChange::Disable).await
     }
 
-    /// Whether it is on.
+    /// Returns the authentication status.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn auth_status(&self) -> ClientResult<AuthStatus> {
         let status = |state: &StateMachine| {
             let (enabled, revision) = (state.is_auth_enabled(), state.auth_revision());
@@ -205,11 +208,12 @@ impl Client {
         self.read_auth(AccessRequest::Admin, status).await
     }
 
-    /// Checks a password and makes a token, good on every member.
+    /// Verifies a password and returns a token that is valid on every member.
     ///
     /// # Errors
-    /// [`Rejected::AuthFailed`], [`Rejected::AuthNotEnabled`], [`Rejected::NoPasswordUser`],
-    /// [`Error::TooManyRequests`] while many log in, the availability errors.
+    /// Returns [`Rejected::AuthFailed`], [`Rejected::AuthNotEnabled`] or
+    /// [`Rejected::NoPasswordUser`], and [`Error::TooManyRequests`] if too many logins are pending.
+    /// Also fails if the cluster is unavailable.
     pub async fn authenticate(&self, name: &str, password: &str) -> ClientResult<String> {
         self.check_not_learner()?;
         self.submitter.read_index().await?;
@@ -238,10 +242,11 @@ impl Client {
         Err(Error::TooManyRequests)
     }
 
-    /// Adds a user; without a password he can use certificates only.
+    /// Adds a user. A user without a password can authenticate only by certificate.
     ///
     /// # Errors
-    /// [`Rejected::UserExists`], [`Rejected::UserEmpty`], [`Error::TooLarge`], the availability errors.
+    /// Returns [`Rejected::UserExists`], [`Rejected::UserEmpty`] or [`Error::TooLarge`], or fails
+    /// if the cluster is unavailable.
     pub async fn user_add(&self, name: &str, password: Option<&str>) -> ClientResult<()> {
         check_name_length(name)?;
         let password = match password {
@@ -251,21 +256,21 @@ impl Client {
         self.change_auth(AuthChange::UserAdd { name: name.to_owned(), password }).await
     }
 
-    /// Changes a password; the user's tokens end.
+    /// Changes a user's password and invalidates their tokens.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], the availability errors.
+    /// Returns [`Rejected::UserNotFound`], or fails if the cluster is unavailable.
     pub async fn user_change_password(&self, name: &str, password: &str) -> ClientResult<()> {
         let hash = self.hash_password(name, password).await?;
         self.user_set_password_hash(name, Some(hash)).await
     }
 
-    /// As [`Client::user_change_password`] with a bcrypt hash; `None` stands for bytes that
-    /// cannot be one.
+    /// Like [`Client::user_change_password`], but takes a bcrypt hash. `None` represents an
+    /// undecodable hash.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], [`Rejected::NoPasswordUser`] for `None`, the availability
-    /// errors.
+    /// Returns [`Rejected::UserNotFound`], or [`Rejected::NoPasswordUser`] for `None`. Also fails
+    /// if the cluster is unavailable.
     pub async fn user_set_password_hash(
         &self,
         name: &str,
@@ -274,101 +279,105 @@ impl Client {
         self.change_auth(AuthChange::UserChangePassword { name: name.to_owned(), password }).await
     }
 
-    /// Only for whom may change users: others must not make the processor work.
+    /// Hashes a password. Permission is checked first so that unauthorized callers cannot consume
+    /// CPU.
     async fn hash_password(&self, name: &str, password: &str) -> Result<PasswordHash, Error> {
         self.check_permission_synced(&AccessRequest::Admin).await?;
         if password.len() < PASSWORD_BYTES_RECOMMENDED {
             tracing::warn!(
                 name,
-                "this user's new password is easy to guess: choose one of {PASSWORD_BYTES_RECOMMENDED} \
-                 bytes or more"
+                "weak password set for user; use at least {PASSWORD_BYTES_RECOMMENDED} bytes"
             );
         }
         Ok(self.auth.hasher().hash(password.to_owned()).await?)
     }
 
-    /// Removes a user; his tokens end.
+    /// Deletes a user and invalidates their tokens.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], [`Rejected::InvalidAuthManagement`] for root while
-    /// authentication is on, the availability errors.
+    /// Returns [`Rejected::UserNotFound`], or [`Rejected::InvalidAuthManagement`] for root while
+    /// authentication is enabled. Also fails if the cluster is unavailable.
     pub async fn user_delete(&self, name: &str) -> ClientResult<()> {
         self.change_auth(AuthChange::UserDelete { name: name.to_owned() }).await
     }
 
-    /// Roles of a user by name.
+    /// Returns the names of a user's roles.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], the availability errors.
+    /// Returns [`Rejected::UserNotFound`], or fails if the cluster is unavailable.
     pub async fn user_get(&self, name: &str) -> ClientResult<Vec<String>> {
         self.read_auth(AccessRequest::User(name), |state| state.user_roles(name)).await
     }
 
-    /// All users by name.
+    /// Returns the names of all users.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn user_list(&self) -> ClientResult<Vec<String>> {
         self.read_auth(AccessRequest::Admin, |state| Ok(state.users())).await
     }
 
-    /// Gives a user a role.
+    /// Grants a role to a user.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], [`Rejected::RoleNotFound`], the availability errors.
+    /// Returns [`Rejected::UserNotFound`] or [`Rejected::RoleNotFound`], or fails if the cluster is
+    /// unavailable.
     pub async fn user_grant_role(&self, user: &str, role: &str) -> ClientResult<()> {
         let (user, role) = (user.to_owned(), role.to_owned());
         self.change_auth(AuthChange::UserGrantRole { user, role }).await
     }
 
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     ///
     /// # Errors
-    /// [`Rejected::UserNotFound`], [`Rejected::RoleNotGranted`],
-    /// [`Rejected::InvalidAuthManagement`], the availability errors.
+    /// Returns [`Rejected::UserNotFound`], [`Rejected::RoleNotGranted`] or
+    /// [`Rejected::InvalidAuthManagement`], or fails if the cluster is unavailable.
     pub async fn user_revoke_role(&self, user: &str, role: &str) -> ClientResult<()> {
         let (user, role) = (user.to_owned(), role.to_owned());
         self.change_auth(AuthChange::UserRevokeRole { user, role }).await
     }
 
-    /// Adds a role without rights.
+    /// Adds a role with no permissions.
     ///
     /// # Errors
-    /// [`Rejected::RoleExists`], [`Rejected::RoleEmpty`], [`Error::TooLarge`], the availability errors.
+    /// Returns [`Rejected::RoleExists`], [`Rejected::RoleEmpty`] or [`Error::TooLarge`], or fails
+    /// if the cluster is unavailable.
     pub async fn role_add(&self, name: &str) -> ClientResult<()> {
         check_name_length(name)?;
         self.change_auth(AuthChange::RoleAdd { name: name.to_owned() }).await
     }
 
-    /// Removes a role, from its users too.
+    /// Deletes a role and revokes it from all users.
     ///
     /// # Errors
-    /// [`Rejected::RoleNotFound`], [`Rejected::InvalidAuthManagement`], the availability errors.
+    /// Returns [`Rejected::RoleNotFound`] or [`Rejected::InvalidAuthManagement`], or fails if the
+    /// cluster is unavailable.
     pub async fn role_delete(&self, name: &str) -> ClientResult<()> {
         self.change_auth(AuthChange::RoleDelete { name: name.to_owned() }).await
     }
 
-    /// Permissions of a role by key.
+    /// Returns a role's permissions, sorted by key.
     ///
     /// # Errors
-    /// [`Rejected::RoleNotFound`], the availability errors.
+    /// Returns [`Rejected::RoleNotFound`], or fails if the cluster is unavailable.
     pub async fn role_get(&self, name: &str) -> ClientResult<Vec<Permission>> {
         self.read_auth(AccessRequest::Role(name), |state| state.role_permissions(name)).await
     }
 
-    /// All roles by name.
+    /// Returns the names of all roles.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn role_list(&self) -> ClientResult<Vec<String>> {
         self.read_auth(AccessRequest::Admin, |state| Ok(state.roles())).await
     }
 
-    /// Gives a role a right; `None` stands for a request without one.
+    /// Grants a permission to a role.
     ///
     /// # Errors
-    /// [`Rejected::RoleNotFound`], [`Rejected::PermissionNotGiven`],
-    /// [`Rejected::InvalidAuthManagement`] for a range without keys, the availability errors.
+    /// Returns [`Rejected::RoleNotFound`], [`Rejected::PermissionNotGiven`] for `None`, or
+    /// [`Rejected::InvalidAuthManagement`] for an empty range. Also fails if the cluster is
+    /// unavailable.
     pub async fn role_grant_permission(
         &self,
         name: &str,
@@ -378,10 +387,11 @@ impl Client {
         self.change_auth(AuthChange::RoleGrantPermission { name, permission }).await
     }
 
-    /// Takes a right from a role: that of exactly this key and end.
+    /// Revokes the permission with exactly this `key` and `range_end` from a role.
     ///
     /// # Errors
-    /// [`Rejected::RoleNotFound`], [`Rejected::PermissionNotGranted`], the availability errors.
+    /// Returns [`Rejected::RoleNotFound`] or [`Rejected::PermissionNotGranted`], or fails if the
+    /// cluster is unavailable.
     pub async fn role_revoke_permission(
         &self,
         name: &str,

@@ -1,12 +1,12 @@
-//! Memory for long answers: what ranges over many keys may hold together.
+//! A member-wide memory budget for large responses.
 //!
-//! A range's answer is one message, so it is in memory as a whole until its client has taken it.
-//! A hundred clients that each ask for a million keys would need a hundred times the data
-//! (etcd issues 12342 and 12678). Here a long answer first takes a share of
-//! [`BUDGET_BYTES`]; without one it waits, holding nothing, in the order of arrival. Short
-//! answers never wait. The reads of a transaction count together, with the previous values that its puts
-//! and deletes ask for, and so do the previous values of a delete; the state machine refuses those
-//! above its own limit for one of them.
+//! A range response is a single message and stays in memory until the client has received it. A
+//! hundred clients listing a million keys would need a hundred copies (etcd issues 12342 and
+//! 12678). A large response therefore first acquires a permit from [`BUDGET_BYTES`], waiting in
+//! FIFO order. Small responses never wait.
+//!
+//! The reads and previous values of a transaction count as one response, as do the previous values
+//! of a delete. The state machine enforces a separate per-response limit on those.
 
 use std::sync::Arc;
 
@@ -14,34 +14,34 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tripod_storage::command::{Range, RangeResponse};
 
-/// Bytes of all long answers of a member together. One that is larger than this goes alone.
+/// Total memory for a member's large responses. A single larger response takes the entire budget.
 pub(super) const BUDGET_BYTES: usize = 256 << 20;
-/// What one permit stands for, in bytes.
+/// Bytes per semaphore permit.
 const UNIT_BYTES: usize = 64 << 10;
-/// What a pair takes beside its key and value while an answer is put together, in bytes.
+/// Memory overhead per key-value pair while a response is built.
 const KV_OVERHEAD_BYTES: usize = 160;
 
-/// Pairs looked at to guess the size of an answer that is sorted or filtered as a whole.
+/// Pairs sampled to estimate the size of a sorted or filtered response.
 const SAMPLE_PAIRS: i64 = 100;
-/// Bytes from which an answer is long: more than any single pair has.
+/// Size from which a response needs a permit. It exceeds any single key-value pair.
 const LARGE_RESPONSE_BYTES: usize = 2 << 20;
 
 const UNITS: usize = BUDGET_BYTES / UNIT_BYTES;
 
-/// The memory for long answers.
+/// The memory budget shared by a member's large responses.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseBudget {
     units: Arc<Semaphore>,
 }
 
-/// A part of the budget; gives it back when dropped.
+/// Memory reserved from the budget, released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit {
-    /// None once the budget is gone, with the member.
+    /// `None` if the semaphore was closed.
     _units: Option<OwnedSemaphorePermit>,
 }
 
-/// An answer and its share of the budget, if it is long.
+/// A response and, if it is large, its memory permit.
 #[derive(Debug)]
 pub(crate) struct Budgeted<T> {
     pub(crate) response: T,
@@ -61,26 +61,26 @@ impl Default for ResponseBudget {
 }
 
 impl ResponseBudget {
-    /// Waits for memory. Cancel safe.
+    /// Waits until `bytes` are available. Cancel safe.
     pub(crate) async fn acquire(&self, bytes: usize) -> MemoryPermit {
         MemoryPermit {
             _units: Arc::clone(&self.units).acquire_many_owned(units_for(bytes)).await.ok(),
         }
     }
 
-    /// As [`Self::take`], where nobody has to wait.
+    /// Like [`Self::acquire`], but returns `None` instead of waiting.
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<MemoryPermit> {
         let units = Arc::clone(&self.units).try_acquire_many_owned(units_for(bytes)).ok()?;
         Some(MemoryPermit { _units: Some(units) })
     }
 
-    /// As [`Self::take`], but for short answers, which need no share.
+    /// Like [`Self::acquire`], but returns `None` for a small response, which needs no permit.
     pub(crate) async fn acquire_if_large(&self, bytes: usize) -> Option<MemoryPermit> {
         if bytes < LARGE_RESPONSE_BYTES { None } else { Some(self.acquire(bytes).await) }
     }
 
-    /// Waits with an answer that is there already, if it is long: pairs share their bytes with the
-    /// store, it is their encoding that takes memory.
+    /// Acquires a permit for a response that was already read. Its pairs share their bytes with the
+    /// store, so only encoding it uses significant memory.
     pub(crate) async fn admit(&self, response: RangeResponse) -> Budgeted<RangeResponse> {
         let permit = self.acquire_if_large(kv_bytes(&response)).await;
         Budgeted { response, permit }
@@ -91,13 +91,13 @@ fn units_for(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES).clamp(1, UNITS)).unwrap_or(1)
 }
 
-/// A cheap read that tells how much `range` without sorting and filters would find.
+/// Returns a cheap range for estimating the size of `range` before sorting and filtering.
 pub(crate) fn sample_range(range: &Range) -> Range {
     let (key, range_end) = (range.key.clone(), range.range_end.clone());
     Range { key, range_end, revision: range.revision, limit: SAMPLE_PAIRS, ..Range::default() }
 }
 
-/// Bytes that a range's answer of at most `limit` pairs (0: all) takes, by its first page.
+/// Estimates the size of a response with at most `limit` pairs (0 for all) from its first page.
 pub(crate) fn estimate(page: &RangeResponse, limit: i64) -> usize {
     let bytes = kv_bytes(page);
     let matches = usize::try_from(page.count).unwrap_or_default().max(page.kvs.len());
@@ -111,7 +111,7 @@ fn kv_bytes(page: &RangeResponse) -> usize {
 }
 
 impl MemoryPermit {
-    /// Encoded bytes that keep the share until the last of them is sent.
+    /// Ties the permit to `encoded`, releasing it when the last slice is dropped.
     pub(crate) fn attach_to(self, encoded: Bytes) -> Bytes {
         Bytes::from_owner(BytesWithPermit { encoded, _permit: self })
     }
@@ -139,8 +139,8 @@ mod tests {
     fn permit_is_held_until_bytes_are_dropped() {
         let budget = ResponseBudget::default();
         let half = BUDGET_BYTES / 2;
-        let first = budget.acquire(half).now_or_never().expect("half of it is free");
-        let second = budget.acquire(half).now_or_never().expect("the other half too");
+        let first = budget.acquire(half).now_or_never().expect("the first half is free");
+        let second = budget.acquire(half).now_or_never().expect("the second half is free");
         assert!(budget.acquire(1).now_or_never().is_none());
         let bytes = first.attach_to(Bytes::from_static(b"answer"));
         let rest = bytes.slice(3..);
@@ -150,7 +150,10 @@ mod tests {
         drop(rest);
         assert!(budget.acquire(half).now_or_never().is_some());
         drop(second);
-        assert!(budget.acquire(usize::MAX).now_or_never().is_some(), "a larger one goes alone");
+        assert!(
+            budget.acquire(usize::MAX).now_or_never().is_some(),
+            "an oversized response takes the entire budget"
+        );
     }
 
     #[test]
@@ -161,7 +164,7 @@ mod tests {
         for (pairs, want) in [(1, false), (10, true)] {
             let response =
                 RangeResponse { kvs: vec![kv.clone(); pairs], ..RangeResponse::default() };
-            let admitted = budget.admit(response).now_or_never().expect("all of it is free");
+            let admitted = budget.admit(response).now_or_never().expect("the budget is unused");
             assert_eq!(admitted.permit.is_some(), want, "{pairs} pairs");
         }
     }

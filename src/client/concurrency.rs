@@ -1,21 +1,22 @@
-//! Locks and elections: queues of keys, each attached to its owner's lease.
+//! Locks and elections, implemented as queues of leased keys.
 //!
-//! An owner's key is `NAME/LEASE` with the lease in hexadecimal. The key with the lowest creation
-//! revision under `NAME/` owns the lock or leads; everybody else waits for the deletion of the
-//! key just before its own, so that one departure wakes one waiter.
+//! Each contender writes `NAME/LEASE`, with the lease ID in hexadecimal. The key with the lowest
+//! create revision under `NAME/` holds the lock or leads. Every other contender waits for its
+//! predecessor's key to be deleted, so a release wakes only one waiter.
 //!
 //! Invariants:
-//! - whoever waited is told that it owns only after a linearizable read has shown its key, made
-//!   by the same revision, and none before it. (A lease that ended while its owner waited takes the
-//!   key with it; see the Jepsen report on etcd 3.4.3.) etcd asks so for locks only: there a
-//!   candidate can win an election with a key that is gone;
-//! - a call dropped while it waits takes its key back. One dropped, or that fails, before it knows its place may leave
-//!   its key: taking back what another call with the same lease may hold would be worse;
-//! - nothing is decided in this process's memory: every member answers alike, and every step goes
-//!   through the [`Client`] it is called on.
+//! - a waiter succeeds only after linearizable reads show that no older key exists and its own key
+//!   still has the same create revision, because its lease may have expired meanwhile (see the
+//!   Jepsen report on etcd 3.4.3). etcd checks this only for locks, so its candidates can win with
+//!   a deleted key;
+//! - a call canceled while waiting deletes its key. If it is canceled or fails before learning its
+//!   create revision, the key may remain, because it could belong to another call with the same
+//!   lease;
+//! - there is no in-memory state: every step goes through the [`Client`], so all members behave the
+//!   same.
 //!
-//! What is deliberately absent: fencing. A holder may be paused past the end of its lease, so it
-//! has to guard its effects by comparing the key's creation revision in its own transactions.
+//! Fencing is left to the holder, which may be paused beyond its lease. It must guard its
+//! transactions by comparing the key's create revision.
 //!
 //! Source: etcd `v3lock` and `v3election`, observed on 3.5.1.
 
@@ -40,33 +41,31 @@ use super::{
 };
 use crate::durability::Durability;
 
-/// TTL of the lease that a caller without one gets, in seconds, as etcd.
+/// TTL of the lease granted to a caller that passes none, as in etcd.
 const DEFAULT_TTL_S: i64 = 60;
-/// How long the key of a waiter that went away is tried to be taken back; its lease ends it in
-/// any case.
+/// Timeout for deleting a canceled waiter's key. The key expires with its lease regardless.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// etcd's numbers of comparison and order.
+/// etcd's enum values for comparisons and sorting.
 const EQUAL: i32 = 0;
 const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
 const BY_CREATION: i32 = 2;
 
-/// A caller's place in a queue.
+/// A contender's key in a queue.
 #[derive(Clone, Debug)]
 struct QueueEntry {
     /// `NAME/`.
     prefix: Bytes,
     /// `NAME/LEASE`.
     key: Bytes,
-    /// Revision that made the key.
     create_revision: Revision,
 }
 
-/// What taking a place found.
+/// The result of joining a queue.
 struct Enqueued {
     header: Header,
     entry: QueueEntry,
-    /// The key that was there before, of the same lease.
+    /// The key that this lease already had in the queue, if any.
     existing: Option<KeyValue>,
     /// The key at the head of the queue.
     first: Option<KeyValue>,
@@ -78,7 +77,7 @@ fn queue_prefix(name: &[u8]) -> Bytes {
     prefix.into()
 }
 
-/// The key of `lease` under `prefix`; negative ids have a sign, as Go prints them.
+/// Returns the key for `lease` under `prefix`. Negative IDs have a minus sign, as in Go.
 fn queue_key(prefix: &[u8], lease: LeaseId) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let mut key = prefix.to_vec();
@@ -99,7 +98,7 @@ fn get(key: &Bytes) -> TxnOp {
     TxnOp::Range(Range { key: key.clone(), ..Range::default() })
 }
 
-/// The oldest key under `prefix`.
+/// Selects the oldest key under `prefix`.
 fn queue_head(prefix: &Bytes) -> Range {
     Range {
         key: prefix.clone(),
@@ -111,12 +110,12 @@ fn queue_head(prefix: &Bytes) -> Range {
     }
 }
 
-/// The youngest key under `prefix` that is older than `created`.
+/// Selects the newest key under `prefix` created before `create_revision`.
 fn predecessor(prefix: &Bytes, create_revision: Revision) -> Range {
     Range { sort_order: DESCEND, max_create_revision: create_revision - 1, ..queue_head(prefix) }
 }
 
-/// The pair that the `at`th operation read.
+/// Returns the first pair read by the operation at `index`.
 fn first_kv(response: &TxnResponse, index: usize) -> Option<KeyValue> {
     match response.responses.get(index) {
         Some(TxnOpResponse::Range(range)) => range.kvs.first().cloned(),
@@ -125,7 +124,7 @@ fn first_kv(response: &TxnResponse, index: usize) -> Option<KeyValue> {
 }
 
 impl Client {
-    /// The lease of a caller: its own, or a new one that nobody renews.
+    /// Returns `lease`, or if it is 0 grants a new lease that is not kept alive.
     async fn lease_or_new(&self, lease: LeaseId) -> Result<LeaseId, Error> {
         if lease != 0 {
             return Ok(lease);
@@ -134,7 +133,7 @@ impl Client {
         Ok(id)
     }
 
-    /// Puts the caller's key unless it is there, and reads the head of the queue.
+    /// Creates the caller's key if it does not exist, and reads the head of the queue.
     async fn enqueue(&self, name: &[u8], lease: LeaseId, value: Bytes) -> Result<Enqueued, Error> {
         let prefix = queue_prefix(name);
         let key = queue_key(&prefix, lease);
@@ -162,7 +161,7 @@ impl Client {
         }
     }
 
-    /// Waits for one change of `key` from revision `from` on, a deletion if `deletion`.
+    /// Waits for an event on `key` at or after revision `from`, optionally ignoring puts.
     async fn wait_for_change(
         &self,
         key: Bytes,
@@ -179,18 +178,21 @@ impl Client {
             match watcher.next().await {
                 Ok(WatchUpdate::Events(_)) => return Ok(()),
                 Ok(WatchUpdate::Progress(_)) => {}
-                // Compacted meanwhile: the caller reads the present state again.
+                // The caller rereads the current state after a compaction.
                 Err(WatchError::Compacted { .. }) => return Ok(()),
                 Err(WatchError::Stopped) => return Err(Error::Stopped),
                 Err(WatchError::Rejected(reason)) => {
-                    tracing::warn!(reason, "a waiter's watch was refused");
+                    tracing::warn!(
+                        reason,
+                        "failed to watch predecessor key in lock or election queue"
+                    );
                     return Err(Error::TooManyRequests);
                 }
             }
         }
     }
 
-    /// The caller's key, if it is still the one that waited.
+    /// Reads the entry's key, returning `None` if it was deleted or recreated.
     async fn get_entry(&self, entry: &QueueEntry) -> Result<(Header, Option<KeyValue>), Error> {
         let range = Range { key: entry.key.clone(), ..Range::default() };
         let (header, response) = self.range(range, false).await?;
@@ -199,13 +201,13 @@ impl Client {
         Ok((header, current.filter(is_same_entry)))
     }
 
-    /// This client, for places in queues: they are taken and given back without asking another site, since whoever could
-    /// not give his back would hold up all others.
+    /// Returns a client for queue operations. They never wait for the remote site, because a failed
+    /// release would block all other contenders.
     fn quorum_client(&self) -> Self {
         self.with_durability(Durability::Quorum)
     }
 
-    /// Deletes `key` if it was made by revision `created`.
+    /// Deletes `key` if its create revision matches.
     async fn delete_if_created_at(
         &self,
         key: &Bytes,
@@ -222,7 +224,7 @@ impl Client {
     }
 }
 
-/// Takes a waiter's key back unless told that it was kept: the caller may be gone at any await.
+/// Deletes a waiter's key on drop unless disarmed, since the call may be canceled at any await.
 struct EntryGuard<'a> {
     client: &'a Client,
     entry: &'a QueueEntry,
@@ -234,7 +236,7 @@ impl<'a> EntryGuard<'a> {
         Self { client, entry, is_disarmed: false }
     }
 
-    /// The key stays, or is gone already.
+    /// Skips the cleanup, because the key must remain or is already deleted.
     fn disarm(mut self) {
         self.is_disarmed = true;
     }
@@ -245,7 +247,7 @@ impl Drop for EntryGuard<'_> {
         if self.is_disarmed {
             return;
         }
-        // It takes back what it wrote itself, whatever became of the caller's rights meanwhile.
+        // Delete as the system, because the caller's permissions may have been revoked.
         let (client, entry) = (self.client.with_caller(Caller::System), self.entry.clone());
         let task = move || -> futures::future::LocalBoxFuture<'static, ()> {
             Box::pin(async move {
@@ -253,13 +255,15 @@ impl Drop for EntryGuard<'_> {
                 match tokio::time::timeout(CLEANUP_TIMEOUT, delete).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => {
-                        tracing::debug!(%error, "a waiter's key stays until its lease ends");
+                        tracing::debug!(%error, "failed to delete waiter key; it will expire with its lease");
                     }
-                    Err(_) => tracing::debug!("a waiter's key stays until its lease ends"),
+                    Err(_) => tracing::debug!(
+                        "timed out deleting waiter key; it will expire with its lease"
+                    ),
                 }
             })
         };
-        // A member that has stopped leaves it to the lease.
+        // If the member has stopped, the key expires with its lease.
         let _ = self.client.node().spawn_on_consensus(task);
     }
 }
@@ -268,7 +272,7 @@ impl Drop for EntryGuard<'_> {
 mod tests {
     use super::*;
 
-    /// Keys of etcd 3.5.1 for these leases.
+    /// The expected keys were recorded from etcd 3.5.1.
     #[test]
     fn formats_lease_id_like_go() {
         let cases = [(1001, "L/3e9"), (-1001, "L/-3e9"), (i64::MIN, "L/-8000000000000000")];

@@ -1,4 +1,4 @@
-//! Short forms for the program around the store: embedders, schedulers, controllers.
+//! Convenience methods for embedding applications, schedulers and controllers.
 
 use bytes::Bytes;
 use tripod_raft::Leadership;
@@ -9,51 +9,51 @@ use tripod_storage::{
 
 use super::{Client, Error, prefix_end};
 
-/// etcd's number of "equal" in a comparison.
+/// etcd's `CompareResult::EQUAL`.
 const EQUAL: i32 = 0;
 
-/// Pairs as they were at one revision.
+/// Key-value pairs as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// Everything up to this revision is in it, and nothing later: watch from the next one on.
+    /// Revision of the listing. Watch from `revision + 1` to receive all later changes.
     pub revision: Revision,
-    /// In key order.
+    /// The pairs, sorted by key.
     pub kvs: Vec<KeyValue>,
 }
 
-/// What became of a write that compares first.
+/// The outcome of a compare-and-swap with [`Client::put_if`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasOutcome {
-    /// It was made, at this revision.
+    /// The put succeeded at this revision.
     Written(Revision),
-    /// Somebody else was faster: nothing was written, and this is there now.
+    /// The key's revision did not match, so nothing was written. Holds the current pair, if any.
     Conflict(Option<KeyValue>),
 }
 
 impl Client {
-    /// The newest version of `key`, linearizable.
+    /// Returns the current version of `key`, using a linearizable read.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Same as [`Client::range`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
         let range = Range { key: key.into(), ..Range::default() };
         Ok(self.range(range, false).await?.1.kvs.pop())
     }
 
-    /// Every live pair whose key starts with `prefix`, linearizable, and the revision they are of.
+    /// Returns all pairs whose key starts with `prefix`, using a linearizable read.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Same as [`Client::range`].
     pub async fn list(&self, prefix: impl Into<Bytes>) -> Result<Listing, Error> {
         let range = prefix_range(prefix.into());
         let (header, response) = self.range(range, false).await?;
         Ok(Listing { revision: header.revision, kvs: response.kvs })
     }
 
-    /// Writes `value` under `key`; the revision of the write.
+    /// Sets `key` to `value` and returns the revision of the write.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub async fn set(
         &self,
         key: impl Into<Bytes>,
@@ -63,11 +63,12 @@ impl Client {
         Ok(self.put(put).await?.0.revision)
     }
 
-    /// Makes a write only if its key was last changed at `mod_revision`; 0: if there is none.
+    /// Applies `put` only if the key's `mod_revision` matches. Pass 0 to require that the key does
+    /// not exist.
     ///
     /// # Errors
-    /// As [`Client::put`]. After [`Error::Timeout`] or [`Error::LeaderLost`] the write may have been
-    /// made: read the key before the next attempt.
+    /// Same as [`Client::put`]. After [`Error::Timeout`] or [`Error::LeaderLost`] the write may
+    /// have been applied, so read the key before retrying.
     pub async fn put_if(&self, put: Put, mod_revision: Revision) -> Result<CasOutcome, Error> {
         let key = put.key.clone();
         let unchanged = Compare {
@@ -88,26 +89,26 @@ impl Client {
         })
     }
 
-    /// Deletes `key`; whether it was there.
+    /// Deletes `key` and returns whether it existed.
     ///
     /// # Errors
-    /// As [`Client::delete_range`].
+    /// Same as [`Client::delete_range`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
         let delete = DeleteRange { key: key.into(), ..DeleteRange::default() };
         Ok(self.delete_range(delete).await?.1.deleted > 0)
     }
 
-    /// Whether this member leads its cluster, as something to wait for.
+    /// Subscribes to changes in this member's Raft leadership.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
         self.node().leadership()
     }
 }
 
-/// All keys that start with `prefix`; all keys for an empty one.
+/// Returns the range of all keys that start with `prefix`.
 pub(super) fn prefix_range(prefix: Bytes) -> Range {
     let range_end = prefix_end(&prefix);
-    // A request without a key is refused; this is the smallest one.
+    // An empty key is invalid, so use the smallest valid one.
     let key = if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix };
     Range { key, range_end, ..Range::default() }
 }
@@ -124,10 +125,10 @@ mod tests {
         let put =
             |value: &'static str| Put { key: "k".into(), value: value.into(), ..Put::default() };
         let CasOutcome::Written(first) = client.put_if(put("a"), 0).await.unwrap() else {
-            panic!("the key was not there")
+            panic!("expected the put to succeed")
         };
         let CasOutcome::Conflict(Some(current)) = client.put_if(put("b"), 0).await.unwrap() else {
-            panic!("the key was there")
+            panic!("expected a conflict")
         };
         assert_eq!((&current.value[..], current.mod_revision), (&b"a"[..], first));
         let second = client.put_if(put("c"), first).await.unwrap();
@@ -147,7 +148,7 @@ mod tests {
         let listing = client.list("a/").await.unwrap();
         let keys: Vec<_> = listing.kvs.iter().map(|kv| &kv.key[..]).collect();
         assert_eq!((listing.revision, keys), (4, vec![&b"a/1"[..], b"a/2"]));
-        assert_eq!(client.list("").await.unwrap().kvs.len(), 3, "an empty prefix is every key's");
+        assert_eq!(client.list("").await.unwrap().kvs.len(), 3, "an empty prefix matches all keys");
         tripod.shutdown().await.unwrap();
     }
 
@@ -171,7 +172,7 @@ mod tests {
         let tripod = Tripod::builder().in_memory().start().await.unwrap();
         let mut leadership = tripod.client().leadership();
         let Some(LeaderState::Leader { term }) = leadership.next().await else {
-            panic!("it is alone")
+            panic!("a single member must be the leader")
         };
         assert_eq!(term, tripod.client().current_header().raft_term);
         tripod.shutdown().await.unwrap();

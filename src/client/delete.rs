@@ -1,4 +1,4 @@
-//! Deletes, and the memory that the previous values they ask for may take.
+//! Range deletes, with memory budgeting for previous values.
 
 use tripod_storage::{
     auth::AccessRequest,
@@ -16,8 +16,8 @@ impl Client {
     /// Deletes a key or range, in one revision.
     ///
     /// # Errors
-    /// As [`Client::put`], and [`tripod_storage::Rejected::ResponseTooLarge`] for more previous values
-    /// than one answer may hold; then nothing is deleted.
+    /// Same as [`Client::put`]. Also returns [`tripod_storage::Rejected::ResponseTooLarge`], and
+    /// deletes nothing, if the previous values exceed the response size limit.
     ///
     /// Source: etcd `DeleteRangeRequest`.
     pub async fn delete_range(&self, delete: DeleteRange) -> ClientResult<DeleteRangeResponse> {
@@ -25,8 +25,7 @@ impl Client {
         Ok((header, response))
     }
 
-    /// As [`Client::delete_range`]; a long answer waits for its part of the memory that long answers
-    /// may take together, and keeps that part until the share is dropped.
+    /// Like [`Client::delete_range`], but also returns the memory permit of a large response.
     pub(crate) async fn delete_range_budgeted(
         &self,
         delete: DeleteRange,
@@ -44,14 +43,14 @@ impl Client {
         }
     }
 
-    /// The part of the memory for long answers that the previous values of now would need. Whether
-    /// they are too many is decided where the delete is applied: this member may be behind.
+    /// Reserves memory for the previous values, based on the local state. The size limit is
+    /// enforced at apply time, because this member may be lagging.
     async fn reserve_for_delete(
         &self,
         delete: &DeleteRange,
     ) -> Result<Option<MemoryPermit>, Error> {
         self.check_not_learner()?;
-        // Who may not read learns nothing about sizes either.
+        // Authorize first so that sizes do not leak to unauthorized callers.
         self.check_permission_synced(&AccessRequest::Command(&Command::DeleteRange(
             delete.clone(),
         )))

@@ -1,25 +1,25 @@
-//! Downgrades: checked, remembered by all members, and no more than that.
+//! The downgrade API. Requests are validated and replicated but have no other effect.
 //!
-//! The target is the name that member 0, which is nobody, has published: so it is replicated, in
-//! snapshots and on disk without a format of its own. Nothing acts on it. Data of this program
-//! are not those of an older etcd: going back means restoring into it through the client API.
+//! The target version is stored as the name of the nonexistent member 0, so it is replicated and
+//! persisted without a format of its own. An older etcd cannot read Tripod's data directory;
+//! migrate through the client API instead.
 //!
-//! Source: etcd `DowngradeRequest`, observed on 3.5.1 (whose ENABLE and CANCEL take effect but
-//! run into the request's time limit; these answer).
+//! Source: etcd `DowngradeRequest`, observed on 3.5.1. There, ENABLE and CANCEL take effect but
+//! time out; here they return normally.
 
 use tripod_raft::ProposeResponse;
 use tripod_storage::{auth::AccessRequest, command::Command};
 
 use super::{Client, ClientResult, DowngradeError, Error, Header};
 
-/// Stands for the cluster in the table of members; ids of members are never 0.
+/// Pseudo member ID that stores the target. Real IDs are never 0.
 const CLUSTER: u64 = 0;
 
 impl Client {
-    /// Whether the cluster of version `from` may be downgraded to `target`.
+    /// Checks whether a cluster at version `from` can be downgraded to `target`.
     ///
     /// # Errors
-    /// [`DowngradeError`], the availability errors.
+    /// Returns a [`DowngradeError`], or fails if the cluster is unavailable.
     pub async fn downgrade_validate(&self, from: &str, target: &str) -> ClientResult<()> {
         check_target(from, target)?;
         self.check_permission(&AccessRequest::Admin)?;
@@ -30,19 +30,19 @@ impl Client {
         Ok((self.current_header(), ()))
     }
 
-    /// Prepares a downgrade to `target`.
+    /// Records `target` as the downgrade target.
     ///
     /// # Errors
-    /// As [`Client::downgrade_validate`].
+    /// Same as [`Client::downgrade_validate`].
     pub async fn downgrade_enable(&self, from: &str, target: &str) -> ClientResult<()> {
         self.downgrade_validate(from, target).await?;
         self.set_downgrade_target(target).await
     }
 
-    /// Forgets a downgrade that was prepared.
+    /// Cancels the downgrade in progress.
     ///
     /// # Errors
-    /// [`DowngradeError::NotInProgress`], the availability errors.
+    /// Returns [`DowngradeError::NotInProgress`], or fails if the cluster is unavailable.
     pub async fn downgrade_cancel(&self) -> ClientResult<()> {
         self.check_permission(&AccessRequest::Admin)?;
         self.submitter().read_index().await?;
@@ -61,7 +61,7 @@ impl Client {
     async fn set_downgrade_target(&self, target: &str) -> ClientResult<()> {
         let (name, client_urls) = (target.to_owned(), Vec::new());
         let command = Command::MemberAttributes { member_id: CLUSTER, name, client_urls };
-        // Attributes are the members' own business, whoever asked: no envelope.
+        // Member attributes are an internal command, so no caller is attached.
         self.check_not_learner()?;
         let ProposeResponse { applied, term, .. } = self.submitter().propose(command).await?;
         applied.outcome?;
@@ -69,7 +69,7 @@ impl Client {
     }
 }
 
-/// The target must be one minor version below.
+/// Checks that `target` is exactly one minor version below `from`.
 fn check_target(from: &str, target: &str) -> Result<(), Error> {
     let target = parse_major_minor(target).ok_or(DowngradeError::Format)?;
     let allowed =
@@ -77,7 +77,7 @@ fn check_target(from: &str, target: &str) -> Result<(), Error> {
     if Some(target) == allowed { Ok(()) } else { Err(DowngradeError::Target.into()) }
 }
 
-/// Major and minor number of `3.5` or `3.5.2`.
+/// Parses a version such as `3.5` or `3.5.2`.
 fn parse_major_minor(version: &str) -> Option<(u64, u64)> {
     let mut numbers = version.split('.').map(|part| {
         let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
@@ -94,7 +94,7 @@ fn parse_major_minor(version: &str) -> Option<(u64, u64)> {
 mod tests {
     use super::*;
 
-    /// Verdicts of etcd 3.5.1 on the same distances.
+    /// The expected results match etcd 3.5.1 for the same version differences.
     #[test]
     fn accepts_only_previous_minor_version() {
         let cases = [

@@ -16,42 +16,44 @@ use crate::{
     durability::{Durability, WhenSiteLost},
 };
 
-/// Pause before the leader is asked again, where a write may wait for ever.
+/// Backoff between leader RPCs when writes block indefinitely.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// The same client, whose writes wait for this much.
+    /// Returns a client whose writes wait for `durability`.
     #[must_use]
     pub fn with_durability(&self, durability: Durability) -> Self {
         Self { durability: Some(durability), ..self.clone() }
     }
 
-    /// The same client, whose writes wait for what the configuration says.
+    /// Returns a client whose writes use the configured default durability.
     pub(crate) fn with_default_durability(&self) -> Self {
         Self { durability: None, ..self.clone() }
     }
 
-    /// Does for writes what the configuration says.
+    /// Sets the durability policy.
     pub(crate) fn with_site_policy(self, site_policy: Arc<SitePolicy>) -> Self {
         Self { site_policy, ..self }
     }
 
-    /// What writes of clients wait for that do not say it themselves.
+    /// Returns the durability of writes that do not specify one.
     pub(crate) fn default_durability(&self) -> Durability {
         self.site_policy.default_durability
     }
 
-    /// Somebody has said which center should lead.
+    /// Returns whether a leader preference is configured.
     pub(crate) fn is_multi_center(&self) -> bool {
         !self.site_policy.leader_preference.is_empty()
     }
 
-    /// What a write waits for now. Refuses what could never be reached, before anything has changed.
+    /// Returns the durability to wait for, or rejects the write before it is proposed if that
+    /// cannot be reached.
     pub(super) fn effective_durability(&self, command: &Command) -> Result<Durability, Error> {
         let is_data =
             matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
         match self.durability {
-            // The cluster's word is for data: compaction, users and alarms are to work in any case.
+            // The default applies only to data. Compaction, auth changes and alarms must work
+            // without the remote site.
             None if self.site_policy.default_durability == Durability::Quorum || !is_data => {
                 return Ok(Durability::Quorum);
             }
@@ -78,7 +80,8 @@ impl Client {
         remote_member_ids(&self.node.status(), &self.site_policy.leader_preference).is_empty()
     }
 
-    /// Waits until the write at `index` is as safe as its caller wants; how safe it is then.
+    /// Waits until the write at `index` has the requested durability, and returns the level
+    /// reached.
     pub(super) async fn wait_for_durability(
         &self,
         requested: Durability,
@@ -94,7 +97,7 @@ impl Client {
             if response.as_deref() == Ok(CONFIRMED) {
                 return Ok(Durability::Site);
             }
-            // Whatever went wrong: the write is there, and the remote site may not have it.
+            // The write is committed, but the remote site may not have it.
             match self.site_policy.when_lost {
                 WhenSiteLost::FallBack => return Ok(Durability::Quorum),
                 WhenSiteLost::Block
@@ -107,8 +110,8 @@ impl Client {
         }
     }
 
-    /// What the loss of each site would take with it, as the leader knows it; without a leader, what the silent home site
-    /// has most likely taken.
+    /// Returns the data that would be lost with each site, as known to the leader. Without a
+    /// leader, estimates the loss from the last watermark.
     pub(crate) fn site_losses(&self) -> Vec<SiteLoss> {
         let losses = self.node.site_losses();
         if !losses.is_empty() || self.node.live_leader().is_some() {

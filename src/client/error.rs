@@ -1,72 +1,79 @@
-//! Why a request to the store did not go well, with etcd's texts (clients match them).
+//! Client errors. Messages match etcd's, because clients compare them.
 
 use tripod_raft::{CallError, MemberError, ProposeError, ReadError};
 use tripod_storage::{Rejected, Revision, mvcc::validate::ValidationError};
 
 use crate::auth::TokenError;
 
-/// Failure of a client call. Every text is what etcd answers in the same case.
+/// An error from a client call. Errors that etcd also has use etcd's message.
+///
+/// When the cluster is unavailable, calls fail with [`NoLeader`](Self::NoLeader),
+/// [`Timeout`](Self::Timeout), [`LeaderLost`](Self::LeaderLost),
+/// [`TooManyRequests`](Self::TooManyRequests) or [`Stopped`](Self::Stopped). A write that fails
+/// with `Timeout` or `LeaderLost` may still have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The request itself is wrong; nothing was changed.
+    /// The request is invalid. Nothing was changed.
     #[error(transparent)]
     Invalid(#[from] ValidationError),
-    /// The state machine refused it; nothing was changed.
+    /// The state machine rejected the request. Nothing was changed.
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    /// Keys of the orchestrator, and nothing was shown that says who asks.
+    /// An anonymous caller tried to access keys reserved for the Kubernetes API.
     #[error(
-        "etcdserver: permission denied: keys below /registry/ belong to Kubernetes' API, and this request would write \
-         them or show its secrets: use kubectl, or ask with a client certificate (--client-cert-auth) or as a user"
+        "etcdserver: permission denied: keys under /registry/ are reserved for the \
+         Kubernetes API, and this request would modify them or read secrets; use kubectl, \
+         or authenticate with a client certificate (--client-cert-auth) or as a user"
     )]
     Reserved,
-    /// What `tripod-durability` asks for does not exist.
-    #[error("etcdserver: tripod-durability is 'quorum' or 'site'; nothing was changed")]
+    /// The value of `tripod-durability` is not recognized.
+    #[error("etcdserver: tripod-durability must be 'quorum' or 'site'; nothing was changed")]
     UnknownDurability,
-    /// There is no other site that could have the write.
+    /// Site durability was requested, but the cluster has only one site.
     #[error(
-        "etcdserver: no members in another site, so no write can be as durable as asked; nothing was changed. See \
-         --site and --leader-preference"
+        "etcdserver: cannot provide site durability: no members in another site; nothing \
+         was changed (see --site and --leader-preference)"
     )]
     NoRemoteSite,
-    /// No member of the other site has everything yet.
+    /// No member of the remote site has caught up yet.
     #[error(
-        "etcdserver: the members in the other site have not caught up yet, so no write can be as durable as asked; \
-         nothing was changed"
+        "etcdserver: cannot provide site durability: members of the remote site have not \
+         caught up yet; nothing was changed"
     )]
     RemoteSiteNotReady,
-    /// The alarm of the other site is raised, and `--when-site-lost` says that writes for it fail.
+    /// The REMOTE alarm is active and `--when-site-lost` is set to fail such writes.
     #[error(
-        "etcdserver: the other site does not confirm writes (alarm REMOTE); nothing was changed. Try again later, or write \
-         with 'tripod-durability: quorum' (tripod ctl --durability quorum)"
+        "etcdserver: the remote site is not confirming writes (alarm REMOTE); nothing was \
+         changed; retry later or write with 'tripod-durability: quorum' (tripod ctl \
+         --durability quorum)"
     )]
     RemoteSiteLost,
-    /// The write has taken effect, but the home site could still take it away.
+    /// The write was applied, but could be lost if the primary site fails.
     #[error(
-        "etcdserver: the write has taken effect at revision {revision}, but the remote site has not confirmed it in \
-         time: do not repeat it"
+        "etcdserver: the write has taken effect at revision {revision}, but the remote \
+         site has not confirmed it in time; do not retry it"
     )]
     RemoteSiteUnconfirmed {
-        /// Where it is.
+        /// Revision of the write.
         revision: Revision,
     },
     /// The request is larger than `--max-request-bytes`.
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// Too many requests wait already; try again later.
+    /// Too many requests are pending. Retry later.
     #[error("etcdserver: too many requests")]
     TooManyRequests,
     /// No leader is known; the request was not proposed.
     #[error("etcdserver: no leader")]
     NoLeader,
-    /// No answer in time; a write may or may not have happened.
+    /// The request timed out. A write may or may not have been applied.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// The leader went away under the request; a write may or may not have happened.
+    /// The leader failed during the request. A write may or may not have been applied.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     LeaderLost,
-    /// The call must go to the leader and this member is not.
+    /// The call must be made on the leader.
     #[error("etcdserver: not leader")]
     NotLeader,
     /// A learner serves only status, snapshots and serializable reads.
@@ -75,73 +82,73 @@ pub enum Error {
     /// This member is shutting down.
     #[error("etcdserver: server stopped")]
     Stopped,
-    /// The TTL asked for is beyond 9,000,000,000 seconds.
+    /// The requested TTL exceeds 9,000,000,000 seconds.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
-    /// The target of a leader transfer cannot lead.
+    /// The target of a leadership transfer is not eligible.
     #[error("etcdserver: bad leader transferee")]
     BadLeaderTransferee,
-    /// Leadership did not arrive at the target in time.
+    /// The leadership transfer timed out.
     #[error("etcdserver: request timed out, leader transfer took too long")]
     LeaderTransferTimeout,
-    /// The waiter's own key went away, with its lease or by somebody's hand: it owns nothing.
+    /// The waiter's key expired or was deleted before it acquired the lock.
     #[error("mutex: session is expired")]
     LockLost,
-    /// The key of this leader is gone or is another one's by now.
+    /// The leader key was deleted or recreated.
     #[error("election: not leader")]
     NotElected,
-    /// Nobody leads this election.
+    /// The election has no leader.
     #[error("election: no leader")]
     NoElectionLeader,
-    /// A downgrade request was refused.
+    /// A downgrade request was rejected.
     #[error(transparent)]
     Downgrade(#[from] DowngradeError),
-    /// This member could not write a snapshot; its log says why.
-    #[error("etcdserver: snapshot failed; see the member's log, or ask another member")]
+    /// Writing a snapshot failed. The cause is in the member's log.
+    #[error("etcdserver: snapshot failed; see the member's log, or try another member")]
     Snapshot,
-    /// This member could not rewrite its storage; its log says why.
+    /// Defragmentation failed. The cause is in the member's log.
     #[error("etcdserver: defragmentation failed; see the member's log")]
     Defragment,
-    /// A membership change was refused.
+    /// A membership change was rejected.
     #[error(transparent)]
     Member(#[from] MembershipError),
-    /// The password was right, but a token cannot be made.
+    /// The password was correct, but issuing a token failed.
     #[error(transparent)]
     Token(TokenError),
 }
 
-/// Why a downgrade request was refused; nothing was changed.
+/// The reason a downgrade request was rejected. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DowngradeError {
-    /// The target is no version.
+    /// The target is not a valid version.
     #[error("etcdserver: wrong downgrade target version format")]
     Format,
-    /// The target is not one minor version below.
+    /// The target is not the previous minor version.
     #[error("etcdserver: invalid downgrade target version")]
     Target,
-    /// A downgrade is prepared already.
+    /// A downgrade is already in progress.
     #[error("etcdserver: cluster has a downgrade job in progress")]
     InProgress,
-    /// No downgrade is prepared.
+    /// No downgrade is in progress.
     #[error("etcdserver: no inflight downgrade job")]
     NotInProgress,
 }
 
-/// Why a membership change was refused; nothing was changed.
+/// The reason a membership change was rejected. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// A URL without scheme http or https, or without host and port, or with a path.
+    /// A peer URL is not of the form `http(s)://host:port`.
     #[error("etcdserver: given member URLs are invalid")]
     InvalidUrls,
-    /// A member of that id is or was in the cluster.
+    /// The ID belongs to a current or removed member.
     #[error("etcdserver: member ID already exist")]
     IdExists,
     /// Another member has one of these peer URLs.
     #[error("etcdserver: Peer URLs already exists")]
     PeerUrlExists,
-    /// No member has this id.
+    /// No member has this ID.
     #[error("etcdserver: member not found")]
     NotFound,
     /// Only learners can be promoted.
@@ -150,16 +157,16 @@ pub enum MembershipError {
     /// The learner is too far behind to vote.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
-    /// The members that are started could not form a quorum afterwards.
+    /// The started members would not form a quorum after the change.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
-    /// A voter has not been heard of lately.
+    /// A voter has not responded recently.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy,
-    /// The cluster has as many learners as it may.
+    /// The cluster already has the maximum number of learners.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// Another change is under way.
+    /// Another membership change is in progress.
     #[error("etcdserver: unhealthy cluster")]
     Busy,
 }

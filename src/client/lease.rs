@@ -1,9 +1,8 @@
-//! Leases: the client's calls, and the leader's service that keeps their deadlines.
+//! The lease API, and the leader's lease expiry service.
 //!
-//! The replicated table says which leases exist; deadlines are volatile and the leader's alone
-//! ([`Lessor`]). A renewal is answered only after the leader has confirmed that it still leads,
-//! so a deposed leader renews nothing; and expiry is proposed by a command that is never
-//! forwarded, so a deposed leader ends nothing either.
+//! Leases are replicated, but their deadlines exist only in the leader's memory ([`Lessor`]). A
+//! deposed leader can neither renew nor expire leases: renewals first confirm leadership, and
+//! expiry commands are never forwarded.
 //!
 //! Source: etcd lease API; etcd issue 15247 for the deposed leader.
 
@@ -28,54 +27,54 @@ use tripod_storage::{
 
 use super::{Client, ClientResult, Error, unexpected};
 
-/// Longest TTL of a lease in seconds, as etcd.
+/// Maximum lease TTL in seconds, as in etcd.
 const TTL_S_MAX: i64 = 9_000_000_000;
-/// Between two looks for expired leases, as etcd.
+/// Interval between checks for expired leases, as in etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Leases ended at one look: 1,000 a second, as etcd.
+/// Maximum leases revoked per check (1,000 per second, as in etcd).
 const EXPIRED_MAX: usize = 500;
-/// Checkpoints in one command, as etcd.
+/// Maximum checkpoints per command, as in etcd.
 const CHECKPOINTS_MAX: usize = 1000;
-/// Ids tried for a lease that asks the server to choose.
+/// Attempts to generate an unused lease ID.
 const ID_ATTEMPTS_MAX: usize = 8;
-/// How long a renewal waits for the end of a lease that has expired.
+/// How long a renewal waits for an expired lease to be revoked.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Kinds of calls to the leader (see [`RaftNode::call_leader`]).
+/// Leader RPC IDs (see [`RaftNode::call_leader`]).
 const CALL_RENEW: u8 = 1;
 const CALL_REMAINING: u8 = 2;
-/// "No such lease" in an answer of the leader. An empty answer: it could not tell.
+/// The leader's response for an unknown lease. An empty response means that the call failed.
 const NOT_FOUND: i64 = -1;
 
-/// What is left of a lease (etcd `LeaseTimeToLiveResponse`).
+/// The remaining lifetime of a lease (etcd `LeaseTimeToLiveResponse`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTimeToLive {
-    /// Whole seconds left, rounded down.
+    /// Remaining TTL in seconds, rounded down.
     pub remaining_s: i64,
     /// TTL granted in seconds.
     pub granted_s: i64,
-    /// Keys attached, where asked for.
+    /// Attached keys, if requested.
     pub keys: Vec<Bytes>,
 }
 
-/// Keeps the deadlines of all leases while this member leads.
+/// Tracks lease deadlines while this member is the leader.
 #[derive(Debug)]
 pub struct LeaseService {
     node: RaftNode,
     submitter: Submitter,
     lessor: Mutex<Lessor>,
     started: Instant,
-    /// Least TTL in seconds: 1.5 election timeouts, rounded up.
+    /// Minimum TTL in seconds: 1.5 election timeouts, rounded up.
     ttl_s_min: i64,
-    /// A member that is silent for longer is lost.
+    /// A peer that has not responded for this long is considered unreachable.
     peer_timeout: Duration,
     checkpoint: bool,
     renewals: AtomicU64,
 }
 
 impl LeaseService {
-    /// A service over `node`; `submitter` must be driven by the caller. `checkpoint` replicates
-    /// remaining times, so that a new leader does not restart full TTLs.
+    /// Creates the service. The caller must drive `submitter`. With `checkpoint`, remaining TTLs
+    /// are replicated so that a new leader does not reset them.
     #[must_use]
     pub fn new(
         node: RaftNode,
@@ -99,7 +98,7 @@ impl LeaseService {
         service
     }
 
-    /// Ends expired leases while this member leads; returns when the node stops.
+    /// Revokes expired leases whenever this member is the leader, until it stops.
     pub async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(EXPIRY_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -114,12 +113,12 @@ impl LeaseService {
         }
     }
 
-    /// Renewals made here.
+    /// Returns the number of renewals served by this member.
     pub(crate) fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 
-    /// Where the service's own proposals go.
+    /// Returns the submitter for the service's proposals.
     pub(crate) fn submitter(&self) -> &Submitter {
         &self.submitter
     }
@@ -128,7 +127,8 @@ impl LeaseService {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Brings the lessor in line with leadership and the table; whether this member leads.
+    /// Syncs the lessor with leadership and the lease table. Returns whether this member is the
+    /// leader.
     fn sync_lessor(&self) -> bool {
         let mut lessor = self.lessor.lock();
         let leader_term = self.node.is_leader().then(|| self.node.term());
@@ -140,8 +140,8 @@ impl LeaseService {
         leader_term.is_some()
     }
 
-    /// Whether holders can renew at all. Where they could not, all leases have their time again afterwards, as after an
-    /// election.
+    /// Returns whether a quorum is reachable. Without one, clients cannot renew, so all deadlines
+    /// are reset as after an election.
     fn has_quorum(&self) -> bool {
         let status = self.node.status();
         let voters = || status.members.iter().filter(|(_, member)| !member.is_learner);
@@ -156,7 +156,7 @@ impl LeaseService {
         has_quorum
     }
 
-    /// Term for commands that count only while this member leads in it.
+    /// Returns the leadership term that fences expiry and checkpoint commands.
     fn term(&self) -> u64 {
         self.lessor.lock().leader_term().unwrap_or_default()
     }
@@ -170,9 +170,9 @@ impl LeaseService {
         let revocations =
             expired.into_iter().map(|id| self.submitter.propose(Command::LeaseExpire { id, term }));
         for result in futures::future::join_all(revocations).await {
-            // Failed: the lessor shows the lease again.
+            // On failure, the lessor reports the lease again later.
             if let Err(error) = result {
-                tracing::warn!(%error, "an expired lease could not be ended yet");
+                tracing::warn!(%error, "failed to revoke expired lease; will retry");
             }
         }
     }
@@ -185,11 +185,11 @@ impl LeaseService {
         let term = self.term();
         let checkpoint = Command::LeaseCheckpoint { remaining_s, term };
         if let Err(error) = self.submitter.propose(checkpoint).await {
-            tracing::warn!(%error, "remaining lease times could not be replicated");
+            tracing::warn!(%error, "failed to checkpoint lease TTLs");
         }
     }
 
-    /// Renews on this member, which must be the leader: seconds, or none for no such lease.
+    /// Renews a lease on the leader. Returns its TTL in seconds, or `None` if it does not exist.
     async fn renew_local(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.submitter.read_index().await?;
         if !self.sync_lessor() {
@@ -221,7 +221,7 @@ impl LeaseService {
         let _ = tokio::time::timeout(REVOKE_TIMEOUT, revoked).await;
     }
 
-    /// Seconds left by this member's deadlines, which must be the leader.
+    /// Returns a lease's remaining seconds. This member must be the leader.
     async fn remaining_local(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.submitter.read_index().await?;
         if !self.sync_lessor() {
@@ -231,7 +231,8 @@ impl LeaseService {
     }
 
     fn register_calls(self: &Arc<Self>) {
-        // The node owns the handlers and the service owns a handle of the node: no cycle.
+        // The node owns the handlers and the service holds the node, so a weak reference avoids a
+        // cycle.
         let service = Arc::downgrade(self);
         self.node.on_call(CALL_RENEW, move |request| {
             let service = service.clone();
@@ -283,13 +284,13 @@ impl LeaseService {
         self.call_leader(CALL_REMAINING, id).await
     }
 
-    /// A positive id that is hard to meet twice.
+    /// Returns a random positive lease ID.
     fn random_id(&self) -> LeaseId {
         let random = self.node.config().platform.random() & (u64::MAX >> 1);
         LeaseId::try_from(random).unwrap_or(1).max(1)
     }
 
-    /// Leases by expiry on the leader, by id elsewhere.
+    /// Returns all lease IDs, ordered by expiry on the leader and by ID elsewhere.
     fn list(&self) -> Vec<LeaseId> {
         if self.sync_lessor() {
             return self.lessor.lock().by_expiry();
@@ -307,16 +308,17 @@ fn decode(bytes: &[u8]) -> Option<i64> {
 }
 
 impl Client {
-    /// Makes a lease; `id` 0 lets the server choose, a TTL below the minimum is raised to it.
-    /// Answers id and granted TTL in seconds.
+    /// Grants a lease and returns its ID and TTL in seconds. If `id` is 0, the server chooses one.
+    /// A TTL below the minimum is raised to it.
     ///
     /// # Errors
-    /// [`Error::LeaseTtlTooLarge`], [`Rejected::LeaseExists`], the availability errors.
+    /// Returns [`Error::LeaseTtlTooLarge`] or [`Rejected::LeaseExists`], or fails if the cluster is
+    /// unavailable.
     ///
     /// Source: etcd `LeaseGrantRequest`.
     pub async fn lease_grant(&self, id: LeaseId, ttl_s: i64) -> ClientResult<(LeaseId, i64)> {
         if ttl_s > TTL_S_MAX {
-            // What would stop any grant comes first.
+            // Authentication errors and alarms take precedence.
             self.check_permission(&AccessRequest::Authenticated)?;
             self.check_alarms(&Command::LeaseGrant { id, ttl_s }).await?;
             return Err(Error::LeaseTtlTooLarge);
@@ -338,29 +340,29 @@ impl Client {
         }
     }
 
-    /// Ends a lease and deletes every key attached to it, in one revision.
+    /// Revokes a lease and deletes all attached keys in one revision.
     ///
     /// # Errors
-    /// [`Rejected::LeaseNotFound`], the availability errors.
+    /// Returns [`Rejected::LeaseNotFound`], or fails if the cluster is unavailable.
     pub async fn lease_revoke(&self, id: LeaseId) -> ClientResult<()> {
         let (header, _) = self.propose(Command::LeaseRevoke { id }).await?;
         Ok((header, ()))
     }
 
-    /// Gives a lease its full TTL again: the TTL in seconds, `None` for no such lease.
+    /// Renews a lease once. Returns its TTL in seconds, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The availability errors: the leader must be reached and confirmed.
+    /// Fails if the cluster is unavailable.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         self.check_not_learner()?;
         self.check_permission_synced(&AccessRequest::LeaseRenew(id)).await?;
         self.leases.renew(id).await
     }
 
-    /// What is left of a lease, and its keys if asked for; `None` for no such lease.
+    /// Returns a lease's remaining TTL and optionally its keys, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn lease_time_to_live(
         &self,
         id: LeaseId,
@@ -383,10 +385,10 @@ impl Client {
         Ok((header, lease))
     }
 
-    /// Ids of all leases.
+    /// Returns the IDs of all leases.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn lease_list(&self) -> ClientResult<Vec<LeaseId>> {
         self.check_not_learner()?;
         self.submitter.read_index().await?;

@@ -1,7 +1,7 @@
-//! A list that stays up to date: the pairs under a prefix, then every change to them.
+//! List and watch: all pairs under a prefix, followed by every change to them.
 //!
-//! Invariant: whoever replaces what he knows by each listing, and applies each event to it, has the
-//! state of a revision that was, and never goes back.
+//! Invariant: a consumer that replaces its state with each listing and applies each event always
+//! holds the state of an actual revision, and that revision never decreases.
 
 use std::time::Duration;
 
@@ -15,33 +15,33 @@ use super::{
     watch::{WatchError, WatchRequest, WatchUpdate, Watcher, wait_stopped},
 };
 
-/// Pause before a list is asked for again that nobody could answer.
+/// Backoff before retrying a failed list.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What a [`ListWatcher`] sees next.
+/// An item yielded by a [`ListWatcher`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// All pairs: at first, and again whenever the history that comes next was compacted. What is
-    /// not in it is gone.
+    /// The full state, which replaces any previous state. Sent first, and again if the watch falls
+    /// behind a compaction.
     Listing(Listing),
-    /// Changes since, in order, whole revisions.
+    /// Subsequent changes in order. A revision is never split.
     Events(Vec<Event>),
 }
 
-/// See [`Client::follow`]. Dropping it ends it.
+/// The stream returned by [`Client::list_watch`]. Dropping it cancels the watch.
 #[derive(Debug)]
 pub struct ListWatcher {
     client: Client,
     prefix: Bytes,
-    /// None: the next thing is a listing.
+    /// `None` if the next step is to list.
     watcher: Option<Watcher>,
-    /// Ends with the member.
+    /// Used to detect member shutdown.
     leadership: Leadership,
 }
 
 impl Client {
-    /// Follows all pairs whose key starts with `prefix`. Elections and compactions are gone through;
-    /// events have the version before them.
+    /// Lists and then watches all keys with `prefix`, recovering from leader changes and
+    /// compactions. Events include `prev_kv`.
     #[must_use]
     pub fn list_watch(&self, prefix: impl Into<Bytes>) -> ListWatcher {
         let (client, leadership) = (self.clone(), self.leadership());
@@ -50,10 +50,11 @@ impl Client {
 }
 
 impl ListWatcher {
-    /// Waits for what comes next. Cancel safe.
+    /// Waits for the next listing or batch of events. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Stopped`] with the member, [`Error::Rejected`] for callers that may not read this.
+    /// Returns [`Error::Stopped`] if the member stops, and [`Error::Rejected`] if the caller may
+    /// not read the prefix.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         let Self { client, prefix, watcher, leadership } = self;
         tokio::select! {
@@ -75,8 +76,9 @@ async fn next(
             Err(WatchError::Compacted { .. }) => *watcher = None,
             Err(WatchError::Stopped) => return Err(Error::Stopped),
             Err(WatchError::Rejected(reason)) => {
-                tracing::warn!(reason, "a follower's watch was refused");
-                // The list says why, or works where the user's rights have changed meanwhile.
+                tracing::warn!(reason, "watch was rejected; relisting");
+                // The list either returns the actual error, or succeeds if permissions have
+                // changed.
                 *watcher = None;
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
@@ -100,7 +102,7 @@ async fn next(
     Ok(WatchEvent::Listing(listing))
 }
 
-/// The cluster will answer once it has a leader again, or less to do.
+/// Returns whether a retry may succeed once there is a leader or the load drops.
 fn is_transient(error: &Error) -> bool {
     matches!(
         error,
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
     use crate::{Tripod, client::watch::mailbox::MAILBOX_DELIVERIES_MAX};
 
-    /// The state of who follows, as the invariant has it.
+    /// A consumer's copy of the watched keys.
     #[derive(Default)]
     struct Mirror {
         pairs: BTreeMap<Bytes, Bytes>,
@@ -148,7 +150,7 @@ mod tests {
                     }
                 }
             }
-            assert!(self.revision >= before, "it went back");
+            assert!(self.revision >= before, "revision decreased");
         }
     }
 
@@ -161,7 +163,7 @@ mod tests {
         mirror.apply(watcher.next().await.unwrap());
         assert_eq!((mirror.pairs.len(), mirror.listings), (1, 1));
         client.delete("p/old").await.unwrap();
-        // More than waits for one who does not read.
+        // Overflow the watcher's mailbox.
         let writes =
             (0..2 * MAILBOX_DELIVERIES_MAX).map(|n| client.set(format!("p/{}", n % 7), "2"));
         let newest = try_join_all(writes).await.unwrap().into_iter().max().unwrap();

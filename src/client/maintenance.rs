@@ -1,4 +1,4 @@
-//! Members, status, hashes and alarms by typed calls.
+//! The maintenance API (status, hashes, alarms, defragmentation) and the member list.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,56 +13,55 @@ use tripod_storage::{
 
 use super::{Client, ClientResult, Error, unexpected};
 
-/// What a store without keys has in use, about: the rows of format, mark and members. etcd never
-/// says 0 either.
+/// Approximate size of an empty store's metadata. Like etcd, a member never reports a size of 0.
 const METADATA_BYTES: u64 = 512;
 
 /// One member of the cluster (etcd `Member`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Member id.
+    /// Member ID.
     pub id: u64,
-    /// Name it has published, empty before it started.
+    /// Member name. Empty until the member has started.
     pub name: String,
-    /// Where other members reach it.
+    /// URLs for peer traffic.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it, empty before it started.
+    /// URLs for client traffic. Empty until the member has started.
     pub client_urls: Vec<String>,
-    /// It has no vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// Data center it stands in; empty where none is configured.
+    /// The member's data center, or empty if not configured.
     pub center: String,
-    /// City of that center; empty where none is configured.
+    /// The site (city) of that data center, or empty if not configured.
     pub site: String,
 }
 
-/// How a member is (etcd `StatusResponse`).
+/// The status of a member (etcd `StatusResponse`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Leader's member id, 0 without one.
+    /// The leader's member ID, or 0 if there is no leader.
     pub leader: u64,
     /// Committed log index.
     pub raft_index: u64,
     /// Applied log index.
     pub raft_applied_index: u64,
-    /// Bytes of the engine on disk.
+    /// Size of the database on disk.
     pub db_size_bytes: i64,
-    /// Bytes of data in it.
+    /// Size of the live data in the database.
     pub db_size_in_use_bytes: i64,
     /// Quota in bytes.
     pub quota_bytes: i64,
-    /// This member has no vote.
+    /// Whether this member is a non-voting learner.
     pub is_learner: bool,
-    /// Alarms raised, by member.
+    /// Active alarms, with the ID of the member that raised each.
     pub alarms: Vec<(u64, AlarmKind)>,
-    /// What the loss of each site would take with it; known by the leader only.
+    /// The data that would be lost with each site (RPO). Reported by the leader.
     pub site_losses: Vec<SiteLoss>,
 }
 
 /// A hash of the key space (etcd `HashKVResponse`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvHash {
-    /// crc32c of everything up to `revision` that compaction keeps.
+    /// CRC-32C of the uncompacted history up to `revision`.
     pub hash: u32,
     /// Revision hashed.
     pub revision: Revision,
@@ -73,7 +72,7 @@ pub struct KvHash {
 /// Changes hashed under one read lock.
 const HASH_STEP_CHANGES: u64 = 2_000;
 
-/// See [`Client::hash_kv`].
+/// Implements [`Client::hash_kv`] without authorization.
 pub(crate) async fn compute_kv_hash(node: &RaftNode, revision: Revision) -> Result<KvHash, Error> {
     if node.is_installing_snapshot() {
         return Err(Error::Timeout);
@@ -92,14 +91,14 @@ pub(crate) async fn compute_kv_hash(node: &RaftNode, revision: Revision) -> Resu
                 return Err(Error::Stopped);
             }
         }
-        // Another state: what was hashed of the old one means nothing.
+        // A snapshot replaced the state, which invalidates the partial hash.
         if node.is_installing_snapshot() || node.metrics().snapshots_received != snapshots {
             return Err(Error::Timeout);
         }
     }
 }
 
-/// One more of something for as long as this lives.
+/// Increments a gauge until dropped.
 struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl<'a> InFlightGuard<'a> {
@@ -116,10 +115,10 @@ impl Drop for InFlightGuard<'_> {
 }
 
 impl Client {
-    /// This member's view of itself. Local.
+    /// Returns this member's status without contacting its peers.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for callers that are no user.
+    /// Returns [`Error::Rejected`] if the caller is not authenticated.
     pub fn status(&self) -> ClientResult<Status> {
         self.check_permission(&AccessRequest::Authenticated)?;
         let raft = self.node.status();
@@ -128,7 +127,7 @@ impl Client {
             (state.revision(), state.size_in_use_bytes(), state.alarms())
         };
         let in_use = in_use + METADATA_BYTES;
-        // What the engine has not been given yet is in the log.
+        // Data that has not been flushed to the engine is still on disk in the log.
         let on_disk = self.engine.size_bytes().unwrap_or(0).max(in_use);
         let status = Status {
             leader: self.node.live_leader().unwrap_or(0),
@@ -144,12 +143,12 @@ impl Client {
         Ok((self.header(revision), status))
     }
 
-    /// Hash of the key space at `revision` (0: now), read in steps that hold no lock for long.
-    /// Local; members agree at equal revisions and compact revisions.
+    /// Hashes this member's key space at `revision` (0 for the latest), in steps that hold the lock
+    /// only briefly. Members with the same revision and compact revision return the same hash.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for a compacted or future revision; [`Error::Timeout`] where a
-    /// snapshot replaces the state meanwhile.
+    /// Returns [`Error::Rejected`] for a compacted or future revision, and [`Error::Timeout`] if a
+    /// snapshot is installed concurrently.
     pub async fn hash_kv(&self, revision: Revision) -> ClientResult<KvHash> {
         let start = Instant::now();
         let response = self.hash_at(revision).await?;
@@ -163,11 +162,11 @@ impl Client {
         Ok((self.current_header(), hash))
     }
 
-    /// Hash of everything here, users and roles included. Local; members that have applied the
-    /// same agree.
+    /// Hashes this member's key space, users and roles. Members at the same applied index return
+    /// the same hash.
     ///
     /// # Errors
-    /// As [`Client::hash_kv`].
+    /// Same as [`Client::hash_kv`].
     pub async fn hash_state(&self) -> ClientResult<u32> {
         let start = Instant::now();
         let (header, keys) = self.hash_at(0).await?;
@@ -176,12 +175,12 @@ impl Client {
         Ok((header, keys.hash ^ users))
     }
 
-    /// Gives the space of deleted and compacted data back to the file system: waits until the
-    /// engine has dropped it, then rewrites the engine's files. Reads and writes go on.
+    /// Returns the space of deleted and compacted data to the file system. Waits for pending
+    /// compaction, then rewrites the engine's files without blocking reads or writes.
     ///
     /// # Errors
-    /// [`Error::Stopped`] when the member stops meanwhile, [`Error::Defragment`] where the disk
-    /// has no room for the copy or refuses it; nothing is lost then.
+    /// Returns [`Error::Stopped`] if the member stops, and [`Error::Defragment`] if the copy cannot
+    /// be written, for example because the disk is full. No data is lost in that case.
     pub async fn defragment(&self) -> Result<(), Error> {
         self.check_permission(&AccessRequest::Admin)?;
         let start = Instant::now();
@@ -193,7 +192,7 @@ impl Client {
                 return Err(Error::Stopped);
             }
             let remaining = self.node.state().read().pending_maintenance();
-            // A snapshot under way holds some of it back.
+            // Stop if there is no progress, since an ongoing snapshot may pin some history.
             if remaining == 0 || remaining >= previous {
                 break;
             }
@@ -201,7 +200,7 @@ impl Client {
         }
         let engine = self.engine.clone();
         let rewrite = move || {
-            // Whether the store can still be written, after a fault that it does not get over.
+            // On failure, sync to find out whether the engine is still writable.
             engine.defragment().map_err(|error| (error, engine.sync().err()))
         };
         let rewritten = tokio::task::spawn_blocking(rewrite).await;
@@ -209,7 +208,7 @@ impl Client {
             if self.node.is_stopped() {
                 return Error::Stopped;
             }
-            tracing::warn!(%error, "the engine was not rewritten");
+            tracing::warn!(%error, "failed to defragment storage engine");
             if let Some(error) = sync_error {
                 self.node.fail(&error);
             }
@@ -220,15 +219,15 @@ impl Client {
         Ok(())
     }
 
-    /// Waits until this member has applied what was acknowledged anywhere before the call.
+    /// Waits until this member has applied every write acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Error> {
         Ok(self.submitter.read_index().await?)
     }
 
-    /// Alarms raised, of one kind or all. Local.
+    /// Returns the active alarms in this member's state, optionally filtered by `kind`.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for callers that are no user.
+    /// Returns [`Error::Rejected`] if the caller is not authenticated.
     pub fn alarms(&self, kind: Option<AlarmKind>) -> ClientResult<Vec<(u64, AlarmKind)>> {
         let state = self.node.state().read();
         state.authorize(&self.caller, &AccessRequest::Authenticated)?;
@@ -237,10 +236,10 @@ impl Client {
         Ok((self.header(state.revision()), alarms))
     }
 
-    /// Raises or clears an alarm; the alarms changed.
+    /// Activates or deactivates an alarm and returns the affected alarms.
     ///
     /// # Errors
-    /// The availability errors without a quorum.
+    /// Fails if the cluster is unavailable.
     pub async fn set_alarm(
         &self,
         action: AlarmAction,
@@ -254,10 +253,10 @@ impl Client {
         }
     }
 
-    /// The members, after a quorum confirmed this member's view if `linearizable`.
+    /// Lists the members. Unless `linearizable` is set, the list may be stale.
     ///
     /// # Errors
-    /// The availability errors for a linearizable list.
+    /// A linearizable list fails if the cluster is unavailable.
     pub async fn member_list(&self, linearizable: bool) -> ClientResult<Vec<MemberInfo>> {
         if linearizable {
             self.submitter.read_index().await?;
@@ -278,7 +277,7 @@ impl Client {
                     name: attributes.name,
                     peer_urls: member.peer.peer_urls,
                     client_urls: attributes.client_urls,
-                    // A voter that has yet to catch up is listed as what it will be.
+                    // A new voter is listed as a voter even while it catches up as a learner.
                     is_learner: member.is_learner && !member.peer.promote,
                     center: member.peer.center,
                     site: member.peer.site,
@@ -287,11 +286,11 @@ impl Client {
             .collect()
     }
 
-    /// Makes `target` the leader; only the leader can.
+    /// Transfers leadership to `target`. Must be called on the leader.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], [`Error::BadLeaderTransferee`] for a learner or unknown member,
-    /// [`Error::Timeout`] if it does not come about.
+    /// Returns [`Error::NotLeader`] on other members, [`Error::BadLeaderTransferee`] for a learner
+    /// or unknown member, and [`Error::LeaderTransferTimeout`] if the transfer does not complete.
     pub async fn move_leader(&self, target: u64) -> Result<(), Error> {
         self.check_permission(&AccessRequest::Admin)?;
         let raft = self.node.status();

@@ -1,4 +1,4 @@
-//! Membership changes by typed calls.
+//! Cluster membership changes.
 
 use std::sync::atomic::Ordering;
 
@@ -9,12 +9,13 @@ use super::{Client, ClientResult, Error, MemberInfo, error::MembershipError};
 use crate::config::{URLS_MAX, Url, member_id};
 
 impl Client {
-    /// Adds a member that is then to be started: a learner, or a voter, which stays a learner
-    /// until it has caught up, so that the quorum never depends on a member that does not run.
-    /// Answers the new member and all members.
+    /// Adds a member, which must then be started. Returns it and the new member list.
+    ///
+    /// A voter remains a learner until it has caught up, so the quorum never depends on a member
+    /// that is not running.
     ///
     /// # Errors
-    /// [`MembershipError`], the availability errors.
+    /// Returns a [`MembershipError`], or fails if the cluster is unavailable.
     pub async fn member_add(
         &self,
         peer_urls: Vec<String>,
@@ -34,40 +35,40 @@ impl Client {
         Ok((self.current_header(), (added, members)))
     }
 
-    /// Removes a member for ever.
+    /// Permanently removes a member.
     ///
     /// # Errors
-    /// As [`Client::member_add`].
+    /// Same as [`Client::member_add`].
     pub async fn member_remove(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
         self.check_permission(&AccessRequest::Admin)?;
         self.node().remove(id).await?;
         Ok((self.current_header(), self.members()))
     }
 
-    /// Changes where a member is reached; the member keeps its vote or the lack of it.
+    /// Updates a member's peer URLs without changing whether it votes.
     ///
     /// # Errors
-    /// As [`Client::member_add`].
+    /// Same as [`Client::member_add`].
     pub async fn member_update(
         &self,
         id: u64,
         peer_urls: Vec<String>,
     ) -> ClientResult<Vec<MemberInfo>> {
         self.check_permission(&AccessRequest::Admin)?;
-        // As in etcd, which does not look at the URLs of a member it does not have.
+        // As in etcd, an unknown member takes precedence over invalid URLs.
         if !self.members().iter().any(|member| member.id == id) {
             return Err(MembershipError::NotFound.into());
         }
-        // As they were sent: only those of a new member are put in order.
+        // Only validate the URLs. Unlike those of a new member, they are stored unsorted.
         parse_peer(peer_urls.clone())?;
         self.node().update_urls(id, peer_urls).await?;
         Ok((self.current_header(), self.members()))
     }
 
-    /// Gives a learner that has caught up a vote.
+    /// Promotes a learner that has caught up to a voter.
     ///
     /// # Errors
-    /// As [`Client::member_add`].
+    /// Same as [`Client::member_add`].
     pub async fn member_promote(&self, id: u64) -> ClientResult<Vec<MemberInfo>> {
         self.check_permission(&AccessRequest::Admin)?;
         self.node().promote(id).await?;
@@ -76,7 +77,7 @@ impl Client {
     }
 }
 
-/// Checks peer URLs as etcd does.
+/// Validates and sorts peer URLs as etcd does.
 fn parse_peer(peer_urls: Vec<String>) -> Result<Peer, Error> {
     let urls: Result<Vec<Url>, _> = peer_urls.iter().map(|url| url.parse()).collect();
     let mut urls = urls.map_err(|_| MembershipError::InvalidUrls)?;

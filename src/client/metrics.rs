@@ -1,4 +1,4 @@
-//! What the clients of a member count, one set for each thread that has one.
+//! Client metrics, recorded per thread and summed on read.
 
 use std::{
     sync::{
@@ -13,27 +13,27 @@ use tripod_raft::Histogram;
 
 use super::watch::dispatcher::{Dispatcher, DispatcherStats};
 
-/// Of one client; its copies share it.
+/// The counters of one thread's client, shared by its clones.
 #[derive(Debug)]
 struct ThreadCounters {
     dispatcher: Arc<Dispatcher>,
     ranges: AtomicU64,
 }
 
-/// What operators ask for and what takes long: times, with etcd's bounds.
+/// Metrics of maintenance operations. Histograms use etcd's buckets.
 #[derive(Debug)]
 pub struct MaintenanceMetrics {
-    /// Hashes of all there is.
+    /// Duration of `Hash` calls.
     pub hash: Histogram,
-    /// Hashes of the key space at a revision.
+    /// Duration of `HashKV` calls.
     pub hash_revision: Histogram,
-    /// Files of the whole state, until they are written.
+    /// Time taken to write a snapshot file.
     pub snapshot: Histogram,
-    /// Defragmentations.
+    /// Duration of defragmentations.
     pub defragment: Histogram,
-    /// Defragmentations under way.
+    /// Number of defragmentations in progress.
     pub defragmenting: AtomicUsize,
-    /// Learners promoted.
+    /// Number of learners promoted.
     pub promotions: AtomicU64,
 }
 
@@ -52,7 +52,7 @@ impl Default for MaintenanceMetrics {
     }
 }
 
-/// The counters of a client, and those of all clients of the member.
+/// A client's counters, and the registry of all threads' counters.
 #[derive(Clone, Debug)]
 pub(super) struct ClientMetrics {
     pub(super) maintenance: Arc<MaintenanceMetrics>,
@@ -60,12 +60,12 @@ pub(super) struct ClientMetrics {
     all_threads: Arc<Mutex<Vec<Weak<ThreadCounters>>>>,
 }
 
-/// All clients of a member together.
+/// Statistics summed over all clients of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientStats {
-    /// Ranges answered outside the log.
+    /// Range requests served without a log entry.
     pub ranges: u64,
-    /// Watches; `lag` is the largest of any dispatcher.
+    /// Watch statistics. `lag` is the maximum over all dispatchers.
     pub watch: DispatcherStats,
 }
 
@@ -74,7 +74,7 @@ impl ClientMetrics {
         Self::register(dispatcher, Arc::default(), Arc::default())
     }
 
-    /// Counters for another thread of the same member.
+    /// Creates the counters for another thread of the same member.
     pub(super) fn fork(&self, dispatcher: Arc<Dispatcher>) -> Self {
         Self::register(dispatcher, Arc::clone(&self.maintenance), Arc::clone(&self.all_threads))
     }

@@ -1,4 +1,4 @@
-//! The whole cluster as its leader sees it, from whichever member is asked.
+//! The leader's view of the cluster, available from any member.
 
 use std::{
     fmt,
@@ -12,37 +12,37 @@ use tripod_storage::{auth::AccessRequest, codec};
 
 use super::{Client, ClientResult, Error};
 
-/// Number of this question among the leader's.
+/// ID of the leader RPC that returns the overview.
 const CALL_OVERVIEW: u8 = 4;
 
-/// Everybody, and what would be gone with a site.
+/// Cluster members, replication lag and workloads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {
-    /// The leader's member id.
+    /// The leader's member ID.
     pub leader: u64,
-    /// All members, by id.
+    /// All members, ordered by ID.
     pub members: Vec<MemberOverview>,
-    /// What the loss of each site would take with it.
+    /// The data that would be lost with each site (RPO).
     pub site_losses: Vec<SiteLoss>,
-    /// What runs where, if the member that was asked serves Kubernetes' API.
+    /// Nodes and pods per center, if the queried member serves the Kubernetes API.
     pub workloads: Vec<Workload>,
 }
 
-/// What Kubernetes' API knows of one center.
+/// The Kubernetes workload of one center.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
-    /// Its name; empty for nodes that do not say where they stand.
+    /// Center name, or empty for nodes without one.
     pub center: String,
-    /// Nodes that are ready.
+    /// Number of ready nodes.
     pub nodes: u32,
-    /// Pods on all of its nodes.
+    /// Number of pods on the center's nodes.
     pub pods: u32,
 }
 
-/// Counts what runs where.
+/// Counts nodes and pods per center.
 type WorkloadCounter = Box<dyn Fn() -> Vec<Workload> + Send + Sync>;
 
-/// Counts, once Kubernetes' API is served.
+/// Holds the workload counter once the Kubernetes API has started.
 #[derive(Clone, Default)]
 pub(crate) struct Workloads(Arc<OnceLock<WorkloadCounter>>);
 
@@ -52,48 +52,49 @@ impl fmt::Debug for Workloads {
     }
 }
 
-/// One member.
+/// The leader's view of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberOverview {
-    /// Its id.
+    /// Member ID.
     pub id: u64,
-    /// Its name; empty before it first started.
+    /// Member name. Empty until the member has started.
     pub name: String,
-    /// Its center, where one is configured.
+    /// Data center, if configured.
     pub center: String,
-    /// Its site, where one is configured.
+    /// Site, if configured.
     pub site: String,
-    /// It has no vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// Log entries that it does not have on disk yet.
+    /// Number of log entries that the member has not yet persisted.
     pub lag_entries: u64,
-    /// Milliseconds since it answered.
+    /// Milliseconds since the member last responded.
     pub last_contact_ms: u64,
 }
 
 impl Client {
-    /// Asks the leader.
+    /// Fetches the cluster overview from the leader.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for callers that are no user; [`Error::NoLeader`] after a while without one.
+    /// Returns [`Error::Rejected`] if the caller is not authenticated, and [`Error::NoLeader`] if
+    /// no leader is elected in time.
     pub async fn overview(&self) -> ClientResult<Overview> {
         self.check_permission(&AccessRequest::Authenticated)?;
         let response =
             self.node.call_leader(CALL_OVERVIEW, Bytes::new()).await.map_err(Error::from)?;
-        // Only members of another version would answer otherwise.
+        // Decoding fails only if the leader runs a different version.
         let overview: Overview = codec::decode(&response).map_err(|_| Error::NoLeader)?;
         let workloads = self.workloads.0.get().map(|count| count()).unwrap_or_default();
         Ok((self.current_header(), Overview { workloads, ..overview }))
     }
 
-    /// Has all clients of this member tell what runs where.
+    /// Sets the workload counter for all clients of this member.
     pub(crate) fn set_workload_counter(&self, count: WorkloadCounter) {
-        // The API is served once.
+        // The Kubernetes API starts only once.
         let _ = self.workloads.0.set(count);
     }
 }
 
-/// Answers the question on the leader.
+/// Registers the leader's handler for overview requests.
 pub(crate) fn register_handler(node: &RaftNode) {
     let weak = node.downgrade();
     node.on_call(CALL_OVERVIEW, move |_| {

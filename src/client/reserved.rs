@@ -1,12 +1,12 @@
-//! Keys that belong to the orchestrator while it runs beside the store: who has shown neither certificate nor user may
-//! not write any of them, nor see those that hold secrets.
+//! Protects the orchestrator's keys. Anonymous callers may not write any of them or read those that
+//! hold secrets.
 //!
-//! Pure: what is asked for in, yes or no out. A range that touches them is refused as a whole, since an answer with
-//! silent gaps would be wrong for copies and mirrors. Counts are answered, and hashes too: 32 bits of objects that have
-//! random uids in them tell nothing.
+//! A range that overlaps protected keys is rejected entirely, because silently omitting keys would
+//! corrupt backups and mirrors. Counts and hashes are allowed: a 32-bit hash over objects with
+//! random UIDs reveals nothing.
 //!
-//! Absent: members and users. Who may reach the store's port without proof can still add himself to either; networks
-//! with strangers in them need certificates there.
+//! Membership and user management are not protected, so an anonymous caller that can reach the
+//! client port can still add a member or user. Require client certificates on untrusted networks.
 
 use tripod_control_plane::{ca, store::ROOT};
 use tripod_storage::{
@@ -15,16 +15,16 @@ use tripod_storage::{
     command::{Command, Compare, DeleteRange, Range, Txn, TxnOp},
 };
 
-/// Where Kubernetes' secrets lie.
+/// Key prefix of Kubernetes Secrets.
 const SECRETS: &str = "/registry/secrets/";
 
-/// He has proven who he is; what he may is decided elsewhere.
+/// Returns whether the caller is authenticated. Authorization is checked separately.
 pub(super) fn is_authenticated(caller: &Caller) -> bool {
     matches!(caller, Caller::System | Caller::User { .. })
 }
 
-/// Whether `ask` would write one of the orchestrator's keys, or show a secret one. `holds` says whether a lease has a
-/// key that begins so.
+/// Returns whether `access` writes a reserved key or reads a secret. `lease_has_prefix` reports
+/// whether a lease has a key with the given prefix.
 pub(super) fn is_restricted(
     access: &AccessRequest<'_>,
     lease_has_prefix: &dyn Fn(LeaseId, &str) -> bool,
@@ -63,7 +63,7 @@ fn reads_secret(range: &Range) -> bool {
     !range.count_only && is_secret(&range.key, &range.range_end)
 }
 
-/// Validation bounds how deep transactions are nested.
+/// Recursion is safe because validation limits transaction nesting.
 fn is_restricted_txn(txn: &Txn) -> bool {
     let compares_secret = |compare: &Compare| is_secret(&compare.key, &compare.range_end);
     txn.compare.iter().any(compares_secret)
@@ -81,11 +81,11 @@ fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
         || overlaps(key, range_end, ca::STORAGE_KEY.as_bytes())
 }
 
-/// Whether a range of etcd's convention has keys that begin with `prefix`.
+/// Returns whether the etcd-style range contains any key that starts with `prefix`.
 fn overlaps(key: &[u8], range_end: &[u8], prefix: &[u8]) -> bool {
     match range_end {
         [] => key.starts_with(prefix),
-        // It begins at or before the last key with the prefix, and ends behind the first.
+        // The range must start at or before the last prefixed key, and end after the first.
         [0] => key <= prefix || key.starts_with(prefix),
         end => end > key && end > prefix && (key <= prefix || key.starts_with(prefix)),
     }
@@ -133,7 +133,7 @@ mod tests {
             let watch = AccessRequest::Watch { key: key.as_bytes(), range_end: end.as_bytes() };
             assert_eq!(is_denied(&watch), denied, "watch {key:?} {end:?}");
             let count = Range { count_only: true, ..request };
-            assert!(!is_denied(&AccessRequest::Range(&count)), "counts tell nothing");
+            assert!(!is_denied(&AccessRequest::Range(&count)), "counts are always allowed");
         }
     }
 
@@ -183,13 +183,13 @@ mod tests {
     }
 
     proptest! {
-        /// Against the definition: some key of the range begins with the prefix.
+        /// Compares `overlaps` with an enumeration of the keys in the range.
         #[test]
         fn overlaps_matches_brute_force(
             key in "[abc]{1,3}", end in prop_oneof![Just(String::new()), Just("\0".to_owned()), "[abc]{1,3}"],
         ) {
             let prefix = "ab";
-            // Enough keys: every one of up to four letters.
+            // Enumerate all keys of up to four letters.
             let letters = ["a", "b", "c"];
             let mut keys = vec![String::new()];
             for _ in 0..4 {

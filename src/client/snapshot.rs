@@ -1,12 +1,12 @@
-//! The whole state as a file in etcd's format, for `Maintenance.Snapshot`.
+//! Snapshots in etcd's file format, for `Maintenance.Snapshot`.
 //!
-//! The file is written first, so that its size is known before the first byte goes out, then read
-//! while it is sent. It has no name and is gone with the last handle, or with the process.
+//! The file is written completely before it is streamed, so its size is known up front. It is
+//! unlinked on creation and disappears when it is closed or the process exits.
 //!
 //! Invariants:
-//! - it is of one revision: the state's when it was begun;
-//! - the state's lock is held for one page of changes at a time;
-//! - at most [`SNAPSHOTS_MAX`] such files exist, and none goes on being written for nobody.
+//! - a snapshot reflects the revision at which it was started;
+//! - the state lock is held for one page of changes at a time;
+//! - at most [`SNAPSHOTS_MAX`] files exist, and writing stops when the call is canceled.
 
 use std::{
     fs::{self, File},
@@ -34,17 +34,17 @@ use tripod_storage::{
 
 use super::{Client, Error};
 
-/// Snapshots that a member writes and sends at once: each takes as much disk as the data.
+/// Maximum concurrent snapshots per member. Each needs as much disk space as the data.
 pub const SNAPSHOTS_MAX: usize = 4;
 
-/// Cluster version in the file: from 3.5 on etcd starts from it.
+/// Cluster version recorded in the file, so that etcd 3.5 and later can restore it.
 const CLUSTER_VERSION: &str = "3.5.0";
 
-/// Bytes of the file read at once.
+/// Size of the chunks read from the file.
 const READ_BYTES: usize = 1 << 20;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
-/// Which snapshots are under way. Shared by all clients of a member.
+/// Limits concurrent snapshots. Shared by all clients of a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Slots {
     free: Arc<Semaphore>,
@@ -57,7 +57,7 @@ impl Default for Slots {
     }
 }
 
-/// A finished snapshot on its way out.
+/// A completed snapshot file, read in chunks.
 #[derive(Debug)]
 pub struct Snapshot {
     file: File,
@@ -69,22 +69,22 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Revision of the state in it.
+    /// Returns the revision of the snapshot.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Bytes of the file, without a checksum behind it.
+    /// Returns the file size, excluding the trailing checksum.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// The next bytes, 1 MiB but for the last; empty at the end.
+    /// Reads the next chunk of up to 1 MiB. An empty chunk marks the end.
     ///
     /// # Errors
-    /// [`Error::Snapshot`]: the file cannot be read.
+    /// Returns [`Error::Snapshot`] if the file cannot be read.
     pub async fn next(mut self) -> Result<(Self, Vec<u8>), Error> {
         let read = tokio::task::spawn_blocking(move || {
             let len = usize::try_from(self.remaining).unwrap_or(READ_BYTES).min(READ_BYTES);
@@ -97,7 +97,7 @@ impl Snapshot {
         read.await.map_err(|_| Error::Stopped)?.map_err(|error| snapshot_error(&error))
     }
 
-    /// SHA-256 of what was read so far: of all of it, at the end.
+    /// Returns the SHA-256 of the bytes read so far.
     #[must_use]
     pub fn checksum(&self) -> [u8; 32] {
         self.hash.clone().finalize().into()
@@ -105,13 +105,14 @@ impl Snapshot {
 }
 
 impl Client {
-    /// Writes the state, users included, as of now into a file of etcd's format. Local: serves on
-    /// every member.
+    /// Creates a snapshot of this member's current state, including users, in etcd's file format.
+    /// Works on any member.
     ///
     /// # Errors
-    /// [`Error::Rejected`] for anybody but root while authentication is on: the file holds every
-    /// key and password hash; [`Error::Reserved`] for the same reason. [`Error::TooManyRequests`] while [`SNAPSHOTS_MAX`] are under way,
-    /// [`Error::Snapshot`] where the file cannot be written.
+    /// The file contains every key and password hash, so this returns [`Error::Rejected`] for
+    /// non-root callers when authentication is enabled, and [`Error::Reserved`] for anonymous
+    /// callers when keys are reserved. Returns [`Error::TooManyRequests`] if [`SNAPSHOTS_MAX`]
+    /// snapshots are in progress, and [`Error::Snapshot`] if the file cannot be written.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
         self.check_permission(&AccessRequest::Admin)?;
         self.check_reserved_access()?;
@@ -132,7 +133,7 @@ impl Client {
     }
 }
 
-/// Tells the writer that nobody waits for it any more.
+/// Stops the writer when the call is canceled.
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {
@@ -142,11 +143,11 @@ impl Drop for CancelOnDrop {
 }
 
 fn snapshot_error(error: &dyn std::error::Error) -> Error {
-    tracing::warn!(%error, "a snapshot failed");
+    tracing::warn!(%error, "failed to write or read snapshot file");
     Error::Snapshot
 }
 
-/// Writes the file. Blocks.
+/// Writes the snapshot file. This blocks.
 fn write(
     node: &RaftNode,
     id: u64,
@@ -195,7 +196,7 @@ fn next_page(
 ) -> Result<Option<tripod_storage::etcd::Page>, Error> {
     let state = node.state().read();
     if !backup.belongs_to(&state) {
-        // The leader's snapshot has replaced the state under way.
+        // A Raft snapshot from the leader replaced the state mid-backup.
         return Err(Error::Snapshot);
     }
     backup.next_page(&state).map_err(|error| {
@@ -204,7 +205,7 @@ fn next_page(
     })
 }
 
-/// A file in `dir` without a name, which was never anybody else's to open.
+/// Creates an owner-only file in `dir` and unlinks it.
 fn create_unlinked(dir: &Path, id: u64) -> io::Result<File> {
     let path = dir.join(format!("backup-{id}.part"));
     let file = create_private_file(&path)?;
@@ -241,7 +242,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.part");
         assert_eq!(mode(&create_private_file(&path).unwrap()), 0o600);
-        // The remains of an earlier attempt, open to all and still held open by somebody.
+        // Simulate a world-readable leftover file that an attacker holds open.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o666)).unwrap();
         let mut attacker = File::open(&path).unwrap();
         let mut file = create_private_file(&path).unwrap();
@@ -249,8 +250,8 @@ mod tests {
         file.write_all(b"secret").unwrap();
         let mut seen = Vec::new();
         attacker.read_to_end(&mut seen).unwrap();
-        assert!(seen.is_empty(), "the old file was written into");
-        // A link that somebody has put there is not followed.
+        assert!(seen.is_empty(), "the old file was reused");
+        // A planted symlink must not be followed.
         let victim = dir.path().join("victim");
         fs::write(&victim, "kept").unwrap();
         fs::remove_file(&path).unwrap();

@@ -1,6 +1,6 @@
-//! A thread for the clients of the program around the store.
+//! A dedicated thread for the embedding application's clients.
 //!
-//! Answers and events wake their tasks there, so that a program with many of them never holds up
+//! Responses and watch events wake their tasks from this thread, so a busy application cannot stall
 //! consensus.
 
 use std::{io, thread};
@@ -8,7 +8,7 @@ use std::{io, thread};
 use super::Client;
 
 impl Client {
-    /// A client whose answers and watches have a thread of their own, which ends with the member.
+    /// Returns a client served by a new thread, which exits when the member stops.
     pub(crate) fn spawn_thread(&self) -> io::Result<(Self, thread::JoinHandle<()>)> {
         let client = self.fork();
         let (driver, dispatcher) = (client.submitter().drive(), client.dispatcher().clone());
@@ -17,7 +17,7 @@ impl Client {
             runtime.block_on(async {
                 let dispatching = async {
                     dispatcher.run().await;
-                    // Answers may still be on their way.
+                    // Responses may still be pending.
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
@@ -43,7 +43,7 @@ mod tests {
 
     use crate::Tripod;
 
-    /// Tells the name of the thread that wakes it.
+    /// A waker that reports the name of the waking thread.
     struct ThreadNameWaker(mpsc::Sender<Option<String>>);
 
     impl Wake for ThreadNameWaker {
@@ -59,12 +59,12 @@ mod tests {
             let (sender, receiver) = mpsc::channel();
             let waker = Waker::from(Arc::new(ThreadNameWaker(sender)));
             let put = pin!(tripod.client().set("k", "v"));
-            // An answer that is there at once wakes nobody.
+            // If the response is already available, there is no wakeup.
             let is_pending = put.poll(&mut Context::from_waker(&waker)).is_pending();
             is_pending.then(|| receiver.recv_timeout(Duration::from_secs(30)).unwrap())
         });
         assert_eq!(woken_by.flatten().as_deref(), Some("tripod-clients"));
-        // It waits for that thread.
+        // Shutdown joins the thread.
         tripod.shutdown().await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Transactions, and the memory that their reads' answers may take.
+//! Transactions, with memory budgeting for their responses.
 
 use tripod_storage::{
     auth::AccessRequest,
@@ -12,10 +12,10 @@ use super::{
     unexpected,
 };
 
-/// What an operation or compare takes beside its keys and values, in bytes: about as on the wire.
+/// Approximate encoded overhead of an operation or compare, excluding keys and values.
 const OPERATION_BYTES: usize = 16;
 
-/// About the encoded size of a transaction.
+/// Estimates the encoded size of a transaction.
 fn estimated_size(txn: &Txn) -> usize {
     let compares = txn.compare.iter().map(|compare| {
         let value = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
@@ -35,13 +35,13 @@ fn estimated_size(txn: &Txn) -> usize {
 }
 
 impl Client {
-    /// Compares, then runs one branch of operations in one revision. A transaction of top-level
-    /// reads alone takes no log entry.
+    /// Evaluates the compares and atomically applies the success or failure branch. A transaction
+    /// with only top-level reads does not write to the log.
     ///
     /// # Errors
-    /// As [`Client::put`], [`Error::Invalid`] for too many or overlapping operations, and
-    /// [`tripod_storage::Rejected::ResponseTooLarge`] for reads and previous values
-    /// that would answer too much together.
+    /// Same as [`Client::put`]. Also returns [`Error::Invalid`] for too many or overlapping
+    /// operations, and [`tripod_storage::Rejected::ResponseTooLarge`] if the reads and previous
+    /// values exceed the response size limit.
     ///
     /// Source: etcd `TxnRequest`.
     pub async fn txn(&self, txn: Txn) -> ClientResult<TxnResponse> {
@@ -50,11 +50,11 @@ impl Client {
         Ok((header, response))
     }
 
-    /// As [`Client::txn`], for what the leader of a term decided: in any other term it is refused
-    /// with [`tripod_storage::Rejected::StaleTerm`] and changes nothing.
+    /// Like [`Client::txn`], but fenced by a Raft term. In any other term, it fails with
+    /// [`tripod_storage::Rejected::StaleTerm`] and changes nothing.
     ///
     /// # Errors
-    /// As [`Client::txn`].
+    /// Same as [`Client::txn`].
     pub async fn txn_in_term(&self, txn: Txn, term: u64) -> ClientResult<TxnResponse> {
         validate::txn(&txn, self.limits.max_txn_ops)?;
         self.check_size(estimated_size(&txn))?;
@@ -66,9 +66,8 @@ impl Client {
         }
     }
 
-    /// As [`Client::txn`]; a long answer waits for its part of the memory that long answers may
-    /// take together, and keeps that part until the share is dropped. `serializable` is about reads
-    /// alone (every one asked so); `size` is the request's encoded size in bytes.
+    /// Like [`Client::txn`], but also returns the memory permit of a large response. `serializable`
+    /// is set if every operation is a serializable read. `size` is the encoded request size.
     pub(crate) async fn txn_budgeted(
         &self,
         txn: Txn,
@@ -83,7 +82,7 @@ impl Client {
         let mut permit = None;
         if may_be_large(&txn) {
             self.check_not_learner()?;
-            // Who may not read learns nothing about sizes either.
+            // Authorize first so that sizes do not leak to unauthorized callers.
             self.check_permission_synced(&AccessRequest::Txn(&txn)).await?;
             permit = self.reserve_for_txn(&txn).await?;
         }
@@ -94,8 +93,7 @@ impl Client {
         }
     }
 
-    /// The part of the memory for long answers that the reads of `txn` need, in the branches that
-    /// it would take now.
+    /// Reserves memory for the response of the branches that `txn` would take now.
     async fn reserve_for_txn(&self, txn: &Txn) -> Result<Option<MemoryPermit>, Error> {
         let estimate = self.node.state().read().txn_response_bytes(txn);
         match estimate {

@@ -1,9 +1,9 @@
-//! The v2 tree by typed calls, and the leader's service that ends what is due.
+//! The v2 store API, and the leader's service that expires v2 keys.
 //!
-//! Deadlines are absolute and made here, from the clock of the member that takes a request;
-//! the leader compares them with its own clock, so members' clocks should agree.
+//! Deadlines are absolute. The member that receives a request computes them and the leader enforces
+//! them, so member clocks should be synchronized.
 //!
-//! Source: etcd v2 API; its SYNC every 500 ms.
+//! Source: the etcd v2 API, which proposes a SYNC every 500 ms.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,38 +17,38 @@ use tripod_storage::{
 
 use super::{Client, Error};
 
-/// Between two looks for nodes that are due, as etcd.
+/// Interval between checks for expired keys, as in etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const NANOS_PER_SEC: i64 = 1_000_000_000;
 
-/// Why a v2 call did not go well.
+/// An error from a v2 call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum V2Error {
-    /// The tree refused it; nothing was changed.
+    /// The v2 store rejected the request. Nothing was changed.
     #[error(transparent)]
     Rejected(#[from] v2::Error),
-    /// It did not get to the tree, or its fate is unknown.
+    /// The request did not reach the store, or its outcome is unknown.
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
-/// A write into the tree.
+/// A write to the v2 store.
 #[derive(Clone, Debug)]
 pub struct V2Write {
     /// The key.
     pub key: Bytes,
-    /// What to do with it.
+    /// The operation to apply.
     pub op: Op,
-    /// Seconds to live; `None`: for ever. Too large numbers run over, as in etcd.
+    /// TTL in seconds, or `None` for no expiry. Huge values wrap around, as in etcd.
     pub ttl_s: Option<u64>,
-    /// Keep the value, and tell no watcher.
+    /// Update only the TTL, without notifying watchers.
     pub refresh: bool,
 }
 
-/// Where tree and log were at an answer.
+/// The store and Raft indexes at the time of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct V2Position {
-    /// The tree's index.
+    /// The v2 store index.
     pub index: u64,
     /// Raft index.
     pub raft_index: u64,
@@ -57,10 +57,10 @@ pub struct V2Position {
 }
 
 impl Client {
-    /// Changes the tree.
+    /// Applies a write to the v2 store.
     ///
     /// # Errors
-    /// [`V2Error`].
+    /// Returns [`V2Error`] if the write is rejected or the cluster is unavailable.
     pub async fn v2_write(&self, write: V2Write) -> Result<(v2::Event, V2Position), V2Error> {
         let V2Write { key, op, ttl_s, refresh } = write;
         let value_len = match &op {
@@ -79,7 +79,8 @@ impl Client {
             return Err(self.raise_no_space().await.into());
         }
         let command = Command::V2(Box::new(Change::Write(write)));
-        // Without a caller: while authentication is on, apply refuses it whatever the front did.
+        // No caller is attached. While authentication is enabled, apply rejects the write
+        // regardless of earlier checks.
         let response = self.submitter.propose(command).await.map_err(Error::from)?;
         let ProposeResponse { applied, term, index } = response;
         match applied.outcome.map_err(Error::from)? {
@@ -91,17 +92,16 @@ impl Client {
                 Ok((event, position))
             }
             other => {
-                tracing::error!(?other, "the state machine answered another kind of command");
+                tracing::error!(?other, "state machine returned an unexpected response type");
                 Err(Error::Stopped.into())
             }
         }
     }
 
-    /// Reads a node; with `quorum` after a majority confirmed that nothing newer was
-    /// acknowledged, otherwise this member's present state.
+    /// Reads a key or directory. The read is linearizable with `quorum`, and local otherwise.
     ///
     /// # Errors
-    /// [`V2Error`].
+    /// Returns [`V2Error`] if the read is rejected or the cluster is unavailable.
     pub async fn v2_get(
         &self,
         key: &[u8],
@@ -122,10 +122,10 @@ impl Client {
         Ok((response?, self.v2_position(index)))
     }
 
-    /// Waits for events; see [`v2::Tree::watch`].
+    /// Watches a key or directory. See [`v2::Tree::watch`].
     ///
     /// # Errors
-    /// [`V2Error`].
+    /// Returns [`V2Error`] if the watch is rejected or the member has stopped.
     pub fn v2_watch(
         &self,
         key: &[u8],
@@ -139,7 +139,7 @@ impl Client {
         Ok((watch, self.v2_position(index)))
     }
 
-    /// How often the tree was asked for what, on this member.
+    /// Returns this member's v2 operation counters.
     #[must_use]
     pub fn v2_stats(&self) -> v2::Stats {
         self.node.state().read().v2().stats()
@@ -151,17 +151,17 @@ impl Client {
     }
 }
 
-/// Now, in nanoseconds since 1970.
+/// Returns the current Unix time in nanoseconds.
 pub(crate) fn now_ns(node: &RaftNode) -> i64 {
     i64::try_from(node.unix_time().as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// Runs over as etcd's does.
+/// Computes a deadline, wrapping on overflow as etcd does.
 fn deadline_ns(now_ns: i64, ttl_s: u64) -> i64 {
     now_ns.wrapping_add(ttl_s.cast_signed().wrapping_mul(NANOS_PER_SEC))
 }
 
-/// Ends what is due while this member leads, and remembers since when who leads.
+/// Expires v2 keys while this member is the leader, and tracks leader changes.
 #[derive(Debug)]
 pub struct V2Service {
     node: RaftNode,
@@ -171,20 +171,20 @@ pub struct V2Service {
 }
 
 impl V2Service {
-    /// A service over `node`; `submitter` must be driven by the caller.
+    /// Creates the service. The caller must drive `submitter`.
     #[must_use]
     pub fn new(node: RaftNode, submitter: Submitter) -> Arc<Self> {
         let started_ns = now_ns(&node);
         Arc::new(Self { node, submitter, started_ns, leader: Mutex::new((None, started_ns)) })
     }
 
-    /// Runs until the node stops.
+    /// Runs until the member stops.
     pub async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(EXPIRY_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !self.node.is_stopped() {
             ticks.tick().await;
-            let _ = self.leader(); // remembers a change
+            let _ = self.leader(); // records a leader change
             let cutoff_ns = now_ns(&self.node);
             let deadline = self.node.state().read().v2().next_deadline_ns();
             if !self.node.is_leader() || deadline.is_none_or(|expires_ns| expires_ns > cutoff_ns) {
@@ -192,23 +192,23 @@ impl V2Service {
             }
             let command = Command::V2(Box::new(Change::Expire { cutoff_ns }));
             if let Err(error) = self.submitter.propose(command).await {
-                tracing::warn!(%error, "v2 keys that are due could not be ended yet");
+                tracing::warn!(%error, "failed to expire v2 keys; will retry");
             }
         }
     }
 
-    /// Where the service's own proposals go.
+    /// Returns the submitter for the service's proposals.
     pub(crate) fn submitter(&self) -> &Submitter {
         &self.submitter
     }
 
-    /// When this member started, in nanoseconds since 1970.
+    /// Returns this member's start time in Unix nanoseconds.
     #[must_use]
     pub fn started_ns(&self) -> i64 {
         self.started_ns
     }
 
-    /// The leader, and since when this member has known it to lead, to half a second.
+    /// Returns the leader and the time it was first observed, accurate to half a second.
     #[must_use]
     pub fn leader(&self) -> (Option<u64>, i64) {
         let current = self.node.leader();

@@ -1,5 +1,5 @@
-//! Watches: the fan-out of applied events ([`dispatcher`]) into mailboxes ([`mailbox`]), one stream of
-//! watchers ([`session`]), and the typed form for programs ([`Watcher`]).
+//! Watches. The [`dispatcher`] fans applied events out to each stream's [`mailbox`], a [`session`]
+//! multiplexes the watchers of one stream, and [`Watcher`] is the API for applications.
 
 pub mod dispatcher;
 pub mod mailbox;
@@ -17,14 +17,14 @@ use session::{Message, Session};
 
 pub use session::WatchRequest;
 
-/// Time between progress messages while nothing happens, for [`Watcher`]s that ask for them.
+/// Interval between progress notifications for idle [`Watcher`]s that request them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Why a [`Watcher`] ended.
+/// An error that terminates a [`Watcher`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The history it needs is gone: read the present state and watch from there.
+    /// The required history was compacted. Read the current state and watch from its revision.
     #[error(
         "required revision has been compacted; watch from revision {compact_revision} or later"
     )]
@@ -32,7 +32,7 @@ pub enum WatchError {
         /// Oldest revision still readable.
         compact_revision: Revision,
     },
-    /// The request was refused.
+    /// The watch request was rejected.
     #[error("{0}")]
     Rejected(String),
     /// The member stopped.
@@ -40,28 +40,28 @@ pub enum WatchError {
     Stopped,
 }
 
-/// What a [`Watcher`] sees next.
+/// An item yielded by a [`Watcher`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchUpdate {
-    /// Changes in order, whole revisions.
+    /// Events in order. A revision is never split.
     Events(Vec<Event>),
-    /// Nothing happened; everything up to this revision has been delivered.
+    /// A progress notification: all events up to this revision have been delivered.
     Progress(Revision),
 }
 
-/// A watch of one key or range. Dropping it ends it.
+/// A watch on a key or range. Dropping it cancels the watch.
 #[derive(Debug)]
 pub struct Watcher {
     session: Session,
-    /// Ends with the member.
+    /// Used to detect member shutdown.
     leadership: Leadership,
 }
 
 impl Watcher {
-    /// Waits for the next changes. Cancel safe.
+    /// Waits for the next events or progress notification. Cancel safe.
     ///
     /// # Errors
-    /// [`WatchError`]; after it nothing more comes.
+    /// Returns a [`WatchError`] when the watch terminates. No further events follow.
     pub async fn next(&mut self) -> Result<WatchUpdate, WatchError> {
         loop {
             let message = tokio::select! {
@@ -100,7 +100,7 @@ pub(super) async fn wait_stopped(leadership: &mut Leadership) {
 }
 
 impl Client {
-    /// Watches a key or range from a revision on (0: from now on).
+    /// Watches a key or range. A rejected request is reported by [`Watcher::next`].
     #[must_use]
     pub fn watch(&self, request: WatchRequest) -> Watcher {
         let mut session = self.watch_session(PROGRESS_INTERVAL);
@@ -108,7 +108,7 @@ impl Client {
         Watcher { session, leadership: self.leadership() }
     }
 
-    /// A stream that many watchers share.
+    /// Opens a stream that multiplexes many watchers.
     #[must_use]
     pub fn watch_session(&self, progress_interval: Duration) -> Session {
         let (node, dispatcher) = (self.node.clone(), Arc::clone(&self.dispatcher));

@@ -1,4 +1,4 @@
-//! `--auth-token`: kind of tokens and, for JWT, its options.
+//! Parses `--auth-token`: the token type and JWT options.
 
 use std::{str::FromStr, time::Duration};
 
@@ -7,29 +7,29 @@ use super::duration;
 /// Lifetime of a JWT when none is given, as in etcd.
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
-/// Kind of auth tokens.
+/// The auth token type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
-    /// Random text, known to all members, forgotten after a time.
+    /// A random token that is valid on all members until it expires.
     Simple,
-    /// Signed claims.
+    /// A signed JSON Web Token.
     Jwt(JwtOptions),
 }
 
-/// Keys and signature of JSON web tokens.
+/// JWT signing options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// File of the key that verifies; empty if it follows from the private key.
+    /// Path to the verification key. If empty, it is derived from the private key.
     pub pub_key: String,
-    /// File of the key that signs.
+    /// Path to the signing key.
     pub priv_key: String,
     /// Algorithm by JWA name, such as `RS256`.
     pub sign_method: String,
-    /// Lifetime.
+    /// Token lifetime.
     pub ttl: Duration,
 }
 
-/// An `--auth-token` nobody understands. Text is etcd's.
+/// An invalid `--auth-token` value. The message matches etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("auth: invalid auth options")]
 pub struct AuthTokenError;
@@ -40,7 +40,7 @@ impl FromStr for AuthToken {
     fn from_str(text: &str) -> Result<Self, AuthTokenError> {
         let (kind, options) = text.split_once(',').unwrap_or((text, ""));
         match kind {
-            // etcd takes a simple token with options and ignores them.
+            // etcd accepts and ignores options for simple tokens.
             "" | "simple" => Ok(Self::Simple),
             "jwt" => parse_jwt(options).map(Self::Jwt),
             _ => Err(AuthTokenError),

@@ -1,16 +1,16 @@
-//! `--initial-cluster`: which members start a cluster, `name=url,name=url,...`.
+//! Parses and validates `--initial-cluster` (`name=url,name=url,...`).
 
 use std::{collections::BTreeMap, fmt, net::ToSocketAddrs, str::FromStr};
 
 use super::url::{Url, UrlError, Urls};
 
-/// Names and peer URLs of the first members. A name may stand several times, once per URL.
+/// Names and peer URLs of the initial members. A name is repeated for each of its URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitialCluster(BTreeMap<String, Urls>);
 
-/// Why members cannot start from an `--initial-cluster`. Texts are etcd's.
+/// An invalid `--initial-cluster`. The messages match etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the texts say it")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
 pub enum ClusterError {
     #[error("error setting up initial cluster: {0}")]
     Url(UrlError),
@@ -33,18 +33,18 @@ pub enum ClusterError {
 }
 
 impl InitialCluster {
-    /// A cluster of one.
+    /// Creates a single-member cluster.
     #[must_use]
     pub fn single(name: &str, peer_urls: Urls) -> Self {
         Self(BTreeMap::from([(name.to_owned(), peer_urls)]))
     }
 
-    /// Members in order of their names.
+    /// Returns the members sorted by name.
     pub fn members(&self) -> impl Iterator<Item = (&str, &Urls)> {
         self.0.iter().map(|(name, urls)| (name.as_str(), urls))
     }
 
-    /// Peer URLs of one member.
+    /// Returns the peer URLs of a member.
     #[must_use]
     pub fn peer_urls(&self, name: &str) -> Option<&Urls> {
         self.0.get(name)
@@ -55,24 +55,24 @@ impl InitialCluster {
         self.0.extend(other.members().map(|(name, urls)| (name.to_owned(), urls.clone())));
     }
 
-    /// Number of members.
+    /// Returns the number of members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// No member at all.
+    /// Returns whether there are no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Checks that the member `name` advertising `advertised` is one of these and that no URL
-    /// belongs to two. URLs that differ in text are equal if their hosts resolve to the same
-    /// address, as in etcd.
+    /// Checks that the member `name` is listed with the URLs in `advertised`, and that no URL is
+    /// shared by two members. As in etcd, URLs are equal if their hosts resolve to the same
+    /// address.
     ///
     /// # Errors
-    /// [`ClusterError`].
+    /// Fails if the member is missing, its URLs differ, or a URL is duplicated.
     pub fn check_local(&self, name: &str, advertised: &Urls) -> Result<(), ClusterError> {
         if self.is_empty() {
             return Err(ClusterError::Unset);
@@ -110,7 +110,7 @@ impl InitialCluster {
     /// Checks that no URL belongs to two members.
     ///
     /// # Errors
-    /// [`ClusterError::DuplicateUrl`].
+    /// Returns [`ClusterError::DuplicateUrl`] if a URL is shared.
     pub fn check_duplicates(&self) -> Result<(), ClusterError> {
         let mut seen = std::collections::BTreeSet::new();
         for url in self.0.values().flatten() {
@@ -122,7 +122,8 @@ impl InitialCluster {
     }
 }
 
-/// Equal as text, or scheme and port are equal and the hosts resolve to the same first address.
+/// Returns whether the URLs are identical, or have the same scheme and port and resolve to the same
+/// first address.
 fn same_address(a: &Url, b: &Url) -> bool {
     if a == b {
         return true;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, duration};
 
-/// How the retention is counted.
+/// How the retention is interpreted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum CompactionMode {
@@ -17,7 +17,7 @@ pub enum CompactionMode {
     Revision,
 }
 
-/// A mode nobody knows. Text is etcd's.
+/// An unknown compaction mode. The message matches etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown auto-compaction-mode {0:?}")]
 pub struct UnknownMode(String);
@@ -34,18 +34,19 @@ impl TryFrom<String> for CompactionMode {
     }
 }
 
-/// What automatic compaction keeps.
+/// The retention policy of automatic compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Revisions younger than this.
+    /// Keep revisions newer than this.
     Periodic(Duration),
-    /// This many newest revisions.
+    /// Keep this many of the most recent revisions.
     Revision(u64),
 }
 
 impl AutoCompaction {
-    /// Reads a retention. A bare number is hours in periodic mode, revisions in revision mode; a
-    /// duration in revision mode counts its nanoseconds, as etcd does. Zero is off.
+    /// Parses a retention. A bare number means hours in periodic mode and revisions in revision
+    /// mode. As in etcd, a duration in revision mode is taken as its number of nanoseconds. Zero
+    /// disables compaction.
     pub(super) fn parse(mode: CompactionMode, text: &str) -> Result<Option<Self>, ConfigError> {
         let invalid = |reason| ConfigError::CompactionRetention { reason };
         let retention = match (text.parse::<i64>(), mode) {

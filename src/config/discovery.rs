@@ -1,12 +1,12 @@
-//! Who the members or the servers are, by DNS SRV records, as in etcd.
+//! etcd-compatible discovery of members and endpoints with DNS SRV records.
 //!
-//! `_etcd-server-ssl._tcp.DOMAIN` and `_etcd-server._tcp.DOMAIN` name the first members with and
-//! without TLS, `_etcd-client-ssl._tcp.DOMAIN` and `_etcd-client._tcp.DOMAIN` the servers of a
-//! client. One of the two kinds is enough; both are put together.
+//! `_etcd-server-ssl._tcp.DOMAIN` and `_etcd-server._tcp.DOMAIN` list the initial members with and
+//! without TLS. `_etcd-client-ssl._tcp.DOMAIN` and `_etcd-client._tcp.DOMAIN` list the client
+//! endpoints. Either variant is sufficient; if both exist, they are merged.
 //!
-//! `assemble` decides; asking is around it and in `dns`. Absent on purpose: weights. All
-//! members are needed, and a client tries its servers in turn.
-//! Source: etcd `client/pkg/srv`, RFC 2782.
+//! `build_cluster` is pure, and `dns` performs the queries. SRV weights are intentionally ignored,
+//! because all members are needed and clients try endpoints in order. Source: etcd
+//! `client/pkg/srv`, RFC 2782.
 
 mod dns;
 #[cfg(test)]
@@ -23,47 +23,47 @@ use futures::future::join_all;
 use self::dns::{Dns, Place};
 use crate::config::{ClusterError, Config, InitialCluster, Urls};
 
-/// Records of one service that are looked at; no cluster has as many members.
+/// Maximum number of records used per service, well above any realistic cluster size.
 const RECORDS_MAX: usize = 64;
 
-/// Why the records tell nothing.
+/// A discovery error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The system's DNS settings cannot be read.
-    #[error("cannot read the system's DNS settings ({0}); name a DNS server to ask")]
+    #[error("failed to read the system DNS configuration ({0}); specify a DNS server explicitly")]
     Settings(std::io::Error),
-    /// Neither kind of service has records.
+    /// Neither the TLS nor the plaintext service has records.
     #[error("dns lookup errors: {secure} and {cleartext}; check that the SRV records exist")]
     NoRecords {
-        /// What became of the question for TLS.
+        /// The error from the TLS service lookup.
         secure: String,
-        /// And of that for cleartext.
+        /// The error from the plaintext service lookup.
         cleartext: String,
     },
-    /// None of the records is this member.
+    /// No record matches the local member.
     #[error(
         "cannot find local etcd member {name:?} in SRV records: none of {found} matches \
          --initial-advertise-peer-urls={advertised}"
     )]
     NotListed {
-        /// Its name.
+        /// Name of the local member.
         name: String,
-        /// Members that the records name.
+        /// The URLs found in the records.
         found: String,
-        /// Where it says that it is.
+        /// The local member's advertised peer URLs.
         advertised: String,
     },
-    /// The records name what no member can be.
+    /// The records do not form a valid initial cluster.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
 }
 
-/// What an SRV record says.
+/// An SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Record {
     priority: u16,
-    /// Host without the dot at its end.
+    /// Target host, without the trailing dot.
     host: String,
     port: u16,
     secure: bool,
@@ -81,11 +81,11 @@ impl fmt::Display for Record {
     }
 }
 
-/// The first members as the records of `discovery_srv` name them. This member's own record is the
-/// one at its advertised peer URL; the others get numbers for names.
+/// Discovers the initial cluster from the SRV records of `discovery_srv`. The record that matches
+/// an advertised peer URL gets the local member's name, and the others get numeric names.
 ///
 /// # Errors
-/// [`Error`].
+/// Fails if the lookups fail or no record matches the local member.
 pub async fn initial_cluster(config: &Config) -> Result<InitialCluster, Error> {
     let dns = Dns::new(config.dns_resolver).map_err(Error::Settings)?;
     let (domain, suffix) = (&config.discovery_srv, &config.discovery_srv_name);
@@ -97,10 +97,10 @@ pub async fn initial_cluster(config: &Config) -> Result<InitialCluster, Error> {
     build_cluster(&config.name, advertised, &records, &addresses)
 }
 
-/// URLs of the servers that a domain's records name, those with TLS first.
+/// Returns the client URLs in a domain's SRV records, TLS endpoints first.
 ///
 /// # Errors
-/// [`Error`].
+/// Fails if neither service has records or DNS is not configured.
 pub async fn client_endpoints(
     domain: &str,
     service_name: &str,
@@ -111,8 +111,8 @@ pub async fn client_endpoints(
     Ok(records.iter().map(ToString::to_string).collect())
 }
 
-/// Makes an initial cluster of records. Hosts without an address are in it as well: they may get
-/// one later, and the members' ids follow from the texts.
+/// Builds an initial cluster from SRV records. Unresolved hosts are included, because they may
+/// resolve later and member IDs are derived from the URL strings.
 fn build_cluster(
     name: &str,
     advertised: &Urls,
@@ -153,7 +153,7 @@ fn build_cluster(
     Ok(parts.join(",").parse()?)
 }
 
-/// Records of a service with and without TLS, in order of priority.
+/// Looks up the TLS and plaintext records of a service, each sorted by priority.
 async fn lookup_records(
     dns: &Dns,
     service: &str,
@@ -184,7 +184,7 @@ async fn lookup_service(dns: &Dns, name: &str, secure: bool) -> Result<Vec<Recor
     Ok(records)
 }
 
-/// One address of each host that has one, IPv4 where there is a choice, as in etcd.
+/// Resolves each host to one address, preferring IPv4 like etcd. Unresolvable hosts are omitted.
 async fn resolve_hosts(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap<String, IpAddr> {
     let mut hosts: Vec<&str> = hosts.collect();
     hosts.sort_unstable();
@@ -194,7 +194,8 @@ async fn resolve_hosts(dns: &Dns, hosts: impl Iterator<Item = &str>) -> BTreeMap
             return Some((host.to_owned(), address));
         }
         let result = dns.addresses(host).await;
-        let result = result.inspect_err(|error| tracing::warn!(host, %error, "has no address"));
+        let result =
+            result.inspect_err(|error| tracing::warn!(host, %error, "failed to resolve host"));
         Some((host.to_owned(), result.ok()?.into_iter().min()?))
     });
     join_all(lookups).await.into_iter().flatten().collect()

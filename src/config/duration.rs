@@ -1,30 +1,30 @@
-//! Durations as Go writes them: `1h30m`, `100ms`, `1.5s`.
+//! Go-style durations: `1h30m`, `100ms`, `1.5s`.
 //!
-//! etcd's flags, environment and file all use this form; its YAML file also takes whole
-//! nanoseconds. Source: Go `time.ParseDuration`, <https://pkg.go.dev/time#ParseDuration>.
+//! etcd uses this format in flags, environment variables and its YAML file, which also accepts
+//! integer nanoseconds. Source: Go `time.ParseDuration`, <https://pkg.go.dev/time#ParseDuration>.
 
 use std::{fmt::Write as _, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serializer, de};
 
-/// Why a text is no duration; the message is Go's.
+/// A duration parse error, with Go's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// Not a sequence of numbers with units.
     #[error("time: invalid duration {0:?}")]
     Invalid(String),
-    /// A number stands without a unit.
+    /// A number has no unit.
     #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
-    /// A unit Go does not know.
+    /// The unit is not recognized.
     #[error("time: unknown unit {unit:?} in duration {text:?}")]
     UnknownUnit {
-        /// The unit read.
+        /// The unrecognized unit.
         unit: String,
-        /// The whole text.
+        /// The full input.
         text: String,
     },
-    /// Below zero, which no setting here means.
+    /// The duration is negative, which no setting allows.
     #[error("negative duration {0:?}")]
     Negative(String),
 }
@@ -40,7 +40,8 @@ const UNITS_NS: [(&str, u64); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
-/// Reads a Go duration. `0` needs no unit; parts add up (`1h30m`); fractions are allowed.
+/// Parses a Go duration. `0` needs no unit, components are summed (`1h30m`), and fractions are
+/// allowed.
 ///
 /// # Errors
 /// [`DurationError`], with Go's wording. Values beyond 2^63 ns are invalid, as in Go.
@@ -76,7 +77,7 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     Ok(Duration::from_nanos(total_ns))
 }
 
-/// One `number unit` pair in nanoseconds.
+/// Converts one number and its unit to nanoseconds.
 fn parse_part(text: &str, number: &str, unit: &str) -> Result<u64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
     let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -100,7 +101,7 @@ fn parse_part(text: &str, number: &str, unit: &str) -> Result<u64, DurationError
     Ok(total)
 }
 
-/// Writes a duration the way Go prints it: `1h30m0s`, `2.5s`, `100ms`, `0s`.
+/// Formats a duration like Go: `1h30m0s`, `2.5s`, `100ms`, `0s`.
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let ns = duration.as_nanos();
@@ -134,7 +135,7 @@ pub fn format(duration: Duration) -> String {
     }
 }
 
-/// Serde form: a Go duration text, or whole nanoseconds as etcd's YAML file has it.
+/// Serde adapter that accepts a Go duration string or integer nanoseconds, like etcd's YAML file.
 pub(super) mod serde_go {
     use super::{Deserialize, Deserializer, Duration, Serializer, de};
 

@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Least severe level written. `panic` and `fatal` are zap's; nothing here logs below them, so
-/// they leave errors out too.
+/// Minimum log level. `panic` and `fatal` exist for zap compatibility and behave like `error`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum LogLevel {
     Debug,
     #[default]
@@ -19,18 +18,18 @@ pub enum LogLevel {
     Fatal,
 }
 
-/// Form of a log line.
+/// Log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// One JSON object, as zap writes it.
+    /// One zap-compatible JSON object per line.
     #[default]
     Json,
-    /// Columns for people, fields as JSON behind them.
+    /// Human-readable columns, followed by the fields as JSON.
     Console,
 }
 
-/// One target of log lines.
+/// A log destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput {
     /// Standard error.
@@ -41,7 +40,7 @@ pub enum LogOutput {
     File(PathBuf),
 }
 
-/// Targets of log lines; every line goes to each.
+/// Log destinations. Every line is written to all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOutputs(pub Vec<LogOutput>);
 
@@ -52,7 +51,7 @@ impl Default for LogOutputs {
 }
 
 impl LogOutputs {
-    /// Reads a comma separated list. `default` is standard error.
+    /// Parses a comma-separated list. `default` means standard error.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut outputs = Vec::new();

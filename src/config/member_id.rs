@@ -5,26 +5,27 @@
 //! running cluster the Unix time of the addition in seconds as decimal digits (and no token). The
 //! cluster's id is the same over the sorted ids of its first members, eight bytes big endian each.
 //!
-//! Invariant: equal inputs give equal ids on every member, so members that start from the same
-//! `--initial-cluster` agree without talking.
-//! Source: observed on etcd 3.5.1 (`member list -w json`); the tests hold those values.
+//! The derivation is deterministic, so members that start from the same `--initial-cluster` agree
+//! without coordination.
+//!
+//! Source: observed on etcd 3.5.1 (`member list -w json`); the tests pin those values.
 
 use sha1::{Digest, Sha1};
 
-/// Id of a member of the initial cluster. `peer_urls` may come in any order.
+/// Returns the ID of an initial member. The order of `peer_urls` does not matter.
 #[must_use]
 pub(crate) fn initial_member_id<S: AsRef<str>>(peer_urls: &[S], cluster_token: &str) -> u64 {
     member_id(peer_urls, cluster_token)
 }
 
-/// Id of a member added later. `added_unix_s` is the time of the addition in seconds, so the same
-/// URLs get a new id each second and a removed member's id does not come back.
+/// Returns the ID of a member added at Unix time `added_unix_s`. The same URLs give a different ID
+/// each second, so the ID of a removed member is not reused.
 #[must_use]
 pub(crate) fn added_member_id<S: AsRef<str>>(peer_urls: &[S], added_unix_s: u64) -> u64 {
     member_id(peer_urls, &added_unix_s.to_string())
 }
 
-/// Id of the cluster whose first members have `member_ids`, in any order.
+/// Returns the ID of the cluster with these initial members, in any order.
 #[must_use]
 pub(crate) fn cluster_id(member_ids: &[u64]) -> u64 {
     let mut sorted = member_ids.to_vec();
@@ -36,8 +37,8 @@ pub(crate) fn cluster_id(member_ids: &[u64]) -> u64 {
     first_eight_bytes(hash)
 }
 
-/// Id of a cluster restored from a file: as [`cluster_id`], and over what `founding` says of the
-/// file and how it was restored.
+/// Returns the ID of a restored cluster: [`cluster_id`] hashed with `fingerprint`, which identifies
+/// the snapshot file and the restore options.
 #[must_use]
 pub(crate) fn restored_cluster_id(member_ids: &[u64], fingerprint: &[u8]) -> u64 {
     let mut hash = Sha1::new();
@@ -66,7 +67,7 @@ fn first_eight_bytes(hash: Sha1) -> u64 {
 mod tests {
     use super::*;
 
-    /// Values printed by etcd 3.5.1 for these very flags.
+    /// Values printed by etcd 3.5.1 for the same flags.
     #[test]
     fn initial_ids_match_etcd() {
         type Case<'a> = (&'a str, &'a [&'a [&'a str]], &'a [u64], u64);

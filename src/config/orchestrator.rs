@@ -7,19 +7,19 @@ use tripod_control_plane::settings::{Settings, Subnet};
 
 use super::AutoCompaction;
 
-/// Kubernetes' API beside the store. Off unless it listens somewhere.
+/// Settings of the Kubernetes API, which is disabled unless `listen` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Orchestrator {
-    /// `HOST:PORT`, or empty.
+    /// Listen address as `HOST:PORT`, or empty to disable the API.
     pub listen: String,
-    /// Addresses of pods.
+    /// Pod CIDR.
     pub pod_network: String,
-    /// Addresses of services.
+    /// Service CIDR.
     pub service_network: String,
-    /// Nodes that only pretend to run pods, and stay beside real ones.
+    /// Number of simulated nodes. They run no containers and remain when real nodes join.
     pub sim_nodes: u32,
-    /// Three more such nodes, one in each center, until there is a real one.
+    /// Adds three simulated nodes, one per center, until a real node joins.
     #[serde(skip)]
     pub is_demo: bool,
 }
@@ -37,16 +37,16 @@ impl Default for Orchestrator {
     }
 }
 
-/// History kept without `--auto-compaction-retention`, as Kubernetes' API servers keep it.
+/// Retention used if `--auto-compaction-retention` is unset, matching kube-apiserver.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(5 * 60);
-/// Most simulated nodes.
+/// Maximum number of simulated nodes.
 const SIM_NODES_MAX: u32 = 5000;
 
 impl Orchestrator {
-    /// The settings of the cluster.
+    /// Builds the cluster network settings.
     ///
     /// # Errors
-    /// A sentence that says what cannot be.
+    /// Returns an error message if a CIDR is invalid, too small or overlaps the other.
     pub fn settings(&self) -> Result<Settings, String> {
         let subnet = |flag: &str, text: &str| {
             text.parse::<Subnet>().map_err(|error| format!("--{flag}: {error}"))
@@ -67,18 +67,18 @@ impl Orchestrator {
         Ok(Settings { pods, services, ..Settings::default() })
     }
 
-    /// What automatic compaction keeps where nobody has said it: Kubernetes' clients read what they have missed from
-    /// history, and its objects change too often to keep more.
+    /// Returns the default compaction policy if the API is enabled. Clients need some history to
+    /// resume watches, but objects change too often to retain more.
     pub fn compaction(&self) -> Option<AutoCompaction> {
         (!self.listen.is_empty()).then_some(AutoCompaction::Periodic(DEFAULT_RETENTION))
     }
 
-    /// Judges the settings.
+    /// Validates the settings.
     pub(super) fn validate(&self) -> Result<(), String> {
         self.settings()?;
         if !self.listen.is_empty() && self.listen.to_socket_addrs().is_err() {
             return Err(format!(
-                "--orchestrator-listen {:?} is no HOST:PORT such as 0.0.0.0:6443",
+                "invalid --orchestrator-listen {:?}: expected HOST:PORT, e.g. 0.0.0.0:6443",
                 self.listen
             ));
         }

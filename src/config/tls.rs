@@ -1,38 +1,38 @@
-//! Certificate settings of one port. Only data: reading the files is the TLS part's work.
+//! TLS settings of a listener. The files are loaded by the TLS module.
 
 use serde::{Deserialize, Serialize};
 
-/// Files and rules of one port, in the shape of etcd's `client-transport-security` and
-/// `peer-transport-security`. Empty texts are unset.
+/// TLS files and verification rules, matching etcd's `client-transport-security` and
+/// `peer-transport-security`. An empty string means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct TlsFiles {
     /// Certificate chain, PEM.
     pub cert_file: String,
-    /// Its private key, PEM.
+    /// Private key for `cert_file`, PEM.
     pub key_file: String,
-    /// Certificate for dialing, if not `cert_file`.
+    /// Certificate for outgoing connections. Defaults to `cert_file`.
     pub client_cert_file: String,
-    /// Its private key.
+    /// Private key for `client_cert_file`.
     pub client_key_file: String,
-    /// Ask for and verify a client certificate.
+    /// Require and verify client certificates.
     pub client_cert_auth: bool,
-    /// Authorities that sign client certificates, PEM.
+    /// CA bundle for verifying client certificates, PEM.
     pub trusted_ca_file: String,
-    /// Revoked client certificates, PEM.
+    /// Certificate revocation list, PEM.
     pub crl_file: String,
     /// Generate a self-signed certificate.
     pub auto_tls: bool,
-    /// Common names a client certificate may have; empty is any.
+    /// Allowed common names of client certificates. Empty allows any.
     pub allowed_cn: Vec<String>,
-    /// Host names of which a client certificate must have one; empty is any.
+    /// A client certificate must match one of these host names. Empty allows any.
     pub allowed_hostname: Vec<String>,
-    /// Do not compare a client certificate's addresses with the connection's.
+    /// Do not check a client certificate's SANs against the remote address.
     pub skip_client_san_verification: bool,
 }
 
 impl TlsFiles {
-    /// A certificate or its key is named.
+    /// Returns whether a certificate or key file is set.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
         !self.cert_file.is_empty() || !self.key_file.is_empty()

@@ -1,39 +1,39 @@
-//! URLs of members, as etcd's flags take them: `scheme://host:port` without a path.
+//! Member URLs in etcd's flag format: `scheme://host:port` without a path.
 //!
-//! Error texts are etcd's (`client/pkg/types`), since operators and tests match them.
+//! Error messages match etcd (`client/pkg/types`), because operators and tests depend on them.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// URLs in one list; far above any real member, it bounds what one request or file can hold.
+/// Maximum number of URLs in a list. It bounds input size and is far above practical needs.
 pub const URLS_MAX: usize = 64;
 
-/// What is wrong with a URL or a list of them.
+/// An invalid URL or URL list.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// Not a URL at all.
+    /// The URL is malformed.
     #[error("parse {0:?}: invalid URL")]
     Syntax(String),
-    /// Another scheme, or none.
+    /// The scheme is missing or unsupported.
     #[error("URL scheme must be http, https, unix, or unixs: {0}")]
     Scheme(String),
-    /// No port, or no host.
+    /// The host or port is missing.
     #[error("URL address does not have the form \"host:port\": {0}")]
     HostPort(String),
-    /// Something follows the port.
+    /// The URL has a path, query or fragment.
     #[error("URL must not contain a path: {0}")]
     Path(String),
-    /// An empty list where one is needed.
+    /// A required list is empty.
     #[error("no valid URLs given")]
     Empty,
-    /// Too many in one list.
+    /// The list has too many URLs.
     #[error("{0} URLs given, more than {URLS_MAX}")]
     TooMany(usize),
-    /// A listen URL names a host that is no address.
+    /// The host of a listen URL is not an IP address.
     #[error("expected IP in URL for binding ({0})")]
     NotAnAddress(Url),
-    /// An advertised URL that nobody could dial.
+    /// An advertised URL has no host.
     #[error("unexpected empty host ({0})")]
     EmptyHost(Url),
 }
@@ -61,20 +61,20 @@ impl Scheme {
         }
     }
 
-    /// TLS is spoken.
+    /// Returns whether the scheme uses TLS.
     #[must_use]
     pub fn is_secure(self) -> bool {
         matches!(self, Self::Https | Self::Unixs)
     }
 
-    /// The address is a socket file.
+    /// Returns whether the scheme uses a Unix socket.
     #[must_use]
     pub fn is_unix(self) -> bool {
         matches!(self, Self::Unix | Self::Unixs)
     }
 }
 
-/// One URL. Its text form is the text given, with the scheme in lower case.
+/// A member URL. It displays as the original string with the scheme lowercased.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
     text: String,
@@ -84,31 +84,31 @@ pub struct Url {
 }
 
 impl Url {
-    /// Scheme.
+    /// Returns the scheme.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// Host name or address, without brackets; the path of a Unix socket.
+    /// Returns the host name or address without brackets, or the path of a Unix socket.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// TCP port; 0 lets the system choose, and for a Unix socket.
+    /// Returns the TCP port, which is 0 for an OS-assigned port or a Unix socket.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The text.
+    /// Returns the URL as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// `host:port` ready to bind or dial, with brackets around an IPv6 address.
+    /// Returns `host:port` for binding or dialing, with brackets around an IPv6 address.
     #[must_use]
     pub fn authority(&self) -> String {
         if self.host.contains(':') {
@@ -118,13 +118,13 @@ impl Url {
         }
     }
 
-    /// Checks that a listener can bind here: an address, `localhost`, or a socket file.
+    /// Checks that the host is bindable: an IP address, `localhost` or a Unix socket.
     pub(super) fn check_bind(&self) -> Result<(), UrlError> {
         let is_address = self.scheme.is_unix()
             || self.host.is_empty()
             || self.host == "localhost"
             || self.host.parse::<std::net::IpAddr>().is_ok();
-        // etcd refuses the empty host too: Go parses it as no address.
+        // etcd also rejects an empty host, which Go does not parse as an IP address.
         if is_address && !self.host.is_empty() {
             Ok(())
         } else {
@@ -132,7 +132,7 @@ impl Url {
         }
     }
 
-    /// Checks that another machine has a host to dial.
+    /// Checks that an advertised URL has a host.
     pub(super) fn check_advertise(&self) -> Result<(), UrlError> {
         if self.host.is_empty() && !self.scheme.is_unix() {
             return Err(UrlError::EmptyHost(self.clone()));
@@ -181,7 +181,7 @@ impl FromStr for Url {
     }
 }
 
-/// Splits `host:port` or `[v6]:port`. An empty port reads as 0, as Go's listener takes it.
+/// Splits `host:port` or `[v6]:port`. As in Go, an empty port means 0.
 fn split_host_port(authority: &str) -> Option<(&str, u16)> {
     let (host, port) = authority.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {
@@ -199,12 +199,12 @@ impl fmt::Display for Url {
     }
 }
 
-/// A list of URLs, sorted and without repeats as etcd keeps it. Text form: comma separated.
+/// A sorted, deduplicated list of URLs, as in etcd. It displays comma-separated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Urls(Vec<Url>);
 
 impl Urls {
-    /// Sorts and removes repeats.
+    /// Creates a list, sorting and deduplicating `urls`.
     #[must_use]
     pub fn new(mut urls: Vec<Url>) -> Self {
         urls.sort();
@@ -212,12 +212,12 @@ impl Urls {
         Self(urls)
     }
 
-    /// The texts, in order.
+    /// Returns the URLs as strings, in order.
     pub fn iter_strs(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(Url::as_str)
     }
 
-    /// Adds one, keeping order.
+    /// Inserts a URL in sorted order, unless it is already present.
     pub fn push(&mut self, url: Url) {
         if let Err(index) = self.0.binary_search(&url) {
             self.0.insert(index, url);
@@ -245,7 +245,7 @@ impl<'a> IntoIterator for &'a Urls {
 impl FromStr for Urls {
     type Err = UrlError;
 
-    /// The empty text is the empty list.
+    /// An empty string parses as an empty list.
     fn from_str(text: &str) -> Result<Self, UrlError> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -287,7 +287,7 @@ impl<'de> Deserialize<'de> for Urls {
 mod tests {
     use super::*;
 
-    /// Texts of etcd 3.5.1 for `--listen-client-urls=...`.
+    /// Messages from etcd 3.5.1 for `--listen-client-urls=...`.
     #[test]
     fn parse_errors_match_etcd() {
         let cases = [

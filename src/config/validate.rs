@@ -1,24 +1,24 @@
-//! Checks of a completed configuration. Texts are etcd's where etcd has the check.
+//! Configuration validation. Messages match etcd wherever it has the same check.
 
 use std::time::Duration;
 
 use super::{AuthTokenError, ClusterError, Config, TlsFiles, TlsVersion, UrlError, Urls, duration};
 
-/// Longest election timeout, in milliseconds, as in etcd.
+/// Maximum election timeout, as in etcd.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
-/// Heartbeats that must fit into an election timeout, as in etcd.
+/// Minimum ratio of election timeout to heartbeat interval, as in etcd.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
-/// Longest life of a generated certificate, in years.
+/// Maximum validity of a self-signed certificate.
 const SELF_SIGNED_YEARS_MAX: u32 = 1_000;
 /// Range of bcrypt's work factor.
 const BCRYPT_COST: std::ops::RangeInclusive<u32> = 4..=31;
 
-/// Longest name of a center or site, in bytes: it becomes the value of a label.
+/// Maximum length of a center or site name, which is used as a label value.
 const LOCATION_BYTES_MAX: usize = 63;
 
-/// A configuration that no member can start from.
+/// A configuration validation error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the texts say it")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
 #[non_exhaustive]
 pub enum ConfigError {
     #[error("{0}")]
@@ -88,8 +88,8 @@ pub enum ConfigError {
     )]
     ConflictingAllowLists { port: &'static str, cn: Vec<String>, hostname: Vec<String> },
     #[error(
-        "{port}: {setting} judges client certificates, which takes authorities to verify them: \
-         give --{prefix}trusted-ca-file"
+        "{port}: {setting} requires a CA to verify client certificates; set \
+         --{prefix}trusted-ca-file"
     )]
     NoTrustedCa { port: &'static str, prefix: &'static str, setting: &'static str },
     #[error("--self-signed-cert-validity must be >0 years, at most {max} (set to {years})")]
@@ -99,17 +99,17 @@ pub enum ConfigError {
          with a letter or digit at both ends"
     )]
     InvalidLocation { flag: &'static str, name: String },
-    #[error("socket files are served without TLS: give --{flag} a unix:// URL instead of {url}")]
+    #[error("TLS is not supported on Unix sockets; set --{flag} to a unix:// URL instead of {url}")]
     UnixSocket { flag: &'static str, url: String },
     #[error("{0}")]
     Orchestrator(String),
 }
 
 impl Config {
-    /// Judges a configuration that [`Config::complete`] has filled.
+    /// Validates the configuration. Call [`Config::complete`] first.
     ///
     /// # Errors
-    /// [`ConfigError`], the first thing found wrong.
+    /// Returns the first error found.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.name.is_empty() {
             return Err(ConfigError::NoName);
@@ -141,18 +141,18 @@ impl Config {
         self.validate_tls()
     }
 
-    /// Judges what matters only while a member has no data yet: that it is one of the initial
-    /// cluster, under the peer URLs it advertises. Resolves host names if texts differ.
+    /// Runs the checks that apply only at bootstrap: the member must be in the initial cluster with
+    /// its advertised peer URLs. Resolves host names if the URLs differ.
     ///
     /// # Errors
-    /// [`ConfigError::Cluster`].
+    /// Returns [`ConfigError::Cluster`] on a mismatch.
     pub fn validate_bootstrap(&self) -> Result<(), ConfigError> {
         self.initial_cluster
             .check_local(&self.name, &self.initial_advertise_peer_urls)
             .map_err(ConfigError::Cluster)
     }
 
-    /// The lists of URLs that this member binds, with their flags.
+    /// Returns the listen URLs with their flag names.
     fn listeners(&self) -> [(&'static str, &Urls); 4] {
         [
             ("listen-peer-urls", &self.listen_peer_urls),
@@ -222,7 +222,7 @@ impl Config {
         Ok(())
     }
 
-    /// Consistency of TLS settings. The files are read when the member starts.
+    /// Checks that the TLS settings are consistent. The files are not read until startup.
     pub fn validate_tls(&self) -> Result<(), ConfigError> {
         let name = |version| match version {
             TlsVersion::Tls12 => "TLS1.2",
@@ -251,7 +251,7 @@ impl Config {
     }
 }
 
-/// Nothing, or what Kubernetes takes for a label's value.
+/// Returns whether `name` is empty or a valid Kubernetes label value.
 fn is_valid_location(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let ends = [name.bytes().next(), name.bytes().next_back()];
@@ -260,7 +260,7 @@ fn is_valid_location(name: &str) -> bool {
         && ends.into_iter().flatten().all(|byte| byte.is_ascii_alphanumeric())
 }
 
-/// Judges the certificate settings of one port.
+/// Validates the client or peer TLS settings.
 fn validate_port(
     port: &'static str,
     prefix: &'static str,
@@ -279,7 +279,7 @@ fn validate_port(
     if !cn.is_empty() && !hostname.is_empty() {
         return Err(ConfigError::ConflictingAllowLists { port, cn, hostname });
     }
-    // Rules of a port without TLS are warned of at the start, as in etcd.
+    // As in etcd, TLS settings without a TLS listener only cause a warning at startup.
     let Some(url) = listen.iter().flat_map(|urls| urls.iter()).find(|url| url.scheme().is_secure())
     else {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Wire messages to internal types and back. No decisions here: validation and meaning live in
-//! `tripod_storage::mvcc` and in [`crate::client`].
+//! Conversions between protobuf messages and internal types. Validation and semantics live in
+//! `tripod_storage::mvcc` and [`crate::client`].
 
 use tripod_storage::{
     KeyValue,
@@ -14,12 +14,11 @@ use super::proto::{
     mvccpb,
 };
 
-/// Headers of nested answers carry only a revision.
+/// Builds the header of a nested response, which carries only a revision.
 fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..Default::default() })
 }
 
-/// A stored version on the wire.
 pub(super) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
@@ -31,7 +30,7 @@ pub(super) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-/// A range request; `serializable` is read by the caller.
+/// Converts a range request. The caller handles `serializable`.
 pub(super) fn range(request: pb::RangeRequest) -> Range {
     Range {
         key: request.key,
@@ -49,7 +48,6 @@ pub(super) fn range(request: pb::RangeRequest) -> Range {
     }
 }
 
-/// A put request.
 pub(super) fn put(request: pb::PutRequest) -> Put {
     Put {
         key: request.key,
@@ -61,12 +59,10 @@ pub(super) fn put(request: pb::PutRequest) -> Put {
     }
 }
 
-/// A delete request.
 pub(super) fn delete_range(request: pb::DeleteRangeRequest) -> DeleteRange {
     DeleteRange { key: request.key, range_end: request.range_end, prev_kv: request.prev_kv }
 }
 
-/// A transaction with everything nested in it.
 pub(super) fn txn(request: pb::TxnRequest) -> Txn {
     Txn {
         compare: request.compare.into_iter().map(compare).collect(),
@@ -85,7 +81,7 @@ fn compare(request: pb::Compare) -> Compare {
         ) => n,
         _ => 0,
     };
-    // An operand of another target's field counts as absent, which is 0 or empty.
+    // An operand that does not match the target is treated as unset (0 or empty).
     let target = match (request.target, &request.target_union) {
         (0, Some(TargetUnion::Version(_)) | None) => CompareTarget::Version(int()),
         (0, _) => CompareTarget::Version(0),
@@ -112,7 +108,6 @@ fn op(request: pb::RequestOp) -> TxnOp {
     }
 }
 
-/// The answer of a range, under `header`.
 pub(super) fn range_response(
     header: Option<pb::ResponseHeader>,
     response: RangeResponse,
@@ -125,7 +120,6 @@ pub(super) fn range_response(
     }
 }
 
-/// The answer of a put, under `header`.
 pub(super) fn put_response(
     header: Option<pb::ResponseHeader>,
     response: PutResponse,
@@ -133,7 +127,6 @@ pub(super) fn put_response(
     pb::PutResponse { header, prev_kv: response.prev_kv.map(key_value) }
 }
 
-/// The answer of a delete, under `header`.
 pub(super) fn delete_range_response(
     header: Option<pb::ResponseHeader>,
     response: DeleteRangeResponse,
@@ -145,8 +138,8 @@ pub(super) fn delete_range_response(
     }
 }
 
-/// The answer of a transaction, under `header`. A nested transaction has an empty header, as in
-/// etcd; its operations carry their revision.
+/// Converts a transaction response. As in etcd, a nested transaction has an empty header and its
+/// operations carry their own revision.
 pub(super) fn txn_response(
     header: Option<pb::ResponseHeader>,
     response: TxnResponse,

@@ -1,4 +1,4 @@
-//! The compiled wire definitions as a table: files, what each defines, services, methods.
+//! Lookup of the compiled protobuf descriptors.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -19,23 +19,23 @@ struct File {
     imports: Vec<String>,
 }
 
-/// See the module.
+/// An index of protobuf files, symbols, services and methods.
 #[derive(Debug)]
 pub struct Descriptors {
     files: Vec<File>,
-    /// Full name to position in `files`.
+    /// Maps a fully qualified name to an index into `files`.
     symbols: HashMap<String, usize>,
     services: Vec<String>,
     methods: Vec<MethodName>,
 }
 
 impl Descriptors {
-    /// Those compiled into this program.
+    /// Returns the descriptors compiled into this binary.
     pub fn compiled() -> &'static Self {
         static COMPILED: OnceLock<Descriptors> = OnceLock::new();
         COMPILED.get_or_init(|| {
             let set = FileDescriptorSet::decode(DESCRIPTORS);
-            Self::new(&set.expect("the build wrote a descriptor set"))
+            Self::new(&set.expect("the build script generates a valid descriptor set"))
         })
     }
 
@@ -82,7 +82,7 @@ impl Descriptors {
         });
     }
 
-    /// Adds a name of the file that comes next.
+    /// Registers a symbol of the file being added and returns its fully qualified name.
     fn add_symbol(&mut self, scope: &str, name: &str) -> String {
         let full_name = if scope.is_empty() { name.to_owned() } else { format!("{scope}.{name}") };
         self.symbols.insert(full_name.clone(), self.files.len());
@@ -104,28 +104,28 @@ impl Descriptors {
 
     fn add_enum(&mut self, scope: &str, enum_type: &EnumDescriptorProto) {
         self.add_symbol(scope, enum_type.name());
-        // Values are named beside their enum, not inside it.
+        // In protobuf, enum values are siblings of their enum, not children.
         for value in &enum_type.value {
             self.add_symbol(scope, value.name());
         }
     }
 
-    /// Full names of all services.
+    /// Returns the fully qualified names of all services.
     pub fn services(&self) -> &[String] {
         &self.services
     }
 
-    /// All methods of all services.
+    /// Returns the methods of all services.
     pub fn methods(&self) -> &[MethodName] {
         &self.methods
     }
 
-    /// Whether something of this full name is defined.
+    /// Returns whether the fully qualified `symbol` is defined.
     pub fn contains_symbol(&self, symbol: &str) -> bool {
         self.symbols.contains_key(symbol)
     }
 
-    /// The encoded file of this name, and before others those it imports, each once.
+    /// Returns the encoded file `name` followed by its transitive imports, without duplicates.
     pub fn file(&self, name: &str) -> Option<Vec<Bytes>> {
         let first = self.files.iter().position(|file| file.name == name)?;
         let mut seen = BTreeSet::from([first]);
@@ -141,7 +141,7 @@ impl Descriptors {
         Some(order.iter().map(|&file_index| self.files[file_index].encoded.clone()).collect())
     }
 
-    /// As [`Descriptors::file`], for the file that defines `symbol`.
+    /// Like [`Descriptors::file`], for the file that defines `symbol`.
     pub fn file_containing_symbol(&self, symbol: &str) -> Option<Vec<Bytes>> {
         let file_index = *self.symbols.get(symbol)?;
         self.file(&self.files[file_index].name)

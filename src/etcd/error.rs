@@ -1,4 +1,4 @@
-//! The one table of errors: replicated answers to gRPC codes, gRPC codes to HTTP.
+//! Maps store errors to gRPC codes, and gRPC codes to HTTP statuses.
 
 use hyper::StatusCode;
 use tripod_storage::Rejected;
@@ -9,16 +9,16 @@ use crate::{
     net::transport::service::{ClientVersion, Code, Status},
 };
 
-/// From this version (3.N) on, etcd's client library takes `FailedPrecondition` for the refusal of a
-/// learner, and asks another member; older ones do so on `Unavailable`.
+/// First minor version (3.N) of etcd's client that retries on another member when a learner returns
+/// `FailedPrecondition`. Older clients expect `Unavailable`.
 ///
 /// Source: `ErrGRPCNotSupportedForLearner` in `api/v3rpc/rpctypes/error.go` of etcd 3.5 and 3.6, and
 /// `isSafeRetry` in `client/v3/retry_interceptor.go`, which compares code and text.
 const LEARNER_PRECONDITION_MINOR: u8 = 6;
 
-/// The HTTP status the JSON gateway answers with.
+/// Returns the HTTP status that the JSON gateway uses for `code`.
 ///
-/// Source: answers of etcd 3.5.1; the remaining codes as grpc-gateway maps them.
+/// Source: responses of etcd 3.5.1, and grpc-gateway's mapping for the remaining codes.
 pub fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -38,7 +38,7 @@ pub fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// Source: etcd's `rpctypes`, which pairs each text with its code.
+/// Source: etcd's `rpctypes`, which pairs each message with its code.
 fn grpc_code(rejected: &Rejected) -> Code {
     match rejected {
         Rejected::Compacted { .. } | Rejected::FutureRevision => Code::OutOfRange,
@@ -70,7 +70,7 @@ fn grpc_code(rejected: &Rejected) -> Code {
     }
 }
 
-/// The failure as the caller's library knows it.
+/// Adjusts `status` to the code that this client version expects.
 #[must_use]
 pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
     let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
@@ -80,7 +80,7 @@ pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
     status
 }
 
-/// The JSON body of a failed call: 3.5's shape, which contains 3.6's.
+/// Encodes the JSON body of a failed call in etcd 3.5's format, a superset of 3.6's.
 pub fn json_body(status: &Status) -> Vec<u8> {
     let mut body = Vec::with_capacity(2 * status.message.len() + 40);
     body.extend_from_slice(b"{\"error\":");
@@ -91,7 +91,7 @@ pub fn json_body(status: &Status) -> Vec<u8> {
     body
 }
 
-/// The JSON line that ends a failed streaming call.
+/// Encodes the JSON line that terminates a failed streaming call.
 pub fn json_stream_body(status: &Status) -> Vec<u8> {
     let http = http_status(status.code);
     let mut body = Vec::with_capacity(status.message.len() + 96);
@@ -119,7 +119,7 @@ impl From<client::Error> for Status {
             }
             Error::Reserved => Code::PermissionDenied,
             Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
-            // Neither is tried again by any client library.
+            // Client libraries retry neither of the following two codes.
             Error::NoRemoteSite | Error::RemoteSiteNotReady | Error::RemoteSiteLost => {
                 Code::FailedPrecondition
             }
@@ -148,7 +148,7 @@ impl From<client::Error> for Status {
                 MembershipError::InvalidUrls => Code::InvalidArgument,
                 MembershipError::NotFound => Code::NotFound,
                 MembershipError::Busy | MembershipError::Unhealthy => Code::Unavailable,
-                // etcd's table has the client's error there, which says nothing on the wire.
+                // etcd maps this to its client-side error, which carries no gRPC code.
                 MembershipError::NotEnoughStarted => Code::Unknown,
                 _ => Code::FailedPrecondition,
             },

@@ -1,18 +1,20 @@
-//! Plain HTTP on the client port: the JSON gateway and the endpoints around it.
+//! HTTP on the client port: the JSON gateway and the auxiliary endpoints.
 //!
 //! Invariants:
-//! - every answer carries the CORS headers that `--cors` allows, `OPTIONS` is always 200;
-//! - cleartext requests for hosts outside `--host-whitelist` are refused with 421;
-//! - foreign pages may not use a browser's certificate;
-//! - the gateway adds no meaning: it translates bodies, calls [`Services`] by gRPC path and
-//!   translates back;
-//! - a call ends when its client goes away;
-//! - a websocket is a POST whose body goes on ([`Websocket::Open`]), and no other way in.
+//! - every response carries the CORS headers that `--cors` allows, and `OPTIONS` always returns
+//!   200;
+//! - cleartext requests for hosts outside `--host-whitelist` are rejected with 421;
+//! - cross-origin pages cannot use a browser's client certificate;
+//! - the gateway only transcodes bodies and calls [`Services`] by gRPC path;
+//! - a call is canceled when its client disconnects;
+//! - a WebSocket is handled as a POST with an open-ended body ([`Websocket::Open`]) and passes the
+//!   same checks.
 //!
-//! Absent on purpose: everything that needs the cluster (see [`HealthSource`]).
+//! Cluster state is accessed only through [`HealthSource`].
+//!
+//! Source: recorded responses of etcd 3.5.1; `etcdhttp` of later releases for the probes.
 //!
 //! [`Websocket::Open`]: crate::net::transport::service::Websocket::Open
-//! Source: recorded answers of etcd 3.5.1; `etcdhttp` of later releases for the probes.
 
 mod access;
 pub(in crate::etcd) mod body;
@@ -47,45 +49,45 @@ use self::{
 use super::v2::{self, V2};
 use crate::net::transport::service::{CallContext, HttpBody, HttpHandler, Services};
 
-/// Room that gRPC leaves above the request limit for everything but the payload, in bytes.
+/// Allowance for non-payload bytes on top of the request size limit.
 /// Source: etcd's `grpcOverheadBytes`.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// JSON text of one request, as a multiple of the protobuf message it may make. Base64 takes
-/// 4/3; the rest is room for escapes, names and spaces.
+/// Maximum size of a JSON request as a multiple of the protobuf limit. Base64 needs 4/3; the rest
+/// allows for escapes, field names and whitespace.
 const JSON_EXPANSION: usize = 4;
 
-/// Time a client has for the body of a request: for the largest at half a megabit per second.
+/// Timeout for receiving a request body, enough for the largest request at 0.5 Mbit/s.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of an oversized body that are read and dropped so that the client, busy sending,
-/// gets to read the answer; beyond this the connection is closed instead.
+/// Maximum bytes of an oversized body to drain so that the client can read the response. Beyond
+/// this, the connection is closed.
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// An answer in the making. Each kind of request boxes its own, so that a small one stays small.
+/// A pending response. Each handler boxes its own future, so small ones stay small.
 type ResponseFuture = LocalBoxFuture<'static, Response<HttpBody>>;
 
 fn ready_response(response: Response<HttpBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
-/// What the handler has to know about the server's configuration.
+/// Configuration of the [`Gateway`].
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// `--max-request-bytes`: payload of one request, in bytes; the services enforce it, the
-    /// gateway refuses what gRPC itself would refuse.
+    /// `--max-request-bytes`: maximum request payload. The services enforce it; the gateway only
+    /// enforces gRPC's message size limit.
     pub max_request_bytes: usize,
-    /// Time until the body of a request has come, for calls that stream until its first message.
+    /// Timeout for receiving a request body, or the first message of a streaming call.
     pub body_timeout: Duration,
-    /// `--cors`: origins whose pages may read answers; `*` or none at all: any.
+    /// `--cors`: origins that may read responses. `*` or an empty list allows all.
     pub cors: Vec<String>,
-    /// `--host-whitelist`: hosts a cleartext request may be for; `*` or none at all: any.
+    /// `--host-whitelist`: hosts allowed in cleartext requests. `*` or an empty list allows all.
     pub host_whitelist: Vec<String>,
-    /// `--enable-grpc-gateway`: answer under `/v3/`.
+    /// `--enable-grpc-gateway`: serve `/v3/`.
     pub grpc_gateway: bool,
-    /// `--enable-ui`: serve the page of the cluster.
+    /// `--enable-ui`: serve the cluster dashboard.
     pub ui: bool,
-    /// The store has the keys of a Kubernetes cluster: no foreign page may ask.
+    /// Whether the store backs a Kubernetes cluster. If so, cross-origin requests are rejected.
     pub backs_kubernetes: bool,
 }
 
@@ -104,19 +106,19 @@ impl Default for GatewayConfig {
 }
 
 impl GatewayConfig {
-    /// Bytes of one protobuf request, as gRPC bounds it.
+    /// Returns gRPC's maximum request message size.
     fn wire_bytes_max(&self) -> usize {
         self.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES)
     }
 
-    /// Bytes of one JSON request held in memory.
+    /// Returns the maximum size of a buffered JSON request.
     fn json_bytes_max(&self) -> usize {
         self.wire_bytes_max().saturating_mul(JSON_EXPANSION)
     }
 }
 
-/// Answers everything on the client port that is not gRPC. One per front-end thread; cheap to
-/// clone. Streaming calls are spawned on the thread's `LocalSet`.
+/// Serves all non-gRPC requests on the client port. There is one per front-end thread, and it is
+/// cheap to clone. Streaming calls are spawned on the thread's `LocalSet`.
 #[derive(Clone)]
 pub struct Gateway {
     pub(super) services: Rc<dyn Services>,
@@ -128,7 +130,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A gateway to `services`; `health` answers for the node.
+    /// Creates a gateway to `services`, with `health` backing the health endpoints.
     pub fn new(
         services: Rc<dyn Services>,
         health: Rc<dyn HealthSource>,
@@ -138,19 +140,19 @@ impl Gateway {
         Self { services, health, routes, config, v2: None, observer: None }
     }
 
-    /// The same with `/metrics` and `/debug`; without an observer they do not exist.
+    /// Enables `/metrics` and `/debug`.
     #[must_use]
     pub fn with_observer(self, observer: Rc<dyn Observer>) -> Self {
         Self { observer: Some(observer), ..self }
     }
 
-    /// The same with the v2 API; without it its paths are unknown.
+    /// Enables the v2 API if `v2` is set.
     #[must_use]
     pub fn with_v2(self, v2: Option<V2>) -> Self {
         Self { v2: v2.map(Rc::new), ..self }
     }
 
-    /// The RPC behind a path; none without the gateway.
+    /// Returns the RPC for `path`, or `None` if it is unknown or the gateway is disabled.
     fn route(&self, path: &str) -> Option<&'static Route> {
         self.routes.find(path).filter(|_| self.config.grpc_gateway)
     }
@@ -168,7 +170,7 @@ impl Gateway {
         }
     }
 
-    /// Answers what is no RPC by its usual path.
+    /// Serves a request whose path is not the canonical path of an RPC.
     async fn dispatch_fallback(
         self,
         request: Request<HttpBody>,
@@ -183,7 +185,7 @@ impl Gateway {
                 return v2.serve(&path, request, self.health.auth_enabled()).await;
             }
             if path.starts_with("/v2/") {
-                // A broken escape.
+                // The path has an invalid escape.
                 return response::plain(StatusCode::BAD_REQUEST, "400 Bad Request".to_owned());
             }
         }
@@ -207,7 +209,6 @@ impl Gateway {
                 return response;
             }
         }
-        // Other families of paths join here.
         match path {
             "/ui" if self.config.ui => ui::serve(request.method()),
             "/version" => version::serve(request.method(), &*self.health),
@@ -224,7 +225,7 @@ impl Gateway {
 }
 
 impl HttpHandler for Gateway {
-    /// Answers a request from where it is allowed to come.
+    /// Checks the request's host and origin, then dispatches it.
     fn handle(&self, request: Request<HttpBody>, context: CallContext) -> ResponseFuture {
         if !context.is_tls
             && let Some(rejection) =

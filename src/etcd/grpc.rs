@@ -1,8 +1,7 @@
-//! etcd's gRPC services over the in-process client: decode, call, encode. One file a service, and `methods`
-//! has the table of all.
+//! etcd's gRPC services, implemented on the in-process client. Each service has its own module, and
+//! `methods` holds the dispatch table.
 //!
-//! [`Rpc`] is what every transport calls; the JSON gateway reaches the same methods by the same
-//! paths.
+//! Every transport, including the JSON gateway, dispatches through [`Rpc`] by gRPC path.
 
 mod auth;
 #[cfg(test)]
@@ -42,12 +41,12 @@ use crate::{
     },
 };
 
-/// What the services need beyond the client.
+/// Settings of the gRPC services.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// etcd's `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
-    /// Size from which a watch answer is split for clients that take fragments.
+    /// Size above which a watch response is split, for clients that accept fragments.
     pub watch_fragment_bytes: usize,
     /// etcd's `--warning-unary-request-duration`.
     pub slow_request: Duration,
@@ -68,8 +67,8 @@ struct Shared {
 }
 
 impl Rpc {
-    /// Services over `client`. A caller who has not said who he is acts for nobody.
-    /// Nobody counts the calls.
+    /// Creates the services on top of `client`, without metrics. Callers without credentials are
+    /// anonymous.
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let client = client.with_caller(Caller::Anonymous);
@@ -78,14 +77,14 @@ impl Rpc {
         Self { shared: Rc::new(Shared { client, options, calls, slow_log }) }
     }
 
-    /// The same, counting its calls.
+    /// Records call metrics in `calls`.
     #[must_use]
     pub fn with_metrics(self, calls: ThreadCallMetrics) -> Self {
         let shared = Shared { calls, ..(*self.shared).clone() };
         Self { shared: Rc::new(shared) }
     }
 
-    /// The client under the services, which acts for nobody.
+    /// Returns the underlying client, which acts as the anonymous caller.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.shared.client
@@ -150,7 +149,7 @@ impl Services for Rpc {
 }
 
 impl Shared {
-    /// Counts the beginning of a call.
+    /// Records the start of a call.
     fn start_call(
         &self,
         method: &Method,
@@ -161,7 +160,8 @@ impl Shared {
         self.calls.start_call(self.calls.find(method.path), context.timeout, start)
     }
 
-    /// How long a request took; says so where that is worth it. Neither keys nor values are named.
+    /// Returns the request's duration and logs a warning if it was slow. Keys and values are never
+    /// logged.
     fn log_if_slow(
         &self,
         method: &'static str,
@@ -188,8 +188,8 @@ impl Shared {
         elapsed
     }
 
-    /// Who calls, decided anew for each request of a stream: a user's rights and revision
-    /// change while it is open.
+    /// Identifies the caller. Streams call this for every request, because permissions and the auth
+    /// revision can change while they are open.
     async fn caller(&self, context: &CallContext) -> Caller {
         if !self.client.auth_enabled() {
             return self.certificate_caller(context).unwrap_or_default();
@@ -202,17 +202,18 @@ impl Shared {
         self.client.resolve_caller(credentials).await
     }
 
-    /// Without authentication a certificate matters only where keys are kept from those who show none.
+    /// Identifies the caller by certificate while authentication is disabled. This only matters if
+    /// reserved keys are protected from clients without a certificate.
     fn certificate_caller(&self, context: &CallContext) -> Option<Caller> {
         let subject =
             context.certificate.as_ref().filter(|_| self.client.protects_reserved_keys())?;
         let name = subject.common_name.as_deref().unwrap_or_default().into();
-        // Should authentication be switched on meanwhile, this proof is too old for it.
+        // Revision 0 is rejected as stale if authentication is enabled in the meantime.
         Some(Caller::User { name, auth_revision: 0 })
     }
 
-    /// A client on behalf of the caller; `None` while authentication is off: the plain one does.
-    /// Boxed, so that calls are no larger for it then.
+    /// Returns a client with the call's identity and durability, or `None` if the shared client
+    /// will do. It is boxed to keep the call's future small in that case.
     async fn client_for_call(&self, context: &CallContext) -> Option<Box<Client>> {
         let client = self.client_for_caller(context).await;
         if context.durability.unwrap_or(self.client.default_durability()) == Durability::Quorum {
@@ -235,10 +236,10 @@ impl Shared {
         Some(Box::new(self.client.with_caller(caller)))
     }
 
-    /// Refuses what a member without a vote does not serve, and what wants a leader (`hasleader` metadata)
-    /// where none is known.
+    /// Rejects methods that a learner does not serve, and calls that require a leader (`hasleader`
+    /// metadata) while none is known.
     fn admit(&self, method: &Method, context: &CallContext) -> Result<(), Status> {
-        // In a cluster over several centers learners are there to be read, as far as they are.
+        // In a multi-center cluster, learners are read replicas and also serve watches.
         let is_allowed = method.is_allowed_on_learners
             || method.path == methods::WATCH && self.client.is_multi_center();
         if !is_allowed && self.client.node().is_learner() {
@@ -263,7 +264,7 @@ fn decode_error(error: &impl std::fmt::Display) -> Status {
     Status::new(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
 }
 
-/// What a handler answers, as bytes.
+/// Encodes a handler's response.
 trait IntoWire {
     fn into_wire(self) -> Bytes;
 }
@@ -274,7 +275,7 @@ impl<M: Message> IntoWire for M {
     }
 }
 
-/// The bytes of a long answer hold its share of the memory for such ones until they are sent.
+/// A large response holds its memory permit until the encoded bytes are sent.
 impl<M: Message> IntoWire for Budgeted<M> {
     fn into_wire(self) -> Bytes {
         let encoded = encode(&self.response);
@@ -289,7 +290,7 @@ fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// A header on the wire.
+/// Converts a response header to protobuf.
 fn header(header: Header) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         cluster_id: header.cluster_id,

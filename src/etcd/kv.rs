@@ -1,19 +1,19 @@
 //! `/kv/KEY`: the v3 key space as plain bytes, for `curl` and browsers.
 //!
 //! ```text
-//! GET     the value; ?rev=N ?serializable          HEAD: its headers alone
-//! GET     ?prefix: the keys, a line each, or JSON; ?limit=N ?keys_only
-//! GET     ?watch: server-sent events; ?prefix ?rev=N, or Last-Event-ID to go on
+//! GET     the value; ?rev=N ?serializable          HEAD: headers only
+//! GET     ?prefix: list keys, one per line or as JSON; ?limit=N ?keys_only
+//! GET     ?watch: server-sent events; ?prefix ?rev=N, or Last-Event-ID to resume
 //! PUT     the body becomes the value; ?lease=ID
-//! DELETE  the key; ?prefix: all keys that begin with it
+//! DELETE  the key; ?prefix: all keys with that prefix
 //! If-Match: "N" and If-None-Match: * make PUT and DELETE conditional on mod_revision
 //! ```
 //!
 //! Invariants:
-//! - everything after `/kv/` is the key, byte for byte once its escapes are resolved: no tidying;
-//! - every call goes through [`Services`](crate::net::transport::service::Services) as a gRPC call would,
-//!   so authorization and limits are the same;
-//! - failures are sentences in plain text.
+//! - the key is the percent-decoded path after `/kv/`, without normalization;
+//! - every call goes through [`Services`](crate::net::transport::service::Services), so
+//!   authorization and limits match gRPC;
+//! - errors are plain text.
 
 mod get;
 mod kv_json;
@@ -51,7 +51,7 @@ struct Call {
     context: CallContext,
 }
 
-/// Why a request gets no answer of the store.
+/// An HTTP status and a plain-text error message.
 #[derive(Debug)]
 struct KvError(StatusCode, String);
 
@@ -80,7 +80,7 @@ impl From<KvError> for Response<HttpBody> {
 type KvResult = Result<Response<HttpBody>, KvError>;
 
 impl Gateway {
-    /// Answers a request whose raw path after `/kv/` is `key`.
+    /// Serves a request under `/kv/`.
     pub(super) async fn kv(
         &self,
         request: Request<HttpBody>,
@@ -105,7 +105,7 @@ impl Gateway {
             .map_err(KvError::bad_request)?;
         if key.is_empty() && !params.prefix {
             return Err(KvError::bad_request(
-                "a key is missing: ask for /kv/KEY, or /kv/?prefix for all",
+                "missing key: use /kv/KEY, or /kv/?prefix to list all keys",
             ));
         }
         let context = context::from_headers(&parts.headers, connection)?;
@@ -119,7 +119,7 @@ impl Gateway {
         }
     }
 
-    /// One gRPC call.
+    /// Makes a unary gRPC call.
     async fn kv_call<M: Message + Default>(
         &self,
         path: &str,
@@ -129,7 +129,7 @@ impl Gateway {
         let request = Bytes::from(request.encode_to_vec());
         self.check_size(&request)?;
         if self.services.method(path).is_none() {
-            return Err(Status::new(Code::Unimplemented, "this server has no key space"));
+            return Err(Status::new(Code::Unimplemented, "the KV service is not available"));
         }
         let call = self.services.unary(path, request, context.clone());
         let response = with_deadline(context.timeout, call).await?;
@@ -138,7 +138,7 @@ impl Gateway {
 }
 
 impl Call {
-    /// First key and end of what is asked for, as the wire has them.
+    /// Returns the request's `key` and `range_end`.
     fn range(&self) -> (Bytes, Bytes) {
         if !self.params.prefix {
             (self.key.clone(), Bytes::new())
@@ -160,7 +160,7 @@ impl Call {
     }
 }
 
-/// Sets a header to a number.
+/// Sets a numeric header.
 fn set_header(response: &mut Response<HttpBody>, name: &'static str, value: i64) {
     response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from(value));
 }

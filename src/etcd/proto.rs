@@ -1,9 +1,9 @@
-//! etcd's messages and gRPC clients, generated at build time from the `.proto` files beside this one: what
-//! server, command line and load generator have in common.
+//! etcd's protobuf messages and gRPC clients, generated at build time and shared by the server, the
+//! CLI and the load generator.
 
 pub mod unary;
 
-/// A module for each package of the wire definitions.
+/// Defines a module for each protobuf package.
 macro_rules! packages {
     ($($(#[$doc:meta])* $module:ident = $package:tt;)*) => {$(
         $(#[$doc])*
@@ -34,7 +34,7 @@ packages! {
 /// The encoded `FileDescriptorSet` of all of the above, for the JSON gateway's tables.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Debug output that shows who, and not the password.
+/// Implements `Debug` with the user name only, omitting the password.
 macro_rules! debug_without_password {
     ($($message:ty),*) => {
         $(impl std::fmt::Debug for $message {
@@ -62,7 +62,7 @@ impl std::fmt::Debug for etcdserverpb::AuthenticateResponse {
 mod tests {
     use super::etcdserverpb as pb;
 
-    /// CVE-2021-28235, GHSA-528j: requests with passwords went into a debug log.
+    /// CVE-2021-28235, GHSA-528j: requests with passwords were written to a debug log.
     #[test]
     fn debug_output_redacts_secrets() {
         let (name, secret) = ("alice".to_owned(), "S3cret".to_owned());

@@ -1,15 +1,13 @@
 //! etcd's v2 HTTP API: keys, members, machines, statistics.
 //!
 //! Invariants:
-//! - answers are those of etcd 3.5.1 with `--enable-v2`: statuses, headers, texts;
-//! - what a request means is decided without I/O (`request`, `form`), the shell around it calls
-//!   the client and translates back;
-//! - a waiting client holds one queue and no thread, and is forgotten when it goes.
+//! - statuses, headers and bodies match etcd 3.5.1 with `--enable-v2`;
+//! - request parsing (`request`, `form`) does no I/O;
+//! - a waiting client holds a queue but no thread, and is cleaned up on disconnect.
 //!
-//! While authentication is on everything here is refused: v2 has its own users in etcd, which
-//! this server does not keep, and the v3 rules do not know v2 keys.
-//!
-//! Absent on purpose: v2 users and roles. `auth` answers what etcd does while there are none.
+//! v2 users and roles are not implemented, so `auth` responds as etcd does when there are none.
+//! Because v3 permissions do not cover v2 keys, every v2 request is rejected while authentication
+//! is enabled.
 
 mod auth;
 mod keys;
@@ -33,7 +31,7 @@ use crate::{
     net::transport::service::HttpBody,
 };
 
-/// The v2 API over a member. One per front-end thread.
+/// The v2 API handler. There is one per front-end thread.
 #[derive(Debug)]
 pub struct V2 {
     client: Client,
@@ -48,7 +46,7 @@ struct Head<'a> {
     headers: &'a HeaderMap,
 }
 
-/// Whether a request may pass, by whether authentication is on.
+/// Rejects the request if authentication is enabled.
 fn v2_allowed(auth_enabled: bool) -> Result<(), Error> {
     if auth_enabled {
         let cause = "Insufficient credentials";
@@ -57,14 +55,14 @@ fn v2_allowed(auth_enabled: bool) -> Result<(), Error> {
     Ok(())
 }
 
-/// The decoded path of a request that is for this API, tidy or not.
+/// Returns the decoded path if the request is for the v2 API, whether or not the path is canonical.
 pub(super) fn match_path(uri: &Uri) -> Option<Vec<u8>> {
     let path = form::unescape(uri.path().as_bytes(), false).ok()?;
     let is_v2 = path.starts_with(b"/v2/") || path == b"/v2" || clean(&path).starts_with(b"/v2/");
     is_v2.then_some(path)
 }
 
-/// The tidy form of a path; a slash at the end stays.
+/// Returns the canonical form of a path, keeping a trailing slash.
 fn clean(path: &[u8]) -> Vec<u8> {
     let mut clean = tripod_storage::v2::path::clean(path).to_vec();
     if path.ends_with(b"/") && clean.len() > 1 {
@@ -74,13 +72,13 @@ fn clean(path: &[u8]) -> Vec<u8> {
 }
 
 impl V2 {
-    /// The API in front of `client`.
+    /// Creates a handler on top of `client`.
     #[must_use]
     pub fn new(client: Client, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
         Self { client, service, max_request_bytes }
     }
 
-    /// Answers a request whose decoded path is `path` (see [`match_path`]).
+    /// Serves a request. `path` is the result of [`match_path`].
     pub(super) async fn serve(
         &self,
         path: &[u8],
@@ -120,7 +118,7 @@ impl V2 {
     }
 }
 
-/// The first part of a path without its slash, and what follows the slash after it.
+/// Splits a path at its first slash.
 fn split_first(path: &[u8]) -> (&[u8], Option<&[u8]>) {
     match path.iter().position(|&byte| byte == b'/') {
         Some(index) => (&path[..index], path.get(index + 1..)),

@@ -1,10 +1,10 @@
-//! gRPC calls by method and outcome, counted for each front-end thread and summed when asked.
+//! gRPC call metrics by method and status, recorded per front-end thread and summed on scrape.
 //!
 //! Invariants:
-//! - a counter has one writer, the thread it belongs to ([`ThreadCallMetrics`] cannot leave it), so
-//!   counting is a load and a store without a lock or a shared cache line;
-//! - every call that began ends in exactly one outcome: one that is dropped was canceled, or
-//!   ran out of its time.
+//! - each counter is written only by its own thread ([`ThreadCallMetrics`] is not `Send`), so an
+//!   increment is a plain load and store without locks or shared cache lines;
+//! - every started call records exactly one status. A dropped call counts as canceled or deadline
+//!   exceeded.
 
 use std::{
     collections::HashMap,
@@ -46,11 +46,11 @@ pub(super) const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Upper bounds of the latency buckets in milliseconds, those of gRPC's usual middleware.
+/// Upper bounds of the latency buckets, matching the standard gRPC Prometheus middleware.
 pub(super) const LATENCY_BOUNDS_MS: [u64; 11] =
     [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
-/// Methods looked up first, as most calls are theirs.
+/// Methods checked before the hash lookup, because they receive most calls.
 const HOT_METHODS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
@@ -67,7 +67,7 @@ impl Counter {
         self.0.store(self.get().wrapping_add(amount), Ordering::Relaxed);
     }
 
-    /// For counters that may have many writers, and never [`Counter::add`].
+    /// Increments a counter with multiple writers. Must not be mixed with [`Counter::add`].
     fn add_shared(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
@@ -77,7 +77,7 @@ impl Counter {
     }
 }
 
-/// One method on one thread.
+/// The counters of one method on one thread.
 #[derive(Debug, Default)]
 struct MethodCounters {
     started: Counter,
@@ -90,27 +90,27 @@ struct MethodCounters {
     latency_sum_ns: Counter,
 }
 
-/// What one thread has counted.
+/// All counters of one thread.
 #[derive(Debug)]
 struct ThreadCounters {
     methods: Box<[MethodCounters]>,
-    /// Calls by the caller's library: unary ones, then streams. Of each kind the unknown ones come first.
+    /// Calls by kind (unary, streaming) and client version. Slot 0 is an unknown version.
     clients: [[Counter; CLIENT_MINOR_VERSIONS + 1]; 2],
 }
 
-/// Where the calls of a client are counted.
+/// Returns the counter slot for a client version.
 fn version_slot(client: ClientVersion) -> usize {
     client.minor().map_or(0, |minor| usize::from(minor) + 1)
 }
 
-/// All methods of all services, frequent ones first.
+/// All methods, with the hot ones first.
 #[derive(Debug)]
 struct MethodTable {
     methods: Vec<MethodName>,
     rest: HashMap<String, usize>,
 }
 
-/// The calls of a member.
+/// The gRPC call metrics of a member.
 #[derive(Debug)]
 pub struct CallMetrics {
     table: Arc<MethodTable>,
@@ -119,7 +119,7 @@ pub struct CallMetrics {
 }
 
 impl CallMetrics {
-    /// Counters of all `methods`; `is_timed` also measures how long calls take.
+    /// Creates counters for `methods`. `is_timed` enables latency histograms.
     #[must_use]
     pub fn new(mut methods: Vec<MethodName>, is_timed: bool) -> Arc<Self> {
         let rank = |path: &str| HOT_METHODS.iter().position(|known| *known == path);
@@ -130,7 +130,7 @@ impl CallMetrics {
         Arc::new(Self { table, is_timed, threads: Mutex::default() })
     }
 
-    /// Counters for the calling thread.
+    /// Allocates counters for the calling thread.
     #[must_use]
     pub fn register_thread(&self) -> ThreadCallMetrics {
         let methods = self.table.methods.iter().map(|_| MethodCounters::default()).collect();
@@ -140,12 +140,12 @@ impl CallMetrics {
         ThreadCallMetrics { table, counts, is_timed, _not_send: PhantomData }
     }
 
-    /// Whether calls are timed.
+    /// Returns whether latencies are recorded.
     pub(super) fn is_timed(&self) -> bool {
         self.is_timed
     }
 
-    /// Calls of each kind and client, where there were some: `(kind, minor version, calls)`.
+    /// Returns `(kind, client minor version, calls)` for every nonzero counter.
     pub(super) fn read_clients(&self) -> Vec<(MethodKind, Option<usize>, u64)> {
         let threads = self.threads.lock();
         let mut totals = Vec::new();
@@ -160,7 +160,7 @@ impl CallMetrics {
         totals
     }
 
-    /// All methods with the sums over the threads.
+    /// Returns each method's totals across all threads.
     pub(super) fn read(&self) -> Vec<(&MethodName, Totals)> {
         let threads = self.threads.lock();
         let total = |(index, method)| {
@@ -174,7 +174,7 @@ impl CallMetrics {
     }
 }
 
-/// What was counted of a method.
+/// A method's counters, summed over all threads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Totals {
     pub(super) started: u64,
@@ -184,7 +184,7 @@ pub(super) struct Totals {
     pub(super) messages_sent: u64,
     pub(super) bytes_received: u64,
     pub(super) bytes_sent: u64,
-    /// By bucket, the last one without a bound.
+    /// Counts per bucket. The last bucket is `+Inf`.
     pub(super) latencies: [u64; LATENCY_BOUNDS_MS.len() + 1],
     pub(super) latency_sum_ns: u64,
 }
@@ -205,18 +205,18 @@ impl Totals {
     }
 }
 
-/// The counters of one thread, for that thread.
+/// A thread's handle for recording calls.
 #[derive(Clone, Debug)]
 pub struct ThreadCallMetrics {
     table: Arc<MethodTable>,
     counts: Arc<ThreadCounters>,
     is_timed: bool,
-    /// Neither `Send` nor `Sync`: one writer.
+    /// Opts out of `Send` and `Sync` to guarantee a single writer.
     _not_send: PhantomData<Rc<()>>,
 }
 
 impl ThreadCallMetrics {
-    /// The number of a method.
+    /// Returns the index of the method at `path`.
     #[must_use]
     pub fn find(&self, path: &str) -> Option<usize> {
         let hot = self.table.methods.iter().take(HOT_METHODS.len());
@@ -225,13 +225,13 @@ impl ThreadCallMetrics {
             .or_else(|| self.table.rest.get(path).copied())
     }
 
-    /// Counts a call by the library it comes from.
+    /// Records the client library version of a call.
     pub fn record_client(&self, client: ClientVersion, kind: MethodKind) {
         let by_version = &self.counts.clients[usize::from(kind != MethodKind::Unary)];
         by_version[version_slot(client)].add(1);
     }
 
-    /// Counts the beginning of a call, and its end when the returned value is told or dropped.
+    /// Records the start of a call. The returned guard records its end when finished or dropped.
     #[must_use]
     pub fn start_call(
         &self,
@@ -246,7 +246,7 @@ impl ThreadCallMetrics {
         InFlightCall { counts, start, timeout, is_timed: self.is_timed }
     }
 
-    /// Counts messages of a streaming call; `None` for an unknown method.
+    /// Returns the message counters for a streaming call, or `None` for an unknown method.
     #[must_use]
     pub fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
         Some(Arc::new(StreamCounters {
@@ -256,10 +256,10 @@ impl ThreadCallMetrics {
     }
 }
 
-/// A call under way.
+/// A guard that records the status and duration of a call.
 #[derive(Debug)]
 pub struct InFlightCall<'a> {
-    /// `None` once its end is counted.
+    /// `None` once the call has been recorded.
     counts: Option<&'a MethodCounters>,
     start: Instant,
     timeout: Option<Duration>,
@@ -267,7 +267,7 @@ pub struct InFlightCall<'a> {
 }
 
 impl InFlightCall<'_> {
-    /// Counts the request of a unary call.
+    /// Records the request of a unary call.
     pub fn record_request(&self, bytes: usize) {
         if let Some(counts) = self.counts {
             counts.messages_received.add(1);
@@ -275,7 +275,7 @@ impl InFlightCall<'_> {
         }
     }
 
-    /// Counts the end of a unary call that took so long, and its answer.
+    /// Records the response, status and duration of a unary call.
     pub fn finish_unary(mut self, result: &Result<Bytes, Status>, elapsed: Duration) {
         if let (Ok(response), Some(counts)) = (result, self.counts) {
             counts.messages_sent.add(1);
@@ -287,7 +287,7 @@ impl InFlightCall<'_> {
         );
     }
 
-    /// Counts the end of a streaming call.
+    /// Records the status and duration of a streaming call.
     pub fn finish_stream(mut self, result: &Result<(), Status>) {
         let elapsed = self.start.elapsed();
         self.record_status(
@@ -311,7 +311,7 @@ impl InFlightCall<'_> {
 impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
         if self.counts.is_none() {
-            return; // ended: no look at the clock
+            return; // already recorded; skip reading the clock
         }
         let elapsed = self.start.elapsed();
         let timed_out = self.timeout.is_some_and(|timeout| elapsed >= timeout);
@@ -322,8 +322,8 @@ impl Drop for InFlightCall<'_> {
     }
 }
 
-/// One method on one thread, whose messages other threads may move: unary calls never touch these counters of
-/// it.
+/// The message counters of a streaming method, which other threads may update. Unary calls never
+/// write to them.
 #[derive(Debug)]
 struct StreamCounters {
     counts: Arc<ThreadCounters>,

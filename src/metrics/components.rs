@@ -1,4 +1,4 @@
-//! Families of parts of a member that are measured by themselves: watches, disk, upkeep.
+//! Metric families for watches, disk I/O and maintenance operations.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use tripod_raft::MetricsSnapshot;
 use super::text::TextEncoder;
 use crate::client::{ClientStats, MaintenanceMetrics};
 
-/// First bound of etcd's histograms of disk times, in nanoseconds.
+/// First bucket bound of etcd's disk latency histograms.
 const DISK_FIRST_NS: u64 = 1_000_000;
 
 pub(super) fn watches(text: &mut TextEncoder, stats: ClientStats) {
@@ -16,13 +16,13 @@ pub(super) fn watches(text: &mut TextEncoder, stats: ClientStats) {
     text.gauge("etcd_debugging_mvcc_watcher_total", "Active watchers.", watch.watchers);
     text.gauge(
         "etcd_debugging_mvcc_slow_watcher_total",
-        "Watchers that read history because they are behind.",
+        "Watchers that are catching up from history.",
         watch.unsynced,
     );
     text.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers.", watch.sent);
     text.gauge(
         "etcd_debugging_mvcc_pending_events_total",
-        "Events that wait for their stream.",
+        "Events queued for delivery to watch streams.",
         watch.pending,
     );
 }
@@ -30,19 +30,19 @@ pub(super) fn watches(text: &mut TextEncoder, stats: ClientStats) {
 pub(super) fn disk(text: &mut TextEncoder, raft_metrics: &MetricsSnapshot) {
     text.seconds(
         "etcd_disk_wal_fsync_duration_seconds",
-        "Syncs of the write-ahead log.",
+        "WAL sync latency.",
         &raft_metrics.wal_sync,
         DISK_FIRST_NS,
     );
     text.seconds(
         "etcd_disk_backend_commit_duration_seconds",
-        "Batches handed to the engine, the sync included where one was made.",
+        "Time to commit a batch to the engine, including any sync.",
         &raft_metrics.engine_commit,
         DISK_FIRST_NS,
     );
     text.counter(
         "etcd_disk_wal_write_bytes_total",
-        "Bytes of entries written to the write-ahead log, record heads not counted.",
+        "Entry bytes written to the WAL, excluding record headers.",
         raft_metrics.wal_bytes,
     );
 }
@@ -52,17 +52,17 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
         ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &metrics.hash),
         (
             "etcd_mvcc_hash_rev_duration_seconds",
-            "Hashes of the key space at a revision, for HashKV.",
+            "Duration of HashKV calls.",
             &metrics.hash_revision,
         ),
         (
             "etcd_disk_backend_snapshot_duration_seconds",
-            "Files of the whole state for Snapshot, until they are written.",
+            "Time to write the file for a Snapshot call.",
             &metrics.snapshot,
         ),
         (
             "etcd_disk_backend_defrag_duration_seconds",
-            "Defragmentations; reads and writes go on meanwhile.",
+            "Duration of online defragmentations.",
             &metrics.defragment,
         ),
     ] {
@@ -70,7 +70,7 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
     }
     text.gauge(
         "etcd_disk_defrag_inflight",
-        "Defragmentations under way.",
+        "Defragmentations in progress.",
         metrics.defragmenting.load(Ordering::Relaxed),
     );
     text.counter(

@@ -1,4 +1,4 @@
-//! Every family: name, meaning, value.
+//! Defines and renders the metric families.
 
 use std::{
     collections::BTreeMap,
@@ -26,10 +26,10 @@ use crate::{
     version,
 };
 
-/// The bound next to etcd's first one for applying (0.1 ms), in nanoseconds.
+/// The bucket bound closest to etcd's first apply bucket (0.1 ms).
 const APPLY_FIRST_NS: u64 = 80_000;
 
-/// How the runs of one check went.
+/// The results of one health check.
 #[derive(Clone, Copy, Debug, Default)]
 struct CheckCounts {
     successes: u64,
@@ -37,23 +37,23 @@ struct CheckCounts {
     passed_last: bool,
 }
 
-/// How health checks went, over all threads.
+/// Health check results across all threads.
 #[derive(Debug, Default)]
 pub struct HealthCounts {
     healthy: AtomicU64,
     unhealthy: AtomicU64,
-    /// By probe and check.
+    /// Keyed by probe and check name.
     checks: Mutex<BTreeMap<(&'static str, &'static str), CheckCounts>>,
 }
 
 impl HealthCounts {
-    /// Counts an answer of `/health`.
+    /// Records the result of a `/health` request.
     pub fn record_health(&self, healthy: bool) {
         let counter = if healthy { &self.healthy } else { &self.unhealthy };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a check of `/livez` or `/readyz`.
+    /// Records the result of a `/livez` or `/readyz` check.
     pub fn record_check(&self, probe: &'static str, check: &'static str, passed: bool) {
         let mut checks = self.checks.lock();
         let counts = checks.entry((probe, check)).or_default();
@@ -63,21 +63,21 @@ impl HealthCounts {
     }
 }
 
-/// What metrics are read from. Cheap to clone.
+/// The sources of a member's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MetricsSource {
-    /// The member.
+    /// The member's system client.
     pub client: Client,
     /// gRPC calls of all threads.
     pub calls: Arc<CallMetrics>,
     /// Health checks of all threads.
     pub health: Arc<HealthCounts>,
-    /// Client connections open.
+    /// Number of open client connections.
     pub connections: Arc<AtomicUsize>,
 }
 
 impl MetricsSource {
-    /// All metrics now. Blocks for reading `/proc`, and briefly for the state's lock.
+    /// Renders all metrics. Blocks on reading `/proc`, and briefly on the state lock.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = TextEncoder::default();
@@ -97,7 +97,7 @@ impl MetricsSource {
         text.finish()
     }
 
-    /// [`Self::render`], packed with gzip: a scrape is mostly names.
+    /// Like [`Self::render`], but compressed with gzip.
     #[must_use]
     pub fn render_gzip(&self) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -121,22 +121,17 @@ impl MetricsSource {
         );
         info(
             "etcd_server_version",
-            "etcd version this server behaves as, as a label.",
+            "etcd version that this server is compatible with, as a label.",
             "server_version",
             version::ETCD,
         );
-        info("etcd_server_id", "Member id in hexadecimal, as a label.", "server_id", &id);
-        info(
-            "tripod_build_info",
-            "Version of this program, as a label.",
-            "version",
-            version::TRIPOD,
-        );
+        info("etcd_server_id", "Member ID in hexadecimal, as a label.", "server_id", &id);
+        info("tripod_build_info", "Tripod version, as a label.", "version", version::TRIPOD);
         let leader = self.client.node().live_leader();
         let is_leader = leader == Some(status.node_id);
         text.gauge(
             "etcd_server_has_leader",
-            "1 where a leader is known that lives.",
+            "Whether a live leader is known (1) or not (0).",
             u8::from(leader.is_some()),
         );
         text.gauge(
@@ -146,12 +141,12 @@ impl MetricsSource {
         );
         text.gauge(
             "etcd_server_is_learner",
-            "1 on a member without a vote.",
+            "Whether this member is a learner.",
             u8::from(status.is_learner),
         );
         text.counter(
             "etcd_server_leader_changes_seen_total",
-            "Changes of the leader seen.",
+            "Number of leader changes observed.",
             counters.leader_changes,
         );
         text.gauge(
@@ -166,27 +161,27 @@ impl MetricsSource {
         );
         text.gauge(
             "etcd_server_proposals_pending",
-            "Proposals made here and not answered yet.",
+            "Number of this member's proposals awaiting a result.",
             raft_metrics.proposals_pending,
         );
         text.counter(
             "etcd_server_proposals_failed_total",
-            "Proposals made here that failed.",
+            "Number of this member's proposals that failed.",
             counters.proposals_failed,
         );
         text.counter(
             "etcd_server_slow_apply_total",
-            "Log entries whose applying took longer than --warning-apply-duration.",
+            "Number of log entries that took longer than --warning-apply-duration to apply.",
             raft_metrics.slow_applies,
         );
         text.counter(
             "etcd_server_slow_read_indexes_total",
-            "Confirmations for linearizable reads that failed or came too late, and were repeated.",
+            "Number of ReadIndex rounds retried after a failure or timeout.",
             raft_metrics.slow_reads,
         );
         text.counter(
             "etcd_server_read_indexes_failed_total",
-            "Groups of linearizable reads given up.",
+            "Number of linearizable read batches that failed.",
             raft_metrics.failed_reads,
         );
         text.gauge(
@@ -198,30 +193,30 @@ impl MetricsSource {
         text.family(
             "etcd_server_apply_duration_seconds",
             "histogram",
-            "Applying one log entry, which holds all requests of a moment.",
+            "Time to apply one log entry, which may batch many requests.",
         )
         .histogram(&entry_labels, &raft_metrics.apply, NANOS_PER_SEC, APPLY_FIRST_NS);
         text.gauge(
             "etcd_server_quota_backend_bytes",
-            "Quota of the database in bytes; 0: none.",
+            "Database quota in bytes, or 0 if unlimited.",
             self.client.limits().quota_bytes,
         );
         let health = &self.health;
         text.counter(
             "etcd_server_health_success",
-            "Answers of /health that were good.",
+            "Number of successful /health checks.",
             health.healthy.load(Ordering::Relaxed),
         );
         text.counter(
             "etcd_server_health_failures",
-            "Answers of /health that were bad.",
+            "Number of failed /health checks.",
             health.unhealthy.load(Ordering::Relaxed),
         );
         let checks = health.checks.lock();
         let mut last = text.family(
             "etcd_server_healthcheck",
             "gauge",
-            "1 where the last run of this check of /livez or /readyz passed.",
+            "Whether the last run of a /livez or /readyz check passed.",
         );
         for ((probe, check), counts) in &*checks {
             last.sample(&[("type", probe), ("name", check)], u8::from(counts.passed_last));
@@ -229,7 +224,7 @@ impl MetricsSource {
         let mut total = text.family(
             "etcd_server_healthchecks_total",
             "counter",
-            "Runs of the checks of /livez and /readyz.",
+            "Number of /livez and /readyz check runs.",
         );
         for ((probe, check), counts) in &*checks {
             for (status, count) in [("success", counts.successes), ("error", counts.errors)] {
@@ -239,7 +234,7 @@ impl MetricsSource {
     }
 
     fn store(&self, text: &mut TextEncoder, stats: ClientStats) {
-        // Refused to nobody: the client acts for the member itself.
+        // This cannot be denied, because the client has system privileges.
         let status = self.client.status().map(|(_, status)| status).unwrap_or_default();
         let (counts, keys, leases, cached, revision, compacted, auth_revision) = {
             let state = self.client.node().state().read();
@@ -255,48 +250,45 @@ impl MetricsSource {
         };
         text.gauge(
             "etcd_mvcc_db_total_size_in_bytes",
-            "Bytes of the database on disk.",
+            "Size of the database on disk in bytes.",
             status.db_size_bytes,
         );
         text.gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "Bytes of live and historic data.",
+            "Size of live and historical data in bytes.",
             status.db_size_in_use_bytes,
         );
         text.counter(
             "etcd_mvcc_put_total",
-            "Puts applied, those in transactions included.",
+            "Number of puts applied, including those in transactions.",
             counts.puts,
         );
         text.counter(
             "etcd_mvcc_delete_total",
-            "Deletes applied, those in transactions and of ended leases included.",
+            "Number of deletes applied, including those from transactions and lease \
+             revocations.",
             counts.deletes,
         );
         text.counter(
             "etcd_mvcc_range_total",
-            "Ranges answered or applied.",
+            "Number of range operations served.",
             counts.ranges + stats.ranges,
         );
         text.counter(
             "etcd_mvcc_txn_total",
-            "Commands of more than one operation applied.",
+            "Number of multi-operation commands applied.",
             counts.txns,
         );
         text.counter(
             "etcd_debugging_mvcc_total_put_size_in_bytes",
-            "Bytes of keys and values put.",
+            "Total size of the keys and values written by puts.",
             counts.put_bytes,
         );
-        text.gauge(
-            "etcd_debugging_mvcc_keys_total",
-            "Keys that are there, deleted ones not counted.",
-            keys,
-        );
+        text.gauge("etcd_debugging_mvcc_keys_total", "Number of live keys.", keys);
         text.gauge("etcd_debugging_mvcc_current_revision", "Revision of the store.", revision);
         text.gauge(
             "etcd_debugging_mvcc_compact_revision",
-            "Revision of the last compaction; -1: none.",
+            "Revision of the last compaction, or -1 if there was none.",
             compacted,
         );
         text.gauge("etcd_debugging_auth_revision", "Revision of users and roles.", auth_revision);
@@ -307,7 +299,7 @@ impl MetricsSource {
         );
         text.counter(
             "etcd_debugging_lease_revoked_total",
-            "Leases ended, for whatever reason.",
+            "Leases revoked, including by expiry.",
             counts.leases_revoked,
         );
         text.counter(
@@ -317,7 +309,7 @@ impl MetricsSource {
         );
         text.counter(
             "etcd_debugging_server_lease_expired_total",
-            "Leases ended because their time was over.",
+            "Leases that expired.",
             counts.leases_expired,
         );
         text.gauge("tripod_leases", "Current number of leases.", leases);
@@ -337,16 +329,17 @@ impl MetricsSource {
         }
     }
 
-    /// With samples on the leader of a cluster over several sites, and where the home site is silent.
+    /// Reports site RPO. Only the leader of a multi-site cluster, and remote members that have lost
+    /// the primary site, have samples.
     fn sites(&self, text: &mut TextEncoder) {
         let losses = self.client.site_losses();
-        let help = "Acknowledged writes that only this site has on disk.";
+        let help = "Number of acknowledged writes persisted only in this site.";
         let mut family = text.family("tripod_site_loss_writes", "gauge", help);
         losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.writes));
-        let help = "Bytes of these writes in the log.";
+        let help = "Log bytes of the writes persisted only in this site.";
         let mut family = text.family("tripod_site_loss_bytes", "gauge", help);
         losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.bytes));
-        let help = "Age of the first of these writes.";
+        let help = "Age of the oldest write persisted only in this site.";
         let mut family = text.family("tripod_site_loss_seconds", "gauge", help);
         losses
             .iter()
@@ -372,7 +365,7 @@ impl MetricsSource {
         let mut family = text.family(
             "etcd_network_peer_sent_failures_total",
             "counter",
-            "Requests to a peer that were not answered, attempts to connect included.",
+            "Failed requests to a peer, including connection attempts.",
         );
         for (id, peer) in &peers {
             family.sample(&[("To", id)], peer.send_failures);
@@ -380,7 +373,7 @@ impl MetricsSource {
         let mut family = text.family(
             "etcd_network_active_peers",
             "gauge",
-            "1 where the peer answered the last probe.",
+            "Whether the peer responded to the last probe.",
         );
         for (id, peer) in &peers {
             family.sample(&[("Local", &local_id), ("Remote", id)], u8::from(peer.reachable));
@@ -396,7 +389,7 @@ impl MetricsSource {
         let mut family = text.family(
             "etcd_network_peer_round_trip_time_seconds",
             "histogram",
-            "Time from a probe to its answer, the turn of the peer's consensus thread included.",
+            "Probe round-trip time, including queuing on the peer's consensus thread.",
         );
         for (id, peer) in &peers {
             family.histogram(&[("To", id)], &peer.round_trip, NANOS_PER_SEC, 0);
@@ -437,44 +430,40 @@ impl MetricsSource {
         );
         text.seconds(
             "tripod_wal_sync_seconds",
-            "Syncs of the write-ahead log, in finer steps than etcd's.",
+            "WAL sync latency, with finer buckets than etcd's.",
             &raft_metrics.wal_sync,
             0,
         );
         text.seconds(
             "tripod_engine_sync_seconds",
-            "Syncs of the engine.",
+            "Storage engine sync latency.",
             &raft_metrics.engine_sync,
             0,
         );
-        text.gauge(
-            "tripod_wal_size_bytes",
-            "Bytes of the write-ahead log on disk.",
-            status.log_bytes,
-        );
+        text.gauge("tripod_wal_size_bytes", "Size of the WAL on disk in bytes.", status.log_bytes);
         text.gauge(
             "tripod_flush_pending_bytes",
-            "Bytes applied and not in the engine yet.",
+            "Bytes applied but not yet flushed to the engine.",
             raft_metrics.flush_pending_bytes,
         );
         text.gauge(
             "tripod_flush_lag_entries",
-            "Log entries applied and not durable in the engine yet; the log keeps them.",
+            "Log entries applied but not yet durable in the engine.",
             raft_metrics.flush_lag_entries,
         );
         text.counter(
             "tripod_read_index_reads_total",
-            "Linearizable reads that waited for a confirmation.",
+            "Linearizable reads that waited for a ReadIndex round.",
             counters.reads,
         );
         text.counter(
             "tripod_read_index_rounds_total",
-            "Confirmations; one serves all reads that wait.",
+            "ReadIndex rounds. Each serves all pending reads.",
             counters.read_rounds,
         );
         text.counter(
             "tripod_sole_voter_reads_total",
-            "Linearizable reads that a sole voter answered without a confirmation.",
+            "Linearizable reads served by a sole voter without a ReadIndex round.",
             raft_metrics.sole_voter_reads,
         );
         text.counter(
@@ -489,17 +478,17 @@ impl MetricsSource {
         );
         text.counter(
             "tripod_peers_refused_total",
-            "Peer connections refused or closed for a fault.",
+            "Peer connections rejected or closed because of an error.",
             counters.peers_rejected,
         );
         text.gauge(
             "tripod_watch_lag_revisions",
-            "Revisions that the slowest thread has yet to look at for its watchers.",
+            "Revisions not yet dispatched to watchers by the slowest thread.",
             stats.watch.lag,
         );
         text.gauge(
             "tripod_client_connections",
-            "Client connections open.",
+            "Number of open client connections.",
             self.connections.load(Ordering::Relaxed),
         );
     }
@@ -508,7 +497,7 @@ impl MetricsSource {
         let mut family = text.family(
             "etcd_server_client_requests_total",
             "counter",
-            "Calls begun, by the version of etcd's client library that they come from.",
+            "Calls started, by etcd client library version.",
         );
         for (kind, minor, calls) in self.calls.read_clients() {
             let kind = if kind == MethodKind::Unary { "unary" } else { "stream" };
@@ -538,12 +527,12 @@ impl MetricsSource {
         };
         text.counter(
             "etcd_network_client_grpc_received_bytes_total",
-            "Bytes of messages from gRPC clients, the JSON gateway included.",
+            "Message bytes received from gRPC and JSON gateway clients.",
             sum(|t| t.bytes_received),
         );
         text.counter(
             "etcd_network_client_grpc_sent_bytes_total",
-            "Bytes of messages to gRPC clients, the JSON gateway included.",
+            "Message bytes sent to gRPC and JSON gateway clients.",
             sum(|t| t.bytes_sent),
         );
         let mut family = text.family("grpc_server_started_total", "counter", "Calls started.");
@@ -563,11 +552,8 @@ impl MetricsSource {
         if !self.calls.is_timed() {
             return;
         }
-        let mut family = text.family(
-            "grpc_server_handling_seconds",
-            "histogram",
-            "Time from a call's beginning to its end.",
-        );
+        let mut family =
+            text.family("grpc_server_handling_seconds", "histogram", "Duration of calls.");
         for (labels, totals) in per_method() {
             let buckets = LATENCY_BOUNDS_MS.iter().map(|ms| ms * 1_000_000);
             let distribution = Distribution {

@@ -1,14 +1,13 @@
-//! What the system says about this process, from `/proc`. Elsewhere nothing, and the metrics
-//! are left out.
+//! Process metrics from `/proc`. They are omitted on systems without it.
 
 use std::fs;
 
 use super::text::TextEncoder;
 
-/// Units of CPU time in a second: `USER_HZ`, which Linux fixes for programs.
+/// Clock ticks per second (`USER_HZ`), which is fixed in the Linux ABI.
 const TICKS_PER_S: f64 = 100.0;
 
-/// See the module. What could not be read is `None`.
+/// Process statistics. A value that could not be read is `None`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Process {
     pub(super) cpu_s: Option<f64>,
@@ -22,7 +21,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Looks now.
+    /// Reads the current values.
     pub(super) fn read() -> Self {
         let text =
             |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
@@ -30,7 +29,7 @@ impl Process {
         let system = fs::read_to_string("/proc/stat").unwrap_or_default();
         let boot = line_value(&system, "btime ").and_then(|value| value.parse::<f64>().ok());
         let times = Times::parse(&stat);
-        // The listing itself has one open.
+        // Exclude the descriptor used for the listing itself.
         let fds = fs::read_dir("/proc/self/fd").map(|list| list.count().saturating_sub(1));
         Self {
             cpu_s: times.map(|times| times.cpu_s),
@@ -45,12 +44,12 @@ impl Process {
     }
 }
 
-/// Name and CPU seconds of each thread, those of one name together.
+/// Returns CPU seconds summed by thread name.
 pub(super) fn thread_cpu_s() -> Vec<(String, f64)> {
     let mut threads = std::collections::BTreeMap::new();
     let Ok(tasks) = fs::read_dir("/proc/self/task") else { return Vec::new() };
     for task in tasks.flatten() {
-        // A thread that ended meanwhile is left out.
+        // Skip threads that have exited in the meantime.
         let Ok(stat) = fs::read_to_string(task.path().join("stat")) else { continue };
         if let Some((times, name)) = Times::parse(&stat).zip(thread_name(&stat)) {
             *threads.entry(name.to_owned()).or_insert(0.0) += times.cpu_s;
@@ -59,7 +58,7 @@ pub(super) fn thread_cpu_s() -> Vec<(String, f64)> {
     threads.into_iter().collect()
 }
 
-/// The name in parentheses, which may hold anything.
+/// Extracts the name in parentheses, which may itself contain parentheses.
 fn thread_name(stat: &str) -> Option<&str> {
     let (_, rest) = stat.split_once('(')?;
     Some(rest.rsplit_once(')')?.0)
@@ -68,12 +67,12 @@ fn thread_name(stat: &str) -> Option<&str> {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Times {
     cpu_s: f64,
-    /// After the machine's start.
+    /// Start time in seconds since boot.
     started_s: f64,
 }
 
 impl Times {
-    /// Reads a `stat` line; fields are counted behind the name.
+    /// Parses a `stat` line. Field indexes start after the name.
     fn parse(stat: &str) -> Option<Self> {
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
         let number = |index: usize| fields.get(index)?.parse::<f64>().ok();
@@ -82,7 +81,7 @@ impl Times {
     }
 }
 
-/// What follows a name at the start of a line.
+/// Returns the rest of the first line that starts with `name`.
 fn line_value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
@@ -92,7 +91,7 @@ fn kilobytes(status: &str, name: &str) -> Option<u64> {
     Some(value.trim().parse::<u64>().ok()? * 1024)
 }
 
-/// The soft limit of this name; the largest number where there is none.
+/// Returns the soft limit `name`, or `u64::MAX` if it is unlimited.
 fn limit(limits: &str, name: &str) -> Option<u64> {
     match line_value(limits, name)?.split_ascii_whitespace().next()? {
         "unlimited" => Some(u64::MAX),
@@ -100,7 +99,7 @@ fn limit(limits: &str, name: &str) -> Option<u64> {
     }
 }
 
-/// What Prometheus calls a process, and its threads.
+/// Writes the standard Prometheus process metrics and per-thread CPU time.
 pub(super) fn families(text: &mut TextEncoder) {
     let process = Process::read();
     let mut number = |name, kind, help, value: Option<String>| {
@@ -119,7 +118,7 @@ pub(super) fn families(text: &mut TextEncoder) {
     number(
         "process_start_time_seconds",
         "gauge",
-        "Start of the process, in Unix time.",
+        "Process start time in Unix seconds.",
         float(process.started_unix_s),
     );
     number(
@@ -137,7 +136,7 @@ pub(super) fn families(text: &mut TextEncoder) {
     number(
         "process_virtual_memory_max_bytes",
         "gauge",
-        "Limit of virtual memory; 2^64-1: none.",
+        "Virtual memory limit, or 2^64-1 if unlimited.",
         integer(process.virtual_max_bytes),
     );
     number("process_open_fds", "gauge", "Open file descriptors.", integer(process.fds_open));
@@ -150,7 +149,7 @@ pub(super) fn families(text: &mut TextEncoder) {
         let mut family = text.family(
             "tripod_thread_cpu_seconds_total",
             "counter",
-            "CPU time by thread, those of one name together.",
+            "CPU time, summed by thread name.",
         );
         for (name, cpu_s) in &threads {
             family.sample(&[("thread", name)], cpu_s);

@@ -1,4 +1,4 @@
-//! What `/debug` says: variables as JSON, and small reports as text.
+//! The content of `/debug`: JSON variables and short text reports.
 
 use std::fmt::Write as _;
 
@@ -9,15 +9,15 @@ use super::{
     process::{self, Process},
 };
 
-/// The reports there are, and what each one says.
+/// The available reports and their descriptions.
 const REPORTS: [(&str, &str); 2] = [
-    ("threads", "CPU seconds of each thread since the start"),
-    ("heap", "memory of the process, and what the store holds in it"),
+    ("threads", "CPU seconds per thread since startup"),
+    ("heap", "process memory and the store's share of it"),
 ];
 
 impl MetricsSource {
-    /// Variables as etcd names them, without the command line (it is not ours where the member
-    /// is part of another program) and without Go's memory statistics.
+    /// Renders `/debug/vars` with etcd's names. It omits Go's memory statistics, and the command
+    /// line, which may belong to an embedding application.
     #[must_use]
     pub fn variables(&self) -> String {
         let status = self.client.node().status();
@@ -47,7 +47,7 @@ impl MetricsSource {
         document.to_string()
     }
 
-    /// The report of this name; `None` where there is none. Blocks for reading `/proc`.
+    /// Renders the report `name`, or returns `None` if it is unknown. Blocks on reading `/proc`.
     #[must_use]
     pub fn report(&self, name: &str) -> Option<String> {
         let mut text = String::new();
@@ -60,10 +60,7 @@ impl MetricsSource {
                 for (name, description) in REPORTS {
                     line(&format!("/debug/pprof/{name}"), &description);
                 }
-                line(
-                    "perf record -p PID",
-                    &"CPU profiles: not served, the system has a better tool",
-                );
+                line("perf record -p PID", &"use perf for CPU profiles, which are not served here");
             }
             "threads" => {
                 for (name, cpu_s) in process::thread_cpu_s() {

@@ -12,7 +12,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Labels of a sample.
 pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// A document under construction.
+/// Builds a metrics document.
 #[derive(Debug, Default)]
 pub(super) struct TextEncoder(String);
 
@@ -23,25 +23,25 @@ pub(super) struct Family<'a> {
 }
 
 impl TextEncoder {
-    /// Begins a family. `kind` is `counter`, `gauge` or `histogram`.
+    /// Starts a family. `kind` is `counter`, `gauge` or `histogram`.
     pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
         let help = help.replace('\\', "\\\\").replace('\n', "\\n");
         put(&mut self.0, format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
         Family { out: &mut self.0, name }
     }
 
-    /// A family of one counter.
+    /// Writes an unlabeled counter.
     pub(super) fn counter(&mut self, name: &'static str, help: &str, value: impl Display) {
         self.family(name, "counter", help).sample(&[], value);
     }
 
-    /// A family of one gauge.
+    /// Writes an unlabeled gauge.
     pub(super) fn gauge(&mut self, name: &'static str, help: &str, value: impl Display) {
         self.family(name, "gauge", help).sample(&[], value);
     }
 
-    /// A family of one histogram of durations in nanoseconds, shown in seconds. Buckets below
-    /// `first_ns` are shown as part of the first one.
+    /// Writes an unlabeled histogram, converting nanoseconds to seconds. Buckets below `first_ns`
+    /// are merged into the first reported one.
     pub(super) fn seconds(
         &mut self,
         name: &'static str,
@@ -52,13 +52,12 @@ impl TextEncoder {
         self.family(name, "histogram", help).histogram(&[], distribution, NANOS_PER_SEC, first_ns);
     }
 
-    /// The document.
+    /// Returns the document.
     pub(super) fn finish(self) -> String {
         self.0
     }
 }
 
-/// Seconds in a nanosecond, as a divisor.
 pub(super) const NANOS_PER_SEC: f64 = 1e9;
 
 /// Writing to a string does not fail.

@@ -1,20 +1,20 @@
-//! The front end: threads that accept client connections and serve them.
+//! The frontend: threads that accept and serve client connections.
 //!
-//! Each worker is a thread with a runtime of its own; a connection lives and dies on one of
-//! them, with services built there. Connections come to the workers in one of two ways
-//! ([`Distribution`]): each worker accepts on a socket of its own that shares the port, or one
-//! acceptor hands them out, the first few to a thread of the caller's choice.
+//! Each worker is a thread with its own runtime and service instances, and a connection stays on
+//! one worker for its lifetime. There are two ways to assign connections ([`Distribution`]): every
+//! worker accepts on its own `SO_REUSEPORT` socket, or a single acceptor dispatches them. The
+//! acceptor sends the first few to a caller-provided thread, the home thread.
 //!
 //! Invariants:
-//! - at most `connections_max` connections are served, half-open ones included; one more per
-//!   listener is accepted and waits, the rest wait in the kernel's backlog;
-//! - one source address has at most `connections_per_source_max` of them, so that it cannot keep
-//!   the others out; more from there are closed at once;
-//! - a port another process listens on is refused, though our own sockets share it, unless
-//!   sharing is asked for;
-//! - TLS handshakes are done on the worker threads, never on the home thread, and have a deadline
-//!   and a bound of their own ([`tls::Acceptor`]);
-//! - after a shutdown began no connection is accepted, and every one ends within the drain
+//! - At most `connections_max` connections are served, including half-open ones. Each listener
+//!   holds one more accepted connection; the rest wait in the kernel backlog.
+//! - A source address has at most `connections_per_source_max` connections, so it cannot starve
+//!   other clients. Further connections are closed immediately.
+//! - Binding a port that another process listens on fails unless `reuse_port` is set, even though
+//!   our own sockets share the port.
+//! - TLS handshakes run on worker threads, never on the home thread, and have their own deadline
+//!   and concurrency limit ([`tls::Acceptor`]).
+//! - Once shutdown starts, no connection is accepted and all connections close within the drain
 //!   timeout.
 
 mod admission;
@@ -58,91 +58,91 @@ use crate::net::{
     },
 };
 
-/// Most worker threads of a front end.
+/// Maximum number of worker threads.
 pub const WORKERS_MAX: usize = 64;
-/// Connections open at once by default; fewer where the process may open fewer files.
+/// Default limit on concurrent connections. Lowered to fit the open file limit.
 pub const CONNECTIONS_MAX_DEFAULT: usize = 65_536;
-/// Files a member needs for its data and its peers; the rest is for clients.
+/// File descriptors reserved for storage and peer connections.
 pub const FILES_RESERVED: usize = 512;
-/// Of all connections, those that one source address may have by default: 3 of 4.
+/// Default fraction of the connection limit that a single source address may use.
 const PER_SOURCE_FRACTION: (usize, usize) = (3, 4);
-/// Connections served by the home thread by default: few, so that it stays free for its work.
+/// Default connection limit of the home thread. Kept low so its primary work is not delayed.
 pub const HOME_CONNECTIONS_MAX_DEFAULT: usize = 4;
-/// Connections on the way from the acceptor to one thread.
+/// Capacity of the queue from the acceptor to each worker.
 const HANDOFF_QUEUE_MAX: usize = 256;
 
-/// What answers the requests of one thread.
+/// Per-thread request handlers.
 pub struct Handlers {
     /// The gRPC services.
     pub services: Rc<dyn Services>,
     /// Everything else on the client port.
     pub http: Rc<dyn HttpHandler>,
-    /// Counts the connections open.
+    /// Number of open connections.
     pub connections: Arc<AtomicUsize>,
 }
 
 /// Builds the handlers of a thread, on that thread.
 pub type HandlersFactory = Arc<dyn Fn() -> Handlers + Send + Sync>;
 
-/// Something to run on a thread that was already there.
+/// A task to run on an existing thread.
 pub type LocalTask = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
 /// Runs tasks on another thread, inside a `LocalSet` with I/O and time enabled.
 pub type HomeExecutor = Arc<dyn Fn(LocalTask) + Send + Sync>;
 
-/// How connections come to threads.
+/// How connections are assigned to threads.
 #[derive(Clone, Default)]
 pub enum Distribution {
-    /// Every worker accepts for itself; the kernel chooses.
+    /// Each worker accepts on its own socket and the kernel balances between them.
     #[default]
     Shared,
     /// One acceptor chooses the thread with the fewest connections.
     Acceptor {
-        /// A thread that serves the first connections itself, typically the one with the data:
-        /// a lone client then pays for no change of thread.
+        /// Thread that serves the first connections, typically the one that owns the data. This
+        /// saves a single client the cost of a thread switch.
         home: Option<HomeExecutor>,
-        /// How many connections that thread serves at once.
+        /// Maximum number of concurrent connections on the home thread.
         home_connections_max: usize,
     },
 }
 
-/// What a listener is for.
+/// The protocols a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocols {
     /// gRPC and HTTP.
     #[default]
     Both,
-    /// gRPC; HTTP has a listener of its own.
+    /// gRPC only; HTTP has a separate listener.
     Grpc,
-    /// HTTP; gRPC has a listener of its own.
+    /// HTTP only; gRPC has a separate listener.
     Http,
 }
 
-/// TLS of a listener.
+/// TLS settings of a listener.
 #[derive(Clone, Debug)]
 pub struct ListenerTls {
-    /// Does the handshakes. Listeners with the same one share its bound of unfinished ones.
+    /// Performs handshakes. Listeners that share an acceptor share its limit on pending handshakes.
     pub acceptor: Arc<tls::Acceptor>,
-    /// A client speaks for the owner of its certificate: its common name is the user.
+    /// Whether the common name of the client certificate is used as the user name.
     pub common_name_is_user: bool,
-    /// Clients may speak cleartext on the same port: their first byte tells.
+    /// Whether cleartext is also accepted on this port, detected from the first byte.
     pub is_optional: bool,
 }
 
-/// One address of the client port.
+/// Configuration of one client listener.
 #[derive(Clone, Debug)]
 pub struct ListenerConfig {
-    /// Where. Port 0 lets the system choose.
+    /// Address to bind. Port 0 selects an ephemeral port.
     pub address: Address,
-    /// Encrypted; `None` is cleartext, and so is every socket file.
+    /// TLS settings, or `None` for cleartext. Unix sockets are always cleartext.
     pub tls: Option<ListenerTls>,
-    /// What it is for.
+    /// The protocols to serve.
     pub protocols: Protocols,
 }
 
 impl ListenerConfig {
-    /// Adds this to a list. An address that is there for cleartext and comes for TLS, or the other way
-    /// round, is listened on once and takes both, as in etcd.
+    /// Adds this listener to `list`. As in etcd, an address configured for both cleartext and TLS
+    /// is bound once and accepts both.
     pub fn add_to(self, list: &mut Vec<Self>) {
         let is_counterpart = |other: &&mut Self| {
             other.address == self.address
@@ -161,32 +161,32 @@ impl ListenerConfig {
 }
 
 impl From<SocketAddr> for ListenerConfig {
-    /// Cleartext, for everything.
+    /// Creates a cleartext listener for all protocols.
     fn from(address: SocketAddr) -> Self {
         Self { address: address.into(), tls: None, protocols: Protocols::Both }
     }
 }
 
-/// What a connection inherits from its listener.
+/// Settings that a connection inherits from its listener.
 #[derive(Clone, Debug)]
 struct ListenerOptions {
     tls: Option<ListenerTls>,
     protocols: Protocols,
 }
 
-/// Configuration of a front end.
+/// Frontend configuration.
 #[derive(Clone, Default)]
 pub struct Frontend {
-    /// The client port.
+    /// The client listeners.
     pub listen: Vec<ListenerConfig>,
     /// Worker threads; `None` is one per core. At most [`WORKERS_MAX`].
     pub workers: Option<NonZeroUsize>,
-    /// Connections open at once; `None` is [`CONNECTIONS_MAX_DEFAULT`], or what the limit of open
-    /// files allows.
+    /// Maximum concurrent connections. Defaults to [`CONNECTIONS_MAX_DEFAULT`], capped by the open
+    /// file limit.
     pub connections_max: Option<usize>,
-    /// Connections from one source address; `None` is three quarters of all.
+    /// Maximum connections per source address. Defaults to three quarters of the total.
     pub connections_per_source_max: Option<usize>,
-    /// How connections come to threads.
+    /// How connections are assigned to threads.
     pub distribution: Distribution,
     /// Limits of HTTP/2 connections.
     pub limits: Limits,
@@ -196,43 +196,43 @@ pub struct Frontend {
     pub reuse_port: bool,
 }
 
-/// Why a front end does not start or did not end well.
+/// An error starting or stopping the frontend.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No address to listen on.
     #[error("no client address to listen on: set --listen-client-urls")]
     NoAddress,
-    /// An address cannot be listened on.
+    /// Failed to bind an address.
     #[error("cannot listen on {address}; {hint}")]
     Listen {
         /// The address.
         address: Address,
-        /// What to do about it.
+        /// Suggested fix.
         hint: &'static str,
-        /// The system's reason.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The system refuses a thread or its runtime.
-    #[error("cannot start front-end thread {name}; check the limit of processes and open files")]
+    /// Failed to create a thread or its runtime.
+    #[error("failed to start frontend thread {name}; check the process and open file limits")]
     Start {
-        /// The thread.
+        /// The thread name.
         name: String,
-        /// The system's reason.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
     /// A thread panicked.
-    #[error("front-end thread {name} panicked")]
+    #[error("frontend thread {name} panicked")]
     Panicked {
-        /// The thread.
+        /// The thread name.
         name: String,
     },
 }
 
 impl Frontend {
-    /// Binds all addresses, so that a failure shows before anything is served.
+    /// Binds all addresses, so that errors surface before serving starts.
     ///
     /// # Errors
     /// [`Error::NoAddress`], [`Error::Listen`].
@@ -262,7 +262,7 @@ impl Frontend {
     }
 }
 
-/// A front end that listens and does not serve yet.
+/// A frontend that is bound but not yet serving.
 pub struct BoundFrontend {
     config: Frontend,
     workers: usize,
@@ -272,14 +272,14 @@ pub struct BoundFrontend {
 }
 
 impl BoundFrontend {
-    /// The TCP addresses listened on, in the configuration's order, with the ports chosen.
+    /// Returns the bound TCP addresses in configuration order.
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Names the thread that serves the first connections; without effect unless connections
-    /// are handed out by an acceptor.
+    /// Sets the thread that serves the first connections. Only applies to
+    /// [`Distribution::Acceptor`].
     #[must_use]
     pub fn with_home(mut self, executor: HomeExecutor) -> Self {
         if let Distribution::Acceptor { home, .. } = &mut self.config.distribution {
@@ -356,7 +356,7 @@ impl BoundFrontend {
             }));
         }
         for (index, worker) in sources.into_iter().enumerate() {
-            // The first worker accepts as well: it is rare and costs no thread.
+            // Accepts are infrequent, so the acceptor shares the first worker's thread.
             let acceptor = acceptor.take();
             handle.spawn(index, move || {
                 Box::pin(async move {
@@ -371,25 +371,25 @@ impl BoundFrontend {
     }
 }
 
-/// A running front end. Dropping it begins the shutdown without waiting for it.
+/// Handle to a running frontend. Dropping it starts shutdown without waiting.
 pub struct FrontendHandle {
     shutdown: watch::Sender<bool>,
     threads: Vec<(String, thread::JoinHandle<()>)>,
-    /// Tells when the connections on the home thread have ended; and how long that may take.
+    /// Signaled when the home thread has drained its connections, and the timeout for that.
     home: Option<(std::sync::mpsc::Receiver<()>, Duration)>,
     addresses: Vec<SocketAddr>,
-    /// Removed at the end.
+    /// Unlinked on drop.
     _files: Vec<UnixSocketGuard>,
 }
 
 impl FrontendHandle {
-    /// The TCP addresses listened on, with the ports chosen.
+    /// Returns the bound TCP addresses.
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Stops accepting and tells every connection to end. Returns at once.
+    /// Stops accepting and starts draining all connections. Returns immediately.
     pub fn begin_shutdown(&self) {
         self.shutdown.send_replace(true);
     }
@@ -398,7 +398,7 @@ impl FrontendHandle {
     /// call it on the home thread.
     ///
     /// # Errors
-    /// [`Error::Panicked`] for the first worker that did.
+    /// [`Error::Panicked`] for the first worker that panicked.
     pub fn join(mut self) -> Result<(), Error> {
         self.begin_shutdown();
         let mut result = Ok(());
@@ -408,13 +408,13 @@ impl FrontendHandle {
             }
         }
         if let Some((done, timeout)) = self.home.take() {
-            // An error says that the thread is gone, or that its connections do not end.
+            // An error means the thread has exited or the drain timed out.
             let _ = done.recv_timeout(timeout);
         }
         result
     }
 
-    /// Starts one worker thread that runs `work` to its end.
+    /// Starts a worker thread that runs `work` to completion.
     fn spawn(
         &mut self,
         index: usize,
@@ -422,8 +422,8 @@ impl FrontendHandle {
     ) -> Result<(), Error> {
         let name = format!("tripod-front-{index}");
         let start_error = |source| Error::Start { name: name.clone(), source };
-        // A local runtime cannot change threads, so it is built on its own and says how it went.
-        // Unlike a `LocalSet`, it wakes its tasks without a system call.
+        // A local runtime is `!Send`, so the new thread builds it and reports the result. Unlike a
+        // `LocalSet`, it wakes tasks without a system call.
         let (started, result) = std::sync::mpsc::sync_channel(1);
         let thread = thread::Builder::new().name(name.clone()).spawn(move || {
             let runtime = Builder::new_current_thread()

@@ -1,12 +1,11 @@
-//! Peer connections over TCP or socket files: the transport of the raft crate, and the acceptor for
-//! it.
+//! Peer connections over TCP or Unix sockets: the Raft transport and its acceptor.
 //!
-//! Both run on the member's consensus thread. What happens between TCP and the first frame is
-//! behind [`PeerSecurity`]: nothing ([`Plaintext`]), or TLS ([`PeerTls`]).
+//! Both run on the member's consensus thread. [`PeerSecurity`] secures a TCP connection before the
+//! first frame, with either [`Plaintext`] or [`PeerTls`].
 //!
-//! With TLS and authorities to verify against, a peer must show a certificate they signed for
-//! clients, and the raft crate holds its names against the peer URLs of the membership. Dialing,
-//! the certificate must be for the host of the URL.
+//! With TLS and a trusted CA, an inbound peer must present a client certificate signed by that CA,
+//! and the raft crate checks its names against the membership's peer URLs. For outbound
+//! connections, the certificate must match the URL's host.
 
 mod unix;
 
@@ -24,27 +23,26 @@ use crate::net::{
     tls::{Acceptor, CertInfo, ClientStream, Connector, Settings},
 };
 
-/// Port of a peer URL that names none, as etcd.
+/// Default port of a peer URL, as in etcd.
 const DEFAULT_PORT: u16 = 2380;
 
-/// Questions of TCP without an answer after which a silent connection is dead.
+/// Number of unacknowledged TCP keepalive probes after which a connection is dead.
 const KEEPALIVE_PROBES: u32 = 3;
-/// A silent peer is asked after this part of the time it may be silent; then as often as the
-/// probes fit into the rest.
+/// The keepalive probe interval is the read timeout divided by this.
 const KEEPALIVE_INTERVAL_DIVISOR: u32 = 5;
-/// TCP counts these times in whole seconds.
+/// TCP keepalive has a resolution of one second.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
 
-/// Pause after a failed accept (out of file descriptors, most likely).
+/// Backoff after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a connection between peers may do nothing; zero is for ever. TCP itself keeps them:
-/// it asks a silent machine whether it is there, and counts how long sent bytes go unacknowledged.
+/// Timeouts of peer connections; zero disables one. The kernel enforces them with TCP keepalive and
+/// `TCP_USER_TIMEOUT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerTimeouts {
-    /// Time the other machine may be silent.
+    /// How long the peer may be unresponsive.
     pub read: Duration,
-    /// Time written bytes may wait for an acknowledgement.
+    /// How long sent data may remain unacknowledged.
     pub write: Duration,
 }
 
@@ -54,10 +52,10 @@ impl Default for PeerTimeouts {
     }
 }
 
-/// A secured stream, and what its other end has proved; nothing if it did not have to.
+/// A secured stream, and the peer's verified certificate if one is required.
 pub type Accepted = (Box<dyn PeerStream>, Option<Arc<dyn PeerCertificate>>);
 
-/// What is put on top of a TCP connection between peers.
+/// The security layer of peer TCP connections.
 pub trait PeerSecurity: Debug + Send + Sync + 'static {
     /// Secures a connection this member opened to `host`.
     fn connect(
@@ -66,12 +64,12 @@ pub trait PeerSecurity: Debug + Send + Sync + 'static {
         host: &str,
     ) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
 
-    /// Secures a connection a peer opened; also gives what the peer proved. Must have a deadline
-    /// of its own.
+    /// Secures an inbound connection and returns the peer's certificate. Must enforce its own
+    /// timeout.
     fn accept(&self, stream: TcpStream) -> BoxFuture<'static, io::Result<Accepted>>;
 }
 
-/// No security: anybody who reaches the port is believed. For closed networks and tests.
+/// No encryption or authentication. For trusted networks and tests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plaintext;
 
@@ -89,7 +87,7 @@ impl PeerSecurity for Plaintext {
     }
 }
 
-/// TLS, mutual if there are authorities to verify against.
+/// TLS, which is mutual if a trusted CA is configured.
 #[derive(Debug)]
 pub struct PeerTls {
     acceptor: Arc<Acceptor>,
@@ -98,8 +96,8 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// TLS with these certificates. With `checks_membership` a peer must own the host of a
-    /// member's peer URL; without, any certificate that the settings accept will do.
+    /// Loads the certificates. With `checks_membership`, a peer's certificate must also match the
+    /// host of a member's peer URL.
     ///
     /// # Errors
     /// [`tls::Error`] for the first file that cannot be used.
@@ -137,7 +135,7 @@ impl PeerSecurity for PeerTls {
     }
 }
 
-/// A verified certificate as proof of who a peer is.
+/// A peer's verified certificate.
 #[derive(Debug)]
 struct Certificate(CertInfo);
 
@@ -147,7 +145,8 @@ impl PeerCertificate for Certificate {
     }
 }
 
-/// Connects to peers by their URLs: `http` in cleartext, `https` with TLS, `unix` by a file.
+/// Connects to peers by URL scheme: `http` in cleartext, `https` with TLS, and `unix` over a Unix
+/// socket.
 #[derive(Debug)]
 pub struct TcpTransport {
     tls: Option<Arc<dyn PeerSecurity>>,
@@ -155,7 +154,7 @@ pub struct TcpTransport {
 }
 
 impl TcpTransport {
-    /// A transport with `tls` for `https` URLs, which are refused without.
+    /// Creates a transport. Without `tls`, `https` URLs are rejected.
     pub fn new(tls: Option<Arc<dyn PeerSecurity>>, timeouts: PeerTimeouts) -> Self {
         Self { tls, timeouts }
     }
@@ -183,15 +182,17 @@ impl PeerTransport for TcpTransport {
     ) -> BoxFuture<'a, io::Result<Box<dyn PeerStream>>> {
         Box::pin(async move {
             let mut last_error = io::Error::new(io::ErrorKind::AddrNotAvailable, "no peer URL");
-            // One network may be silent while another works.
+            // Split the timeout, because one network may drop packets while another works.
             let timeout = CONNECT_TIMEOUT / u32::try_from(urls.len().max(1)).unwrap_or(u32::MAX);
             for url in urls {
                 match tokio::time::timeout(timeout, self.connect_one(url)).await {
                     Ok(Ok(stream)) => return Ok(stream),
                     Ok(Err(error)) => last_error = error,
                     Err(_) => {
-                        last_error =
-                            io::Error::new(io::ErrorKind::TimedOut, format!("{url} is silent"))
+                        last_error = io::Error::new(
+                            io::ErrorKind::TimedOut,
+                            format!("timed out connecting to {url}"),
+                        )
                     }
                 }
             }
@@ -200,13 +201,13 @@ impl PeerTransport for TcpTransport {
     }
 }
 
-/// Time for a connection to a member, over all of its URLs.
+/// Total connect timeout across all of a member's URLs.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// Host and port of a peer URL such as `http://10.0.0.1:2380` or `http://[::1]:2380`.
+/// Parses the host and port of a peer URL such as `http://10.0.0.1:2380` or `http://[::1]:2380`.
 ///
 /// # Errors
-/// `InvalidInput` if it has another scheme or is no URL.
+/// Returns `InvalidInput` if the URL is malformed or has a different scheme.
 fn host_and_port<'a>(url: &'a str, scheme: &str) -> io::Result<(&'a str, u16)> {
     let invalid =
         |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{url}: {reason}"));
@@ -235,7 +236,7 @@ fn host_and_port<'a>(url: &'a str, scheme: &str) -> io::Result<(&'a str, u16)> {
     Ok((host, port))
 }
 
-/// No delay for small frames; dead peers are noticed.
+/// Enables `TCP_NODELAY` and dead peer detection.
 fn configure_socket(stream: &TcpStream, timeouts: PeerTimeouts) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
@@ -254,17 +255,17 @@ fn configure_socket(stream: &TcpStream, timeouts: PeerTimeouts) -> io::Result<()
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Where peers connect.
+/// A listener for peer connections.
 #[derive(Debug)]
 pub enum PeerListener {
-    /// A port, and what secures its connections.
+    /// A TCP listener and its security layer.
     Tcp(std::net::TcpListener, Arc<dyn PeerSecurity>),
-    /// A socket file, and its path.
+    /// A Unix socket listener and its path.
     Unix(std::os::unix::net::UnixListener, String, UnixSocketGuard),
 }
 
-/// Serves peers that connect to `listener` for as long as the member runs. The number of
-/// connections and the time until each has greeted are bounded by the raft crate.
+/// Serves peers on `listener` until the member stops. The raft crate enforces the connection limit
+/// and the handshake timeout.
 ///
 /// # Errors
 /// [`Error`] if the member has stopped or the listener cannot be used.
@@ -278,13 +279,13 @@ pub fn serve(node: &RaftNode, listener: PeerListener, timeouts: PeerTimeouts) ->
             });
         }
     };
-    let io_error = |source| Error::Io { action: "use the peer listener".into(), source };
+    let io_error = |source| Error::Io { action: "configure the peer listener".into(), source };
     listener.set_nonblocking(true).map_err(io_error)?;
     node.spawn_on_consensus(move || {
         Box::pin(async move {
             match TcpListener::from_std(listener) {
                 Ok(listener) => accept(task_node, listener, security, timeouts).await,
-                Err(error) => tracing::error!(%error, "cannot serve peers"),
+                Err(error) => tracing::error!(%error, "failed to register peer listener"),
             }
         })
     })
@@ -300,14 +301,14 @@ async fn accept(
         match listener.accept().await {
             Ok((stream, address)) => {
                 if let Err(error) = configure_socket(&stream, timeouts) {
-                    tracing::debug!(%address, %error, "peer connection is gone already");
+                    tracing::debug!(%address, %error, "failed to configure peer connection");
                     continue;
                 }
                 let connection = serve_one(node.clone(), stream, address, security.clone());
                 tokio::task::spawn_local(connection);
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a peer connection");
+                tracing::warn!(%error, "failed to accept peer connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -325,7 +326,7 @@ async fn serve_one(
             let identity = PeerIdentity { address: address.to_string(), certificate };
             node.serve_peer(stream, identity).await;
         }
-        // Said by the acceptor, with a limit on the lines.
+        // The acceptor already logs this, with rate limiting.
         Err(error) => tracing::debug!(%address, %error, "peer handshake failed"),
     }
 }
@@ -338,7 +339,8 @@ mod tests {
     async fn timeouts_map_to_socket_options() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let (seconds, second) = (Duration::from_secs, Duration::from_secs(1));
-        // read, write; idle time, interval and patience with unacknowledged bytes
+        // Read and write timeouts, then the expected keepalive idle time, probe interval and user
+        // timeout.
         let cases = [
             (5, 5, Some((seconds(2), second, seconds(5)))),
             (20, 7, Some((seconds(8), seconds(4), seconds(7)))),

@@ -1,27 +1,27 @@
-//! Certificates and TLS: files in, rustls configurations and proved identities out.
+//! TLS: builds rustls configurations from certificate files and extracts verified identities.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | `files` | PEM files, the system's authorities |
+//! | `files` | PEM files and system root CAs |
 //! | `suites` | TLS versions and cipher suites |
-//! | `facts` | what a certificate says: names, purposes, times |
+//! | `cert_info` | certificate names, key usages and validity |
 //! | `crl` | revoked serial numbers |
-//! | `verify` | who may connect, and to whom we connect |
-//! | `watched` | files read again when they change |
-//! | `half_open`, `rejections` | bounds of unfinished handshakes and of log lines about failed ones |
-//! | `server`, `client` | the two ends |
-//! | `alert` | refusals by the other side, for the log |
-//! | `generate` | new certificates |
+//! | `verify` | client and server certificate verification |
+//! | `reload` | hot reloading of changed files |
+//! | `half_open`, `rejections` | limits on incomplete handshakes and on logging failed ones |
+//! | `server`, `client` | the acceptor and the connector |
+//! | `alert` | Go-compatible messages for received alerts |
+//! | `generate` | certificate generation |
 //!
 //! Invariants:
-//! - every connection is judged by the files as they are now (looked at once a second at most),
-//!   resumed sessions too; a file that became unusable leaves the last good ones in force;
-//! - a certificate revoked by any CRL given is refused on every port, whoever signed the CRL, as
-//!   in etcd; an expired CRL still revokes, and is warned of;
-//! - an identity comes only from a verified leaf certificate that may be a client's;
-//! - an unfinished handshake ends by its deadline, and their number is bounded: the oldest goes.
+//! - every new connection, including a resumed session, is verified against the current files
+//!   (checked at most once a second). If a reload fails, the last valid configuration stays in use;
+//! - as in etcd, a certificate listed in any configured CRL is rejected on every port, regardless
+//!   of the CRL's issuer. An expired CRL still applies and logs a warning;
+//! - an identity comes only from a verified leaf certificate that allows client authentication;
+//! - handshakes have a timeout and a concurrency limit, at which the oldest is evicted.
 //!
-//! Absent: TLS 1.1 and older, renegotiation, cipher suites without forward secrecy, OCSP.
+//! Not supported: TLS 1.1 and older, renegotiation, cipher suites without forward secrecy, OCSP.
 
 mod alert;
 mod cert_info;
@@ -51,83 +51,82 @@ pub use reload::RELOAD_INTERVAL;
 pub use server::{Acceptor, HANDSHAKE_TIMEOUT, Handshake, HandshakeError};
 pub use suites::{Versions, check_cipher_suites};
 
-/// Whose connections a port takes, for the log.
+/// The kind of listener, used in log messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Endpoint {
-    /// Clients'.
+    /// Accepts client connections.
     #[default]
     Client,
-    /// Other members'.
+    /// Accepts connections from other members.
     Peer,
 }
 
-/// Certificates and rules of one port. Empty paths and lists are unset.
+/// The TLS settings of one port. Empty paths and lists mean unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Whom it is for.
+    /// The kind of listener.
     pub endpoint: Endpoint,
-    /// Certificate chain to show, PEM.
+    /// PEM certificate chain to present.
     pub cert_file: PathBuf,
-    /// Its private key, PEM.
+    /// PEM private key for `cert_file`.
     pub key_file: PathBuf,
-    /// Certificate chain to show when dialing; unset: `cert_file`.
+    /// Certificate chain for outgoing connections. Defaults to `cert_file`.
     pub client_cert_file: PathBuf,
-    /// Its private key.
+    /// Private key for `client_cert_file`.
     pub client_key_file: PathBuf,
-    /// Authorities of the other side's certificates, PEM. Set on a listener, clients must show
-    /// a certificate, as in etcd.
+    /// PEM file of trusted CAs. As in etcd, setting it on a listener requires client certificates.
     pub trusted_ca_file: PathBuf,
-    /// Clients may come without a certificate; one that is shown must still be good.
+    /// Accept clients without a certificate. A presented certificate must still be valid.
     pub client_cert_optional: bool,
-    /// Revoked certificates, PEM or DER.
+    /// Certificate revocation list, in PEM or DER.
     pub crl_file: PathBuf,
-    /// Common names of which a client certificate must have one; empty is any.
+    /// Allowed common names of client certificates. Empty allows all.
     pub allowed_cn: Vec<String>,
-    /// Host names of which a client certificate must have one; empty is any.
+    /// Allowed host names of client certificates. Empty allows all.
     pub allowed_hostname: Vec<String>,
-    /// The certificates are self-signed ones of `auto-tls`: encrypt, verify nobody.
+    /// Whether `auto-tls` is in use, which encrypts without verifying certificates.
     pub self_signed: bool,
-    /// TLS 1.2 cipher suites by their names in Go and IANA; empty is all safe ones.
+    /// TLS 1.2 cipher suites by Go/IANA name. Empty enables all secure suites.
     pub cipher_suites: Vec<String>,
-    /// TLS versions spoken.
+    /// Enabled TLS versions.
     pub versions: Versions,
-    /// Application protocols, most wanted first; empty is none.
+    /// ALPN protocols in order of preference.
     pub protocols: &'static [&'static [u8]],
 }
 
-/// Why certificates cannot be used. Secrets never get into the text.
+/// A TLS configuration error. Messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// A file holds something else.
+    /// A file's content is invalid.
     #[error("{}: {reason}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// Settings that cannot work together.
+    /// The settings are invalid or inconsistent.
     #[error("{0}")]
     Settings(String),
-    /// A certificate cannot be made.
-    #[error("cannot make a certificate: {0}")]
+    /// Certificate generation failed.
+    #[error("failed to generate certificate: {0}")]
     Generate(String),
 }
 
 impl Error {
-    /// The text with the cause behind it, for a log line.
+    /// Formats the error with its source, for logging.
     #[must_use]
     pub fn with_causes(&self) -> String {
         match std::error::Error::source(self) {

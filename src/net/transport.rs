@@ -1,8 +1,8 @@
-//! HTTP/1.1, HTTP/2, gRPC and websockets on one connection, for whatever API answers.
+//! API-independent transport for HTTP/1.1, HTTP/2, gRPC and WebSocket connections.
 //!
-//! An API implements [`HttpHandler`](service::HttpHandler), [`Services`](service::Services) for gRPC,
-//! or both, and says with `crate::net::frontend::Handlers` what a front end serves. Nothing here
-//! knows etcd's services; `crate::etcd` does, and any other API stands beside it.
+//! An API implements [`HttpHandler`](service::HttpHandler), [`Services`](service::Services) for
+//! gRPC, or both, and registers them with a front end through `Handlers`. Nothing in this module is
+//! specific to etcd.
 
 pub mod body;
 pub mod connection;

@@ -1,4 +1,4 @@
-//! The client port of a member: where it listens, with which limits.
+//! Client listener addresses and limits.
 
 use std::{
     io,
@@ -16,10 +16,10 @@ use crate::{
     },
 };
 
-/// What zero stands for in keepalive settings: it never happens.
+/// The effective duration of a keepalive setting of zero, which disables it.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Where clients are listened for. URLs for HTTP alone leave the others to gRPC.
+/// Returns the client listeners. If there are dedicated HTTP URLs, the others serve only gRPC.
 fn client_listeners(
     config: &Config,
     tls: Option<&ListenerTls>,
@@ -37,7 +37,7 @@ fn client_listeners(
     Ok(listen)
 }
 
-/// Where a URL has a member listen. Of a name with addresses of both kinds, that of IPv4.
+/// Resolves a listen URL, preferring IPv4.
 pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
     if url.scheme().is_unix() {
         return Ok(Address::Unix(url.host().into()));
@@ -50,7 +50,7 @@ pub(super) fn resolve_listen_url(url: &Url) -> Result<Address, StartError> {
         .ok_or_else(|| resolve_error(io::ErrorKind::AddrNotAvailable.into()))
 }
 
-/// Limits of client connections. As in etcd, a keepalive time of zero is none at all.
+/// Returns the limits of client connections. As in etcd, zero disables a keepalive setting.
 fn h2_limits(config: &Config) -> h2::Limits {
     let or_never = |time: Duration| if time.is_zero() { NEVER } else { time.min(NEVER) };
     h2::Limits {
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(limits.ping_interval_min, Duration::from_secs(1));
         let keepalive = |limits: &h2::Limits| (limits.keepalive_interval, limits.keepalive_timeout);
         assert_eq!(keepalive(&limits), (Duration::from_secs(2), Duration::from_secs(3)));
-        // Zero: nobody is pinged, or nobody is given up.
+        // Zero disables keepalive pings and their timeout.
         (config.grpc_keepalive_interval, config.grpc_keepalive_timeout) = Default::default();
         assert_eq!(keepalive(&h2_limits(&config)), (NEVER, NEVER));
     }

@@ -1,7 +1,7 @@
-//! Automatic compaction: when to forget history, by age or by number of revisions.
+//! Automatic compaction policy, by age or by number of revisions.
 //!
-//! [`Compactor`] is plain data: revision samples and times in, a revision to compact out. The
-//! leader runs it; compacting twice from two members would only fail the second time.
+//! [`Compactor`] is a pure state machine that maps revision samples to compaction requests. Only
+//! the leader issues them; a duplicate from another member would fail harmlessly.
 //!
 //! Source: etcd `--auto-compaction-mode` and `--auto-compaction-retention`.
 
@@ -11,18 +11,18 @@ use tripod_storage::{Revision, command::Compact};
 
 use crate::config::AutoCompaction;
 
-/// Between two looks in revision mode, as etcd.
+/// Check interval in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Longest time between two compactions in periodic mode, as etcd.
+/// Maximum interval between compactions in periodic mode, as in etcd.
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 /// Samples in one periodic interval.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 
-/// Decides when to compact, and to what.
+/// Decides when to compact and to which revision.
 #[derive(Debug)]
 pub(crate) struct Compactor {
     retention: AutoCompaction,
-    /// (time, revision then), oldest first; periodic mode only.
+    /// (time, revision) pairs, oldest first. Used only in periodic mode.
     samples: VecDeque<(Duration, Revision)>,
     compacted_at: Duration,
     compacted: Revision,
@@ -35,7 +35,7 @@ impl Compactor {
         Self { retention, samples: VecDeque::new(), compacted_at: now, compacted: 0 }
     }
 
-    /// How long to wait between two calls of [`Compactor::tick`].
+    /// Returns the interval at which to call [`Compactor::tick`].
     #[must_use]
     pub(crate) fn interval(&self) -> Duration {
         match self.retention {
@@ -46,7 +46,7 @@ impl Compactor {
         }
     }
 
-    /// The compaction that is due at `now`, the store being at `revision`.
+    /// Returns the compaction that is due at `now`, given the current `revision`.
     pub(crate) fn tick(&mut self, now: Duration, revision: Revision) -> Option<Compact> {
         let target = match self.retention {
             AutoCompaction::Revision(keep) => {
@@ -62,7 +62,7 @@ impl Compactor {
         Some(Compact { revision: target })
     }
 
-    /// Takes a sample; once an interval has passed, the revision of `period` ago.
+    /// Records a sample. Once an interval has passed, returns the revision from `period` ago.
     fn sample(&mut self, now: Duration, revision: Revision, period: Duration) -> Option<Revision> {
         self.samples.push_back((now, revision));
         if now - self.compacted_at < period.min(PERIODIC_INTERVAL_MAX) {
@@ -102,7 +102,7 @@ mod tests {
                 due.push((step, compact.revision));
             }
         }
-        assert_eq!(due, [(11, 10), (21, 110), (31, 210)], "an hour back, once an hour");
+        assert_eq!(due, [(11, 10), (21, 110), (31, 210)], "hourly, retaining one hour");
     }
 
     #[test]

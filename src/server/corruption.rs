@@ -1,14 +1,14 @@
-//! Do the members hold the same data? Hashes of the key space, compared at one revision.
+//! Corruption detection by comparing the members' key space hashes at the same revision.
 //!
-//! Three occasions, as in etcd: before a member serves (`initial-corrupt-check`, refuses the
-//! start), from time to time on the leader (`corrupt-check-time`), and after compactions on the
-//! leader (`compact-hash-check`). The last two raise the alarm CORRUPT for whoever differs from
-//! the majority; from then on the cluster refuses writes until an operator has looked.
+//! As in etcd, there are three checks: at startup (`initial-corrupt-check`, which fails the start),
+//! periodically on the leader (`corrupt-check-time`), and on the leader after compaction
+//! (`compact-hash-check`). The last two raise the CORRUPT alarm for members that differ from the
+//! majority, and the cluster rejects writes until an operator clears it.
 //!
 //! Invariants:
-//! - only hashes of equal revisions and equal compact revisions are compared, so that a member
-//!   that is slow is never taken for a corrupt one;
-//! - hashing takes no lock for long ([`compute_kv_hash`]).
+//! - hashes are compared only at equal revisions and compact revisions, so a slow member is never
+//!   mistaken for a corrupt one;
+//! - hashing never holds a lock for long ([`compute_kv_hash`]).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,21 +27,21 @@ use crate::{
     config::Config,
 };
 
-/// Kind of the call to a member (see [`RaftNode::call_member`]).
+/// Member call kind of hash requests (see [`RaftNode::call_member`]).
 const CALL_HASH: u8 = 1;
-/// Longest time for one member's hash.
+/// Timeout for one member's hash.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a member that is asked for a revision ahead of it waits to get there.
+/// How long a member waits to reach a requested future revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time for asking everybody before the start, where members may be down.
+/// Timeout for the startup check, during which peers may be down.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// This member's data differ from another one's at the same revision.
+/// This member's data differs from a peer's at the same revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "found data inconsistency with peers: at revision {revision} this member has hash {local_hash:08x}, \
-     member {peer:x} has {peer_hash:08x}; compare with the others, then remove the odd one out and \
-     add it again"
+    "found data inconsistency with peers: at revision {revision} this member has hash \
+     {local_hash:08x}, member {peer:x} has {peer_hash:08x}; compare with the other members, \
+     then remove the inconsistent one and add it again"
 )]
 pub struct Mismatch {
     /// Revision of both hashes.
@@ -50,24 +50,24 @@ pub struct Mismatch {
     pub local_hash: u32,
     /// The other member.
     pub peer: u64,
-    /// Its hash.
+    /// Hash of the other member.
     pub peer_hash: u32,
 }
 
-/// A member's answer on the wire.
+/// The response to a hash request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum HashResponse {
     Hash(KvHash),
-    /// The revision is compacted, ahead, or the member cannot tell now.
+    /// The revision is compacted or in the future, or hashing failed.
     Unknown,
 }
 
-/// When the leader compares.
+/// The schedule of the leader's checks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Checks {
-    /// Between two comparisons of the present state.
+    /// Interval between checks at the current revision.
     periodic_interval: Option<Duration>,
-    /// Between two comparisons at the newest compaction.
+    /// Interval between checks at the compact revision.
     compaction_interval: Option<Duration>,
 }
 
@@ -83,9 +83,9 @@ impl Checks {
     }
 }
 
-/// Lets other members ask for this one's hashes.
+/// Registers the handler for peers' hash requests.
 pub(super) fn register_handler(node: &RaftNode) {
-    // The node owns the handler: a handle inside it would keep both alive for ever.
+    // The node owns the handler, so a strong handle would create a reference cycle.
     let weak = node.downgrade();
     node.on_member_call(CALL_HASH, move |request| {
         let node = weak.upgrade();
@@ -101,7 +101,7 @@ pub(super) fn register_handler(node: &RaftNode) {
     });
 }
 
-/// The hash at `revision`, after this member has applied it.
+/// Waits until `revision` is applied and returns the hash at that revision.
 async fn wait_and_hash(node: &RaftNode, revision: Revision) -> Result<KvHash, Error> {
     let mut applied = node.applied();
     let caught_up = async {
@@ -113,7 +113,7 @@ async fn wait_and_hash(node: &RaftNode, revision: Revision) -> Result<KvHash, Er
     compute_kv_hash(node, revision).await
 }
 
-/// Asks all other members for their hash at `revision`; those that have one.
+/// Fetches the hash at `revision` from all peers, omitting those that fail.
 async fn fetch_peer_hashes(node: &RaftNode, revision: Revision) -> BTreeMap<NodeId, KvHash> {
     let status = node.status();
     let others = status.members.into_keys().filter(|id| *id != status.node_id);
@@ -126,7 +126,7 @@ async fn fetch_peer_hashes(node: &RaftNode, revision: Revision) -> BTreeMap<Node
                 Ok(Ok(HashResponse::Hash(hash))) => Some((id, hash)),
                 Ok(Ok(HashResponse::Unknown) | Err(_)) => None,
                 Err(error) => {
-                    tracing::debug!(peer = id, %error, "a member does not tell its hash");
+                    tracing::debug!(peer = id, %error, "failed to fetch hash from peer");
                     None
                 }
             }
@@ -135,10 +135,10 @@ async fn fetch_peer_hashes(node: &RaftNode, revision: Revision) -> BTreeMap<Node
     join_all(others.map(fetch)).await.into_iter().flatten().collect()
 }
 
-/// Compares this member's data with those of whoever answers, before it serves.
+/// Compares this member's data with that of all reachable peers before it serves clients.
 ///
 /// # Errors
-/// [`Mismatch`].
+/// Returns a [`Mismatch`] if a peer's hash differs.
 pub(super) async fn check_at_start(node: &RaftNode) -> Result<(), Mismatch> {
     let Ok(local) = compute_kv_hash(node, 0).await else { return Ok(()) };
     let peers =
@@ -170,8 +170,8 @@ fn differ(a: &KvHash, b: &KvHash) -> bool {
     are_comparable(a, b) && a.hash != b.hash
 }
 
-/// Who differs from the majority of the members that can be compared with `own`; without a
-/// majority whoever differs from this member, which leads.
+/// Returns the members whose hash differs from the majority of comparable hashes. Without a
+/// majority, the leader's hash is authoritative.
 fn mismatched_members(
     local_id: NodeId,
     local: KvHash,
@@ -192,7 +192,7 @@ fn mismatched_members(
     hashes.into_iter().filter(|(_, hash)| *hash != expected).map(|(id, _)| id).collect()
 }
 
-/// Compares as often as asked while this member leads; returns when it stops.
+/// Runs the configured checks while this member is the leader. Returns when it stops.
 pub(super) async fn run(client: Client, checks: Checks) {
     let Checks { periodic_interval, compaction_interval } = checks;
     let never = Duration::from_secs(u64::from(u32::MAX));
@@ -223,11 +223,11 @@ pub(super) async fn run(client: Client, checks: Checks) {
     }
 }
 
-/// Compares everybody's data at `revision` (0: now) and raises the alarm for who differs. True
-/// if anybody could be compared.
+/// Compares all members at `revision` (0 for the latest) and raises the alarm for those that
+/// differ. Returns whether any peer provided a hash.
 async fn compare(client: &Client, revision: Revision) -> bool {
     let local_id = client.identity().member_id;
-    // What this member has must be committed, or a deposed leader would accuse others.
+    // Run a ReadIndex first, so that a deposed leader cannot flag healthy members.
     if client.submitter().read_index().await.is_err() {
         return false;
     }
@@ -237,7 +237,7 @@ async fn compare(client: &Client, revision: Revision) -> bool {
         tracing::error!(member_id, revision = local.revision, "found hash mismatch");
         let raised = client.set_alarm(AlarmAction::Activate, member_id, AlarmKind::Corrupt).await;
         if let Err(error) = raised {
-            tracing::error!(%error, member_id, "the alarm CORRUPT could not be raised");
+            tracing::error!(%error, member_id, "failed to raise the CORRUPT alarm");
         }
     }
     !peers.is_empty()

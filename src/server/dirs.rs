@@ -1,4 +1,4 @@
-//! A member's directories: private when they are made, and not those of another program.
+//! Creates, locks and checks a member's directories.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -13,13 +13,13 @@ use tripod_storage::disk::sync_ancestors;
 use super::StartError;
 use crate::config::Config;
 
-/// File whose lock marks a member's directory as taken.
+/// The file that is locked while a member directory is in use.
 const LOCK_FILE: &str = "lock";
-/// Time between attempts to take a directory that another process has.
+/// Interval between attempts to lock a directory that another process holds.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes a directory and those above it that are missing, durably and for this user alone, as etcd does: keys,
-/// values and password hashes lie there.
+/// Durably creates a directory and its missing parents with mode 0700, as etcd does. They hold
+/// keys, values and password hashes.
 pub(super) fn create_private(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -28,8 +28,8 @@ pub(super) fn create_private(dir: &Path) -> io::Result<()> {
     sync_ancestors(dir)
 }
 
-/// Takes a member's directory, which it makes if there is none, for as long as the file is open.
-/// Waits for another process that has it, as etcd does: the one before may still be stopping.
+/// Creates the member directory if necessary and locks it until the returned file is closed. Like
+/// etcd, waits if it is locked, since the previous process may still be stopping.
 pub(super) async fn lock(member_dir: &Path) -> io::Result<File> {
     create_private(member_dir)?;
     let mut options = File::options();
@@ -50,10 +50,10 @@ pub(super) async fn lock(member_dir: &Path) -> io::Result<File> {
     }
 }
 
-/// First bytes of a segment of our log.
+/// Magic bytes of a Tripod log segment.
 const WAL_MAGIC: &[u8] = b"tripodwl";
 
-/// The member has a log here, and not one of etcd.
+/// Returns whether the member has a Tripod log, as opposed to an etcd log or none.
 pub(super) fn has_tripod_log(config: &Config, member_dir: &Path) -> bool {
     let default_dir = member_dir.join("wal");
     let files = fs::read_dir(config.separate_wal_dir().unwrap_or(&default_dir));
@@ -64,8 +64,8 @@ pub(super) fn has_tripod_log(config: &Config, member_dir: &Path) -> bool {
     })
 }
 
-/// Refuses a first start on data of the real etcd: a new, empty member beside it would look as if
-/// everything were lost.
+/// Rejects a first start on an etcd data directory, where a new, empty member would look like total
+/// data loss.
 pub(super) fn reject_etcd_data(config: &Config, member_dir: &Path) -> Result<(), StartError> {
     let has_log = |dir: &Path| {
         let files = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -102,7 +102,7 @@ mod tests {
         let first = lock(dir.path()).await.unwrap();
         let mut second = std::pin::pin!(lock(dir.path()));
         let waited = tokio::time::timeout(3 * LOCK_RETRY_INTERVAL, &mut second).await;
-        assert!(waited.is_err(), "taken twice");
+        assert!(waited.is_err(), "locked twice");
         drop(first);
         second.await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Why a member does not start, and what to do about it.
+//! Startup errors.
 
 use std::{io, path::PathBuf};
 
@@ -9,70 +9,71 @@ use crate::{
     net::{frontend, tls},
 };
 
-/// Why a member does not start.
+/// The reason a member failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A directory or file of the member cannot be used.
     #[error("cannot {action}; check path and permissions")]
     Io {
-        /// What was attempted, with the path.
+        /// The operation that failed, including the path.
         action: String,
-        /// The system's reason.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A URL cannot be listened on.
+    /// A peer listener could not be bound.
     #[error("cannot listen on {url} for peers; is another member running there?")]
     Listen {
         /// The URL.
         url: String,
-        /// The system's reason.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// DNS does not tell who the members are.
+    /// DNS discovery failed.
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
-    /// There is no place for this member in the cluster.
+    /// The member cannot join or bootstrap the cluster.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The log is not where the flag says.
+    /// The log is not in the configured directory.
     #[error(
-        "this member's log lies in {}, and {} is empty: move the directory there, or \
-         start with the --wal-dir that the member had",
+        "this member's log is in {}, but {} is empty: move the log there, or start with \
+         the previous --wal-dir",
         old.display(),
         new.display()
     )]
     LogMoved {
-        /// Where it was.
+        /// The previous log directory.
         old: PathBuf,
-        /// Where it should be.
+        /// The configured log directory.
         new: PathBuf,
     },
-    /// The data directory is the real etcd's.
+    /// The data directory belongs to etcd.
     #[error(
-        "{} holds data of etcd, which only etcd reads: start etcd on it and run 'etcdctl snapshot \
-         save FILE', then 'tripod snapshot restore FILE --data-dir' with a new directory",
+        "{} is an etcd data directory, which Tripod cannot read: start etcd on it and run \
+         'etcdctl snapshot save FILE', then 'tripod snapshot restore FILE --data-dir' with \
+         a new directory",
         dir.display()
     )]
     EtcdDataDir {
         /// The directory.
         dir: PathBuf,
     },
-    /// The file that says who this member is cannot be understood.
+    /// The member's identity file is invalid.
     #[error(
-        "{} is damaged ({detail}): restore this file from a copy, or remove the member from its \
-         cluster and add it again with an empty directory",
+        "{} is corrupt ({detail}): restore this file from a copy, or remove the member \
+         from its cluster and add it again with an empty directory",
         path.display()
     )]
     CorruptIdentity {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         detail: String,
     },
     /// The data directory uses a storage format that was never released.
@@ -85,19 +86,19 @@ pub enum StartError {
         /// The file or directory that identifies the format.
         path: PathBuf,
     },
-    /// The store is damaged, and there is no other member to have its state from.
+    /// The store is corrupt, and there is no peer to fetch a snapshot from.
     #[error(
-        "{detail}. This member is alone, so no other one can give its state back: restore a backup \
-         into a new directory with 'tripod snapshot restore FILE --data-dir DIR'"
+        "{detail}. This member has no peers to recover from: restore a backup into a new \
+         directory with 'tripod snapshot restore FILE --data-dir DIR'"
     )]
     CorruptStore {
-        /// What is wrong, with file and offset where they are known.
+        /// A description of the corruption, with the file and offset if known.
         detail: String,
     },
-    /// The members' data differ.
+    /// This member's data is inconsistent with a peer's.
     #[error(transparent)]
     Corrupt(#[from] Mismatch),
-    /// Something that this version does not do.
+    /// The requested feature is not supported.
     #[error("{0}")]
     Unsupported(&'static str),
     /// Certificates cannot be used.
@@ -115,10 +116,10 @@ pub enum StartError {
     /// The client port did not start.
     #[error(transparent)]
     Frontend(#[from] frontend::Error),
-    /// It was stopped, or failed, before it served.
-    #[error("the member stopped before it served")]
+    /// The member stopped or failed during startup.
+    #[error("the member stopped during startup")]
     Stopped,
-    /// It found out that it must not run.
+    /// A fatal error occurred during startup.
     #[error("{0}")]
     Failed(String),
 }

@@ -1,14 +1,14 @@
-//! Consensus of a member, which ends with its owner.
+//! Ties the lifetime of a Raft node to its owner.
 
 use std::{fs, ops::Deref};
 
 use futures::FutureExt as _;
 use tripod_raft::RaftNode;
 
-/// Consensus of a member. It begins to stop when this is dropped, by whoever gave up a start or forgot a shutdown.
+/// Starts shutting down the Raft node when dropped, for example after a canceled start.
 pub(super) struct RaftGuard {
     pub(super) node: RaftNode,
-    /// The data directory is ours while this is open.
+    /// Holds the lock on the data directory.
     pub(super) dir_lock: Option<fs::File>,
 }
 
@@ -28,7 +28,8 @@ impl Drop for RaftGuard {
             drop(dir_lock);
         });
         if (&mut shutdown).now_or_never().is_none() {
-            // Nobody waits here. Without a thread it ends all the same, and the directory is free a little early.
+            // Finish in the background. If the spawn fails, the node still stops, but the lock is
+            // released early.
             let finish = move || futures::executor::block_on(shutdown);
             let _ = std::thread::Builder::new().name("tripod-end".to_owned()).spawn(finish);
         }

@@ -1,4 +1,4 @@
-//! What the health endpoints ask of a member.
+//! The data source of the health endpoints.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,10 +12,10 @@ use crate::{
     net::transport::service::{Code, Status},
 };
 
-/// etcd gives a health read this and two election timeouts.
+/// Timeout for a health check read. Matches etcd's default request timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// See the module.
+/// Implements [`HealthSource`] for a member.
 #[derive(Debug)]
 pub(super) struct Health {
     client: Client,
@@ -44,7 +44,7 @@ impl HealthSource for Health {
         let kind = |(_, alarm)| match alarm {
             AlarmKind::NoSpace => Some(AlarmType::Nospace),
             AlarmKind::Corrupt => Some(AlarmType::Corrupt),
-            // The members here serve all the same.
+            // An unavailable remote site does not make this member unhealthy.
             AlarmKind::Remote => None,
         };
         let alarms = self.client.alarms(None);

@@ -1,10 +1,10 @@
-//! What a member does by itself now and then.
+//! Periodic maintenance tasks.
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{client::Client, config::AutoCompaction, server::compactor::Compactor};
 
-/// Forgets history as configured while this member leads; returns when the member stops.
+/// Runs automatic compaction while this member is the leader. Returns when the member stops.
 pub(super) async fn compact(client: Client, retention: AutoCompaction) {
     let started = Instant::now();
     let mut compactor = Compactor::new(retention, started.elapsed());

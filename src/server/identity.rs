@@ -1,4 +1,4 @@
-//! Who a member is: derived or asked for at the first start, read back ever after.
+//! A member's cluster and member IDs, which are determined at the first start and then persisted.
 
 use std::{
     fs,
@@ -17,44 +17,45 @@ use crate::{
     config::{Config, Urls, member_id},
 };
 
-/// The file inside the member's directory.
+/// Name of the identity file in the member directory.
 pub(super) const FILE: &str = "identity.json";
-/// The same on its way there.
+/// Temporary file for atomic writes.
 const PART_FILE: &str = "identity.tmp";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
     cluster_id: u64,
     member_id: u64,
-    /// It joined a running cluster.
+    /// Whether the member joined an existing cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joined: bool,
-    /// Where its log lies, if not inside the member's directory.
+    /// The log directory, if it is not inside the member directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wal_dir: Option<PathBuf>,
 }
 
-/// A member's identity and how it came by it.
+/// A member's identity and its origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LoadedIdentity {
     pub(super) identity: Identity,
-    /// It joined: the leader tells it who the members are.
+    /// Whether the member joined an existing cluster, and so receives the membership from the
+    /// leader.
     pub(super) joined: bool,
 }
 
-/// Id of the initial member with these peer URLs.
+/// Returns the ID of the initial member with these peer URLs.
 pub(super) fn derive_member_id(config: &Config, urls: &Urls) -> u64 {
     let urls: Vec<&str> = urls.iter_strs().collect();
     member_id::initial_member_id(&urls, &config.initial_cluster_token)
 }
 
-/// The member has started here before.
+/// Returns whether the identity file exists, which means that the member has started before.
 pub(super) fn exists(member_dir: &Path) -> bool {
-    // A file that cannot be looked at is there: reading it tells why.
+    // Treat an inaccessible file as present, so that reading it reports the error.
     member_dir.join(FILE).try_exists().unwrap_or(true)
 }
 
-/// Writes the file anew from what the log says, where it is missing or illegible. Blocks.
+/// Rebuilds a missing or corrupt identity file from the log. Blocks.
 pub(super) fn recover(
     config: &Config,
     member_dir: &Path,
@@ -84,13 +85,13 @@ pub(super) fn recover(
     tracing::warn!(
         cluster_id = format!("{cluster_id:x}"),
         member_id = format!("{member_id:x}"),
-        "{FILE} was missing or damaged: written anew from the log"
+        "{FILE} was missing or corrupt; rebuilt it from the log"
     );
     write(&*disk, &IdentityFile { cluster_id, member_id, joined: true, wal_dir }).map_err(io)
 }
 
-/// The identity in `member_dir`; at the first start that of `joined` or of the configuration,
-/// written down.
+/// Loads the identity from `member_dir`. On the first start, creates it from `joined` or from the
+/// configuration.
 pub(super) fn load_or_create(
     config: &Config,
     member_dir: &dyn Disk,
@@ -132,7 +133,8 @@ pub(super) fn load_or_create(
     Ok(LoadedIdentity { identity, joined })
 }
 
-/// A member that finds an empty directory where its log should be would forget its votes.
+/// Checks that the log moved along with `--wal-dir`. Starting with an empty log would lose the
+/// member's vote.
 fn check_moved(file: &Path, old: Option<&Path>, new: Option<&Path>) -> Result<(), StartError> {
     let default_dir = file.with_file_name("wal");
     let (old, new) = (old.unwrap_or(&default_dir), new.unwrap_or(&default_dir));
@@ -144,7 +146,7 @@ fn check_moved(file: &Path, old: Option<&Path>, new: Option<&Path>) -> Result<()
     Ok(())
 }
 
-/// Writes down the identity of a member of a restored cluster.
+/// Writes the identity of a member of a restored cluster.
 pub(super) fn write_restored(
     config: &Config,
     member_dir: &dyn Disk,
@@ -156,7 +158,7 @@ pub(super) fn write_restored(
     Ok(Identity { cluster_id, member_id, name: config.name.clone() })
 }
 
-/// Cluster and member id of an initial member.
+/// Returns the cluster and member IDs of an initial member.
 pub(super) fn initial_ids(config: &Config) -> (u64, u64) {
     let ids: Vec<u64> =
         config.initial_cluster.members().map(|(_, urls)| derive_member_id(config, urls)).collect();
@@ -171,7 +173,7 @@ fn read(disk: &dyn Disk) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Whole or not at all, and on disk before anything else of the member is.
+/// Writes the file atomically and durably. This must precede all other data of the member.
 fn write(disk: &dyn Disk, stored: &IdentityFile) -> std::io::Result<()> {
     match disk.remove(PART_FILE) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
@@ -245,7 +247,7 @@ mod tests {
         assert_eq!(
             load_or_create(&with_wal_dir(&new), &disk(&member_dir), None).unwrap(),
             first,
-            "moved with it"
+            "log was moved"
         );
         assert_eq!(load_or_create(&with_wal_dir(&new), &disk(&member_dir), None).unwrap(), first);
     }

@@ -1,4 +1,4 @@
-//! Who founds the cluster: by flags, or by DNS.
+//! The initial cluster, from flags or DNS discovery.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
@@ -7,27 +7,28 @@ use tripod_raft::Peer;
 use super::{MEMBER_DIR, identity};
 use crate::config::{Config, InitialCluster, Urls, discovery};
 
-/// Time for DNS to say who the members are, where the log should know them.
+/// DNS discovery timeout on a restart, when the log normally has the membership.
 const RESTART_DNS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The members that DNS names. Whoever runs needs none: nothing is found then if it does not answer at once.
+/// Discovers the initial cluster through DNS. On a restart this is best effort, and a failure gives
+/// an empty result.
 pub(super) async fn discover(config: &Config) -> Result<InitialCluster, discovery::Error> {
     let lookup = Box::pin(discovery::initial_cluster(config));
     if needs_initial_cluster(config) {
         return lookup.await;
     }
-    // The log knows them, unless the first start was cut short right after it made one.
+    // The log has the membership, unless the first start was interrupted right after creating it.
     let result = tokio::time::timeout(RESTART_DNS_TIMEOUT, lookup).await;
     Ok(result.ok().and_then(Result::ok).unwrap_or_default())
 }
 
-/// The voters of the initial cluster by their derived ids.
+/// Returns the voters of the initial cluster, keyed by derived ID.
 pub(super) fn initial_peers(config: &Config) -> BTreeMap<u64, Peer> {
     let named = named_peers(config, &config.initial_cluster);
     named.into_iter().map(|(id, (_, peer))| (id, peer)).collect()
 }
 
-/// Members by their derived ids.
+/// Returns the name and URLs of each of `members`, keyed by derived ID.
 pub(super) fn named_peers(
     config: &Config,
     members: &InitialCluster,
@@ -40,7 +41,7 @@ pub(super) fn named_peers(
     members.members().map(member).collect()
 }
 
-/// There is no log yet that knows the members: the first start, or one that was cut short.
+/// Returns whether this is a first start, or a retry of one that was interrupted.
 fn needs_initial_cluster(config: &Config) -> bool {
     let member_dir = config.data_dir.join(MEMBER_DIR);
     let wal = config.separate_wal_dir().map_or_else(|| member_dir.join("wal"), PathBuf::from);

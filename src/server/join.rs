@@ -1,11 +1,11 @@
-//! The first start of a member: is there a cluster already, and what is this member in it?
+//! First-start checks against an existing cluster.
 //!
-//! A member that joins (`initial-cluster-state: existing`) takes its ids from the members that
-//! run, and only if they list it and it has never run. A member that founds makes sure that the
-//! cluster does not know it already: whoever lost a log with its votes must not come back under
-//! the same id.
+//! A joining member (`initial-cluster-state: existing`) gets its IDs from the running members,
+//! provided that they list it and it has never started. A bootstrapping member verifies that the
+//! cluster has not seen it run, because a member that lost its log and vote must not return with
+//! the same ID.
 //!
-//! [`match_cluster`] and [`check_not_bootstrapped`] decide; asking is around them.
+//! The decisions are in [`match_cluster`] and [`check_not_bootstrapped`]; the rest is I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,40 +22,40 @@ use tripod_raft::{ClusterInfo, PeerTransport};
 use super::{StartError, identity};
 use crate::config::{ClusterState, Config, InitialCluster, Url, Urls};
 
-/// A member that was just added may not be known everywhere yet.
+/// How long to retry, since a newly added member may not be known to all peers yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two rounds of questions.
+/// Delay between attempts.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The same for a learner that waits for the leader to add it.
+/// Delay between attempts for a learner that waits for the leader to add it.
 const LEARNER_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Longest time the address of a host may take.
+/// Timeout for resolving a host name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Host names that are looked up.
+/// Maximum number of host names resolved.
 const HOSTS_MAX: usize = 64;
 
-/// Ids of a member that joins.
+/// The IDs assigned to a joining member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Joined {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
 }
 
-/// Why a first start is refused. The beginnings of the texts are etcd's.
+/// The reason a first start was rejected. The messages start with the same text as etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// Nobody answers.
+    /// No member responded.
     #[error(
-        "could not retrieve cluster information from the given URLs: no member answers at \
-         {urls} ({reason}); name running members in --initial-cluster, or found a cluster with \
-         --initial-cluster-state=new"
+        "could not retrieve cluster information from the given URLs: no member responded \
+         at {urls} ({reason}); list running members in --initial-cluster, or bootstrap a \
+         cluster with --initial-cluster-state=new"
     )]
     Unreachable {
-        /// Peer URLs that were asked.
+        /// The peer URLs that were queried.
         urls: String,
-        /// What became of the questions.
+        /// The error from each peer.
         reason: String,
     },
     /// The cluster does not list this member.
@@ -68,40 +68,40 @@ pub enum JoinError {
         name: String,
         /// Its peer URLs.
         urls: String,
-        /// Who is in the cluster.
+        /// The cluster's members.
         cluster: String,
     },
-    /// `--initial-cluster` is not the cluster.
+    /// `--initial-cluster` does not match the cluster's membership.
     #[error(
         "member count is unequal: --initial-cluster has {configured}, the cluster has {cluster}; \
          start with the list that 'member add' printed"
     )]
     MembershipMismatch {
-        /// What was given.
+        /// The value of `--initial-cluster`.
         configured: String,
-        /// Who is in the cluster.
+        /// The cluster's members.
         cluster: String,
     },
-    /// The running members disagree about their cluster.
+    /// The running members report different cluster IDs.
     #[error(
-        "the members at {urls} belong to different clusters ({first:x} and {second:x}); name \
-         members of one cluster in --initial-cluster"
+        "the members at {urls} belong to different clusters ({first:x} and {second:x}); \
+         list members of one cluster in --initial-cluster"
     )]
     ClusterIdMismatch {
-        /// Peer URLs that were asked.
+        /// The peer URLs that were queried.
         urls: String,
-        /// One cluster.
+        /// The first cluster ID.
         first: u64,
-        /// Another one.
+        /// The conflicting cluster ID.
         second: u64,
     },
-    /// This member has run before, with data that is not here.
+    /// This member has started before, but its data is missing.
     #[error(
-        "member {id:x} has already been bootstrapped and its data is not here: bring the data \
-         directory back, or remove the member with 'member remove {id:x}' and add it again"
+        "member {id:x} has already been bootstrapped but its data is missing: restore the \
+         data directory, or remove the member with 'member remove {id:x}' and add it again"
     )]
     AlreadyBootstrapped {
-        /// Its id.
+        /// The member ID.
         id: u64,
     },
     /// This member was removed.
@@ -110,15 +110,15 @@ pub enum JoinError {
          --initial-cluster-state=existing"
     )]
     Removed {
-        /// Its id.
+        /// The member ID.
         id: u64,
     },
 }
 
-/// What a first start needs to know of a running cluster: ids for a member that joins.
+/// Runs the first-start checks. Returns the assigned IDs if the member joins an existing cluster.
 ///
 /// # Errors
-/// [`JoinError`], or a configuration that does not fit itself.
+/// Fails with a [`JoinError`], or if the configuration is inconsistent.
 pub(super) async fn first_start(
     config: &Config,
     transport: &dyn PeerTransport,
@@ -142,7 +142,7 @@ async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, 
         let responses = query_peers(config, transport).await;
         let mut result = match_any_response(config, &responses, &Addresses::default());
         if let Err(JoinError::NotMember { .. } | JoinError::MembershipMismatch { .. }) = result {
-            // The texts differ, which may be two names of one place.
+            // The URLs differ textually but may resolve to the same address.
             let addresses = Addresses::resolve(config, &responses.infos).await;
             result = match_any_response(config, &responses, &addresses);
         }
@@ -151,7 +151,7 @@ async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, 
                 return result;
             }
             Err(_) if Instant::now() < deadline => sleep(RETRY_BACKOFF).await,
-            // Whoever is to be added by the leader comes too early as often as not.
+            // A configured learner often starts before the leader has added it.
             Err(error) if config.is_initial_learner() => {
                 tracing::info!(%error, "waiting to be added by the leader");
                 sleep(LEARNER_RETRY_BACKOFF).await;
@@ -161,15 +161,15 @@ async fn join(config: &Config, transport: &dyn PeerTransport) -> Result<Joined, 
     }
 }
 
-/// What the other members said.
+/// The results of querying the peers.
 #[derive(Debug, Default)]
 struct PeerResponses {
     infos: Vec<ClusterInfo>,
-    /// Why others said nothing.
+    /// Errors from the peers that provided no information.
     failures: Vec<String>,
 }
 
-/// Asks all other members of the initial cluster at once.
+/// Queries all other members of the initial cluster concurrently.
 async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResponses {
     let others = config.initial_cluster.members().filter(|(name, _)| *name != config.name);
     let query = |(name, urls): (&str, &Urls)| {
@@ -181,11 +181,11 @@ async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResp
     for (name, result) in futures::future::join_all(others.map(query)).await {
         match result {
             Ok(info) if info.members.is_empty() => {
-                responses.failures.push(format!("{name}: it has yet to hear of its cluster"));
+                responses.failures.push(format!("{name}: membership is not known yet"));
             }
             Ok(info) => responses.infos.push(info),
             Err(error) => {
-                tracing::debug!(name, %error, "a member does not say what its cluster is");
+                tracing::debug!(name, %error, "failed to fetch cluster information from peer");
                 responses.failures.push(format!("{name}: {error}"));
             }
         }
@@ -193,7 +193,7 @@ async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResp
     responses
 }
 
-/// The place that any of the answers gives; else the last answer's reason.
+/// Returns the IDs from the first response that matches, or else the last error.
 fn match_any_response(
     config: &Config,
     responses: &PeerResponses,
@@ -202,7 +202,7 @@ fn match_any_response(
     let urls = || other_urls(config);
     let unreachable = || {
         let reason = match responses.failures.join("; ") {
-            none if none.is_empty() => "there is nobody else to ask".to_owned(),
+            none if none.is_empty() => "no other members are listed".to_owned(),
             failures => failures,
         };
         Err(JoinError::Unreachable { urls: urls(), reason })
@@ -215,8 +215,8 @@ fn match_any_response(
     let mut result = unreachable();
     for info in &responses.infos {
         result = match_cluster(&config.name, &config.initial_cluster, info, addresses);
-        // A learner may come long after the others, who may be others by then; and who knows of learners names the voters
-        // alone.
+        // A learner may start after the membership has changed, and the initial cluster lists only
+        // voters when learners are configured. So do not require an exact match.
         if let Err(JoinError::MembershipMismatch { .. }) = result
             && !config.initial_learners.is_empty()
         {
@@ -229,12 +229,12 @@ fn match_any_response(
     result
 }
 
-/// Addresses of host names, so that two names of one place are the same peer URL, as in etcd.
+/// Resolved host names. As in etcd, URLs that resolve to the same address are equal.
 #[derive(Debug, Default)]
 struct Addresses(BTreeMap<String, IpAddr>);
 
 impl Addresses {
-    /// Asks for the addresses of all hosts in the initial cluster and the answers.
+    /// Resolves all hosts in the initial cluster and in the responses.
     async fn resolve(config: &Config, infos: &[ClusterInfo]) -> Self {
         let configured =
             config.initial_cluster.members().flat_map(|(_, urls)| urls.iter().cloned());
@@ -254,7 +254,7 @@ impl Addresses {
         Self(futures::future::join_all(resolved).await.into_iter().flatten().collect())
     }
 
-    /// Two texts of one peer URL.
+    /// Returns whether two peer URLs refer to the same endpoint.
     fn same_endpoint(&self, a: &str, b: &str) -> bool {
         let endpoint = |text: &str| {
             let url: Url = text.parse().ok()?;
@@ -271,7 +271,7 @@ fn other_urls(config: &Config) -> String {
     urls.join(",")
 }
 
-/// Id of the member with these peer URLs.
+/// Returns the ID of the member with these peer URLs.
 fn find_member_id(urls: &Urls, info: &ClusterInfo, addresses: &Addresses) -> Option<u64> {
     let same = |member_urls: &[String]| {
         member_urls.len() == urls.iter_strs().count()
@@ -317,8 +317,9 @@ fn match_member(
     }
 }
 
-/// Refuses to found what runs already with this member in it. The id says enough: it comes from peer URLs and
-/// token. A restored cluster has another id than the same flags would found.
+/// Rejects bootstrapping if the cluster has already seen this member run, or has removed it. Only
+/// the member ID is compared: it is derived from the peer URLs and token, whereas a restored
+/// cluster has a different cluster ID.
 fn check_not_bootstrapped(member_id: u64, info: &ClusterInfo) -> Result<(), JoinError> {
     if info.removed.contains(&member_id) {
         return Err(JoinError::Removed { id: member_id });
@@ -331,7 +332,7 @@ fn check_not_bootstrapped(member_id: u64, info: &ClusterInfo) -> Result<(), Join
     }
 }
 
-/// `name=url,url2=...` as in `--initial-cluster`.
+/// Formats the members in `--initial-cluster` syntax.
 fn format_members(info: &ClusterInfo) -> String {
     let members = info.members.values().flat_map(|member| {
         let name = if member.name.is_empty() { "(not started)" } else { &member.name };
@@ -414,7 +415,7 @@ mod tests {
             Err(JoinError::AlreadyBootstrapped { id: 1 })
         );
         assert_eq!(check_not_bootstrapped(9, &running), Err(JoinError::Removed { id: 9 }));
-        assert_eq!(check_not_bootstrapped(2, &running), Ok(()), "slow to start for the first time");
+        assert_eq!(check_not_bootstrapped(2, &running), Ok(()), "not started yet");
         assert_eq!(
             check_not_bootstrapped(3, &running),
             Ok(()),

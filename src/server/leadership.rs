@@ -1,5 +1,4 @@
-//! Handing leadership over before a member stops, so that the others need not find out that it is
-//! gone.
+//! Leadership transfer before shutdown, which spares the cluster an election timeout.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -9,8 +8,9 @@ use super::Member;
 use crate::centers::planning::preference::rank;
 
 impl Member {
-    /// Makes another voter the leader if this member leads: writes then wait for milliseconds and not
-    /// for an election timeout. Gives up after one, as the others may be on their way out, too.
+    /// If this member is the leader, transfers leadership to another voter, so that writes pause
+    /// only for milliseconds. Gives up after one election timeout, since the other members may be
+    /// stopping too.
     pub async fn transfer_leadership(&self) {
         if !self.node.is_leader() {
             return;
@@ -27,17 +27,17 @@ impl Member {
                         );
                         return;
                     }
-                    Err(error) => tracing::warn!(%error, "leadership was not handed over"),
+                    Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
                 }
             }
         };
         if tokio::time::timeout(election_timeout, transfer).await.is_err() {
-            tracing::warn!("leadership was not handed over in time");
+            tracing::warn!("leadership transfer timed out");
         }
     }
 }
 
-/// The voters that answered lately: those of centers that should lead first, and of these who has most of the log.
+/// Returns the responsive voters, ordered by leader preference and then by replication progress.
 fn successors(status: &Status, election_timeout: Duration, order: &[String]) -> Vec<u64> {
     let others = status.members.iter().filter(|(id, member)| {
         let is_responsive = member.acknowledged_ago.is_some_and(|ago| ago < election_timeout);

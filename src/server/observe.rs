@@ -1,4 +1,4 @@
-//! What `/metrics` and `/debug` ask of a member, and the URLs that serve nothing else.
+//! The data source of `/metrics` and `/debug`, and the dedicated metrics listeners.
 
 use std::{num::NonZeroUsize, rc::Rc, sync::Arc};
 
@@ -20,10 +20,10 @@ use crate::{
     },
 };
 
-/// Connections of all metrics URLs together: scrapers and probes, no clients.
+/// Connection limit across all metrics listeners, which serve only scrapers and probes.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// The counters of a member that its threads share.
+/// Creates the metrics source that a member's threads share.
 pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
     MetricsSource {
         client,
@@ -36,7 +36,7 @@ pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
     }
 }
 
-/// See the module.
+/// Implements [`Observer`] for a member.
 #[derive(Clone, Debug)]
 pub(super) struct Diagnostics {
     pub(super) source: MetricsSource,
@@ -44,7 +44,8 @@ pub(super) struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Off this thread: reading `/proc` and formatting take a millisecond or more.
+    /// Runs `read` on the blocking pool, because reading `/proc` and formatting take a millisecond
+    /// or more.
     async fn run_blocking<T: Send + 'static>(
         self,
         read: impl FnOnce(&MetricsSource) -> T + Send + 'static,
@@ -103,7 +104,7 @@ pub(super) fn bind(config: &Config) -> Result<Option<frontend::BoundFrontend>, S
     Ok(Some(frontend.bind()?))
 }
 
-/// Serves the metrics URLs on a thread of their own, also while there is no quorum.
+/// Serves the metrics URLs on a dedicated thread, even without a quorum.
 pub(super) fn serve(
     bound: frontend::BoundFrontend,
     base: Client,
@@ -116,7 +117,7 @@ pub(super) fn serve(
         Handlers {
             services: Rc::new(NoServices("this port serves metrics and health only")),
             http: Rc::new(Monitor::new(Rc::new(health), observer)),
-            // Not clients.
+            // Not counted as client connections.
             connections: Arc::default(),
         }
     });

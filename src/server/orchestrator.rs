@@ -1,7 +1,8 @@
-//! The orchestrator beside the store: its port, its thread, and the store as it sees it.
+//! Connects the orchestrator to the store: its listener, threads and storage adapter.
 //!
-//! Every member has the API and its cache; the leader runs scheduler and controllers. Certificates are made of the
-//! cluster's own authority at each start, so that nobody has to care for them.
+//! Every member runs the API server and watch cache; the leader also runs the scheduler and
+//! controllers. Certificates are issued by the cluster CA at each start, so they need no manual
+//! management.
 
 mod files;
 mod store;
@@ -55,22 +56,23 @@ use crate::{
     },
 };
 
-/// Pause before a new leader tries again to say that it leads.
+/// Delay before retrying a failed leader or API server lease update.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// Time between two renewals of a member's lease: two may fail.
+/// Renewal interval of a member's API server lease. The lease survives two failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which a member that does not answer counts as lost with its center's nodes, which are silent for longer.
+/// Time after which an unresponsive member counts as down when detecting a lost center. Nodes take
+/// longer to time out.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The centers of the demonstration: name, site and center.
+/// Name, site and center of the demo's simulated nodes.
 const DEMO_NODES: [(&str, &str, &str); 3] = [
     ("production", "city-a", "production"),
     ("local", "city-a", "local-recovery"),
     ("remote", "city-b", "remote-recovery"),
 ];
 
-/// What a member serves besides the store.
+/// A running orchestrator.
 pub(super) struct OrchestratorHandle {
-    /// `None` where the port was taken.
+    /// `None` if the port was in use.
     handle: Option<FrontendHandle>,
     parts: Parts,
 }
@@ -80,18 +82,18 @@ impl OrchestratorHandle {
         self.handle.as_ref()?.addresses().first().copied()
     }
 
-    /// Kubernetes' objects, for others inside this process.
+    /// Returns in-process access to Kubernetes objects.
     pub(super) fn registry(&self, client: Client) -> Registry {
         self.parts.registry(client)
     }
 
-    /// The port's front end, to be ended with the others. The thread ends with the store.
+    /// Returns the API front end for the caller to stop. The other threads exit with the store.
     pub(super) fn stop_serving(self) -> Option<FrontendHandle> {
         self.handle
     }
 }
 
-/// The machine's clock and randomness.
+/// The system clock and random number generator.
 #[derive(Debug, Default)]
 struct SystemEnvironment;
 
@@ -103,7 +105,7 @@ impl Environment for SystemEnvironment {
     fn random(&self) -> u64 {
         use ring::rand::SecureRandom as _;
         let mut bytes = [0; 8];
-        // Without randomness nothing here would work, TLS first.
+        // If the system RNG failed, TLS would already be unusable.
         let _ = ring::rand::SystemRandom::new().fill(&mut bytes);
         u64::from_ne_bytes(bytes)
     }
@@ -113,10 +115,10 @@ fn start_error(action: &str, reason: impl std::fmt::Display) -> StartError {
     StartError::Io { action: action.to_owned(), source: io::Error::other(reason.to_string()) }
 }
 
-/// Starts API, cache and controllers. Where the port is taken there is no API; the controllers run all the same, as this
-/// member may be the next to lead.
+/// Starts the API server, watch cache and controllers. If the port is in use, the API is not served
+/// but the controllers still run, because this member may become the leader.
 ///
-/// `more` are controllers of the program around, which run beside ours.
+/// `custom` holds the embedding application's controllers, which run alongside the built-in ones.
 pub(super) async fn start(
     client: &Client,
     config: &Config,
@@ -135,13 +137,13 @@ pub(super) async fn start(
         config
             .orchestrator
             .settings()
-            .map_err(|reason| start_error("read the networks", reason))?,
+            .map_err(|reason| start_error("parse the network settings", reason))?,
     );
     let client = &client.internal();
     let store = StoreClient::new(client.clone());
     let ca = store::load_or_create_ca(&store, env.now())
         .await
-        .map_err(|reason| start_error("read the authority", reason))?;
+        .map_err(|reason| start_error("load the cluster CA", reason))?;
     let mut addresses =
         vec![IpAddr::from([127, 0, 0, 1]), address.ip(), settings.api_address().into()];
     addresses.extend(default_route_address());
@@ -169,14 +171,15 @@ pub(super) async fn start(
         Ok(bound) => Some(bound),
         Err(error) => {
             let reason = format!("{:#}", anyhow::Error::from(error));
-            tracing::warn!(%address, reason, "Kubernetes' API is not served; the store is. Choose another --orchestrator-listen");
+            tracing::warn!(%address, reason, "failed to bind the Kubernetes API port; serving only the store. Choose \
+             another --orchestrator-listen");
             None
         }
     };
     let cache = Arc::new(WatchCache::default());
     let shared = Arc::new(Shared {
         authenticator: Authenticator::new(
-            ca.token_key().map_err(|reason| start_error("read the authority", reason))?,
+            ca.token_key().map_err(|reason| start_error("load the cluster CA", reason))?,
             Arc::clone(&env),
             Arc::clone(&cache),
         ),
@@ -195,7 +198,7 @@ pub(super) async fn start(
     let factory = Arc::new(move || {
         let registry = thread_parts.registry(thread_local_client(&base));
         Handlers {
-            services: Rc::new(NoServices("Kubernetes' API speaks no gRPC")),
+            services: Rc::new(NoServices("the Kubernetes API does not support gRPC")),
             http: Rc::new(ApiHandler(ApiServer::new(registry, Arc::clone(&shared)))),
             connections: Arc::default(),
         }
@@ -203,7 +206,7 @@ pub(super) async fn start(
     let handle = bound.map(|bound| bound.run(factory)).transpose()?;
     let started = OrchestratorHandle { handle, parts: parts.clone() };
     let api_address = started.address().map(|address| {
-        tracing::info!(address = %address, "serving Kubernetes' API");
+        tracing::info!(address = %address, "serving the Kubernetes API");
         SocketAddr::new(advertise_address(address.ip()), address.port())
     });
     let bootstrap =
@@ -227,14 +230,15 @@ pub(super) async fn start(
     Ok(started)
 }
 
-/// The address that this machine's packets to the world come from. No packet is sent.
+/// Returns the source address of the default route. No packet is sent.
 fn default_route_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
     socket.connect(("192.0.2.1", 9)).ok()?;
     socket.local_addr().ok().map(|address| address.ip()).filter(|address| !address.is_unspecified())
 }
 
-/// Where others reach who listens there: the machine's outer address for all addresses, loopback if that is all.
+/// Returns the address to advertise for a listener. For a wildcard, uses the default route's source
+/// address, or else loopback.
 fn advertise_address(listen_ip: IpAddr) -> IpAddr {
     if !listen_ip.is_unspecified() {
         return listen_ip;
@@ -258,7 +262,7 @@ fn simulated_nodes(config: &Orchestrator) -> NodeSimulator {
     NodeSimulator { nodes: numbered.collect(), is_explicit: true }
 }
 
-/// What all threads of the orchestrator share.
+/// State shared by all orchestrator threads.
 #[derive(Clone)]
 struct Parts {
     cache: Arc<WatchCache>,
@@ -268,7 +272,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// A registry over a client whose answers arrive on this thread.
+    /// Creates a registry on top of `client`, which should be local to the calling thread.
     fn registry(&self, client: Client) -> Registry {
         let (store, cache) = (Arc::new(StoreClient::new(client)), Arc::clone(&self.cache));
         Registry::new(
@@ -288,15 +292,16 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), StartEr
         .map(drop)
 }
 
-/// Runs work of this thread to its end.
+/// Runs `work` to completion on the current thread.
 fn block_on(work: impl Future<Output = ()>) {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => LocalSet::new().block_on(&runtime, work),
-        Err(error) => tracing::error!(%error, "the orchestrator has no runtime"),
+        Err(error) => tracing::error!(%error, "failed to create the orchestrator runtime"),
     }
 }
 
-/// Feeds the cache until the store stops. On a thread of its own: controllers at work do not keep watchers waiting.
+/// Feeds the watch cache until the store stops. Runs on its own thread so that busy controllers do
+/// not delay watchers.
 fn feed_cache(client: &Client, cache: &WatchCache, started: Instant) {
     block_on(async {
         let mut source = WatchSource::new(&thread_local_client(client));
@@ -306,7 +311,7 @@ fn feed_cache(client: &Client, cache: &WatchCache, started: Instant) {
     });
 }
 
-/// Runs the controllers while this member leads; returns when the store stops.
+/// Runs the controllers while this member is the leader. Returns when the store stops.
 fn run(
     client: Client,
     name: &str,
@@ -347,9 +352,10 @@ fn run(
     });
 }
 
-/// Says again and again that this member's API server lives, for the service that leads to all of them.
+/// Periodically renews this member's API server lease, which backs the `kubernetes` Service's
+/// endpoints.
 async fn renew_lease(registry: Registry, name: &str, address: SocketAddr) {
-    // Names of objects are stricter than names of members.
+    // Object names are more restrictive than member names.
     let name: String = name
         .chars()
         .map(|ch| if ch.is_ascii_alphanumeric() { ch.to_ascii_lowercase() } else { '-' })
@@ -357,7 +363,7 @@ async fn renew_lease(registry: Registry, name: &str, address: SocketAddr) {
     loop {
         let result = registry.renew_member_lease(name.trim_matches('-'), address).await;
         if let Err(error) = &result {
-            tracing::debug!(%error, "this member's API server is not announced yet");
+            tracing::debug!(%error, "failed to renew API server lease");
         }
         tokio::time::sleep(if result.is_ok() { LEASE_RENEW_INTERVAL } else { RETRY_BACKOFF }).await;
     }
@@ -378,7 +384,7 @@ fn builtin_controllers(
     all
 }
 
-/// No member in the center answers its leader, who asks.
+/// Returns whether every member in `center` is unreachable. Meaningful only on the leader.
 fn is_center_lost(status: &Status, center: &str) -> bool {
     let mut members = status.members.iter().filter(|(_, member)| member.peer.center == center);
     let is_unreachable = |(id, member): (&u64, &MemberStatus)| {
@@ -388,7 +394,8 @@ fn is_center_lost(status: &Status, center: &str) -> bool {
     members.clone().next().is_some() && members.all(is_unreachable)
 }
 
-/// Leads: says so first, which tells how far the cache must be, then runs the controllers.
+/// Records this member as the leader, which gives the revision that the cache must reach, and then
+/// runs the controllers.
 async fn run_controllers(
     registry: Registry,
     name: &str,
@@ -399,16 +406,16 @@ async fn run_controllers(
         match registry.acquire_leader_lease(name).await {
             Ok(revision) => break revision,
             Err(error) => {
-                tracing::debug!(%error, "this leader is not known to Kubernetes' API yet");
+                tracing::debug!(%error, "failed to record leadership; retrying");
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
     };
-    tracing::info!("the controllers run on this member");
+    tracing::info!("starting controllers on this member");
     ControllerManager::new(registry, controllers, started).run(from).await;
 }
 
-/// From the front end's requests to the API's.
+/// Adapts front-end HTTP requests to the Kubernetes API server.
 struct ApiHandler(Rc<ApiServer>);
 
 impl HttpHandler for ApiHandler {

@@ -1,4 +1,4 @@
-//! Where this member listens for its peers, and how.
+//! Peer listeners and connection timeouts.
 
 use std::{
     io,
@@ -15,12 +15,12 @@ use crate::{
     },
 };
 
-/// How long connections between peers may do nothing.
+/// Returns the read and write timeouts of peer connections.
 pub(super) fn timeouts(config: &Config) -> PeerTimeouts {
     PeerTimeouts { read: config.raft_read_timeout, write: config.raft_write_timeout }
 }
 
-/// Listens at all peer URLs.
+/// Binds all peer listen URLs.
 pub(super) fn bind(
     config: &Config,
     tls: Option<&Arc<dyn PeerSecurity>>,
@@ -42,7 +42,7 @@ pub(super) fn bind(
     config.listen_peer_urls.iter().map(bind).collect()
 }
 
-/// Listens at the first address of a URL that can be.
+/// Listens on the first address of `url` that can be bound.
 pub(super) fn listen(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
     let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     for address in url.authority().to_socket_addrs()? {

@@ -1,13 +1,13 @@
-//! A new member's data directory from a file of etcd's format.
+//! Creates a member's data directory from an etcd-format snapshot file.
 //!
-//! Each member of the new cluster restores the same file with its own name. All of them then
-//! begin with the same state and membership, as if the log's first entry had brought both.
+//! Each member of the new cluster restores the same file under its own name. All of them start with
+//! the same state and membership, as if the first log entry had produced both.
 //!
 //! Invariants:
-//! - the directory appears whole or not at all: what was cut short is begun anew;
-//! - the cluster's id depends on the file and how it was restored, so members that were restored
-//!   differently, or not at all, refuse each other instead of diverging;
-//! - the file is only read.
+//! - the directory is created atomically, and an interrupted restore starts over;
+//! - the cluster ID depends on the file and the restore options, so members that were restored
+//!   differently, or not at all, reject each other instead of diverging;
+//! - the file is never modified.
 
 use std::{
     fs::{self, File},
@@ -27,64 +27,64 @@ use tripod_storage::{
 use super::{MEMBER_DIR, identity, initial_cluster::initial_peers, startup::raft_config, store};
 use crate::config::{Config, ConfigError, member_id};
 
-/// Bytes of a checksum behind the database.
+/// Size of the checksum that follows the database.
 const CHECKSUM_BYTES: u64 = 32;
-/// A database is of whole pages, and they of whole sectors; what is beyond is a checksum.
+/// The database size is a multiple of this, so any remainder is the checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
-/// The directory while it is being filled.
+/// The temporary directory used during the restore.
 const PART_DIR: &str = "member.part";
 
-/// What to restore, and how.
+/// Restore options.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// The file.
+    /// The snapshot file.
     pub file: PathBuf,
-    /// Do not ask for a checksum: for a database copied from a data directory.
+    /// Skips the checksum, for a database copied from a data directory.
     pub skip_hash_check: bool,
-    /// Raises the revision and counts everything below as compacted.
+    /// Bumps the revision and marks all earlier revisions as compacted.
     pub bump: Option<RevisionBump>,
 }
 
-/// Why a file was not restored.
+/// The reason a restore failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The new cluster cannot be like this.
+    /// The new cluster's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Something is there already.
+    /// The target directory is not empty.
     #[error("data-dir {0:?} not empty or could not be read; specify a new directory")]
     Exists(PathBuf),
-    /// No checksum.
+    /// The file has no checksum.
     #[error(
-        "snapshot missing hash but --skip-hash-check=false; a file of `snapshot save` has one, a \
-         copied database needs --skip-hash-check"
+        "snapshot missing hash but --skip-hash-check=false; files from `snapshot save` \
+         include a hash, but a copied database needs --skip-hash-check"
     )]
     NoChecksum,
-    /// A wrong one.
+    /// The checksum does not match.
     #[error("expected sha256 {expected}, got {found}: the file was changed; save it again")]
     Checksum {
-        /// In the file.
+        /// The checksum stored in the file.
         expected: String,
-        /// Of the file.
+        /// The computed checksum.
         found: String,
     },
-    /// The file is no sound database.
+    /// The file is not a valid database.
     #[error(transparent)]
     File(#[from] bbolt::Error),
-    /// The engine could not take it.
+    /// Writing to the engine failed.
     #[error(transparent)]
     Engine(#[from] tripod_storage::Error),
-    /// The log could not be made.
+    /// Creating the log failed.
     #[error(transparent)]
     Log(#[from] tripod_raft::Error),
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("cannot {action}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         action: String,
-        /// The system's reason.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -105,26 +105,26 @@ fn io_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError
     move |source| RestoreError::Io { action, source }
 }
 
-/// Hash and counts of a file. Blocks: reads all of it.
+/// Returns the hash and counts of a snapshot file. Blocks while it reads the whole file.
 ///
 /// # Errors
-/// [`RestoreError::Io`] where it cannot be opened, [`RestoreError::File`] where it is no sound
-/// etcd database.
+/// Returns [`RestoreError::Io`] if the file cannot be opened, and [`RestoreError::File`] if it is
+/// not a valid etcd database.
 pub fn file_status(path: &Path) -> Result<FileStatus, RestoreError> {
     let file = File::open(path).map_err(io_error("open", path))?;
     Ok(etcd::file_status(&Reader::open(file)?)?)
 }
 
-/// Makes the data directory of `config` (completed) from a file. `config` names the member and
-/// the new cluster; ports are not used. Blocks: reads the file twice.
+/// Creates a data directory from a snapshot file. `config` must be completed and describes the
+/// member and the new cluster; no ports are opened. Blocks while it reads the file twice.
 ///
 /// # Errors
-/// [`RestoreError`]; there is no data directory that a member would start from then.
+/// Returns a [`RestoreError`] and leaves no directory that a member could start from.
 pub fn restore(config: &Config, restore: &RestoreOptions) -> Result<ImportSummary, RestoreError> {
     config.validate_bootstrap()?;
     let mut config = config.clone();
     if config.wal_dir == config.data_dir.join(MEMBER_DIR).join("wal") {
-        // Where the log lies in any case: it comes there with the rest.
+        // This is the default location, so the log is moved into place with the member directory.
         config.wal_dir = PathBuf::new();
     }
     let config = &config;
@@ -146,7 +146,7 @@ pub fn restore(config: &Config, restore: &RestoreOptions) -> Result<ImportSummar
     super::dirs::create_private(&temp_dir).map_err(io_error("create", &temp_dir))?;
     let result = populate(config, restore, &reader, &digest, &temp_dir);
     if result.is_err() {
-        // The reason matters more than what is left behind.
+        // Best-effort cleanup; the original error takes precedence.
         let _ = fs::remove_dir_all(&temp_dir);
         let _ = config.separate_wal_dir().map(clear);
         return result;
@@ -184,7 +184,7 @@ fn restored_cluster_id(ids: &[u64], digest: &[u8], restore: &RestoreOptions) -> 
     member_id::restored_cluster_id(ids, &fingerprint)
 }
 
-/// Removes what is in a directory that was empty before. It may be a disk of its own, so it stays itself.
+/// Empties a directory but keeps it, since it may be a mount point.
 fn clear(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -193,7 +193,7 @@ fn clear(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// etcd takes an empty directory, too.
+/// Fails unless `dir` is missing or empty, as in etcd.
 fn ensure_empty(dir: &Path) -> Result<(), RestoreError> {
     let mut entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -207,7 +207,7 @@ fn ensure_empty(dir: &Path) -> Result<(), RestoreError> {
     }
 }
 
-/// SHA-256 of the database, compared with the one behind it.
+/// Returns the database's SHA-256 after verifying it against the trailing checksum.
 fn verify_checksum(file: &mut File, restore: &RestoreOptions) -> Result<Vec<u8>, RestoreError> {
     let read_error = io_error("read", &restore.file);
     let len = file.metadata().map(|meta| meta.len());
@@ -227,7 +227,7 @@ fn verify_checksum(file: &mut File, restore: &RestoreOptions) -> Result<Vec<u8>,
     Ok(digest)
 }
 
-/// Length of the file, SHA-256 of what is before its checksum, and the checksum.
+/// Returns the file's length, the SHA-256 of the database, and the trailing checksum.
 fn digest(file: &mut File, len: u64) -> io::Result<(u64, Vec<u8>, Vec<u8>)> {
     let has_trailer = len % SECTOR_BYTES == CHECKSUM_BYTES;
     let mut remaining = if has_trailer { len - CHECKSUM_BYTES } else { len };

@@ -1,4 +1,4 @@
-//! From a configuration's certificate settings to what the ports are served with.
+//! Builds the TLS settings of the listeners from the configuration.
 
 use std::{
     collections::BTreeSet,
@@ -18,20 +18,20 @@ use crate::{
     },
 };
 
-/// Folder of generated certificates inside the data directory, as in etcd.
+/// Subdirectory of the data directory for generated certificates, as in etcd.
 const GENERATED_DIR: &str = "fixtures";
-/// What the client port speaks inside TLS.
+/// ALPN protocols of the client port.
 const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
-/// TLS of the client listeners; none if no client URL asks for it.
+/// Returns the TLS settings of the client listeners, or `None` if no client URL uses TLS.
 pub(super) fn client_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
     let listen = [&config.listen_client_urls, &config.listen_client_http_urls];
     warn_if_cleartext("client", &config.client_transport_security, &listen);
     listener_tls(config, &listen)
 }
 
-/// TLS of the metrics listeners: certificates and rules of the client port, as in etcd, also where
-/// that one is cleartext. None if no metrics URL asks for it.
+/// Returns the TLS settings of the metrics listeners, or `None` if no metrics URL uses TLS. As in
+/// etcd, they use the client TLS configuration even if the client port is cleartext.
 pub(super) fn metrics_tls(config: &Config) -> Result<Option<ListenerTls>, StartError> {
     listener_tls(config, &[&config.listen_metrics_urls])
 }
@@ -50,7 +50,7 @@ fn listener_tls(config: &Config, listen: &[&Urls]) -> Result<Option<ListenerTls>
     }))
 }
 
-/// TLS between peers; none if no peer URL asks for it.
+/// Returns the TLS settings for peer connections, or `None` if no peer URL uses TLS.
 pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>, StartError> {
     let files = &config.peer_transport_security;
     warn_if_cleartext("peer", files, &[&config.listen_peer_urls]);
@@ -61,14 +61,14 @@ pub(super) fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerSecurity>>,
     };
     if files.skip_client_san_verification && !settings.trusted_ca_file.as_os_str().is_empty() {
         tracing::warn!(
-            "--peer-skip-client-san-verification: any certificate of the peer authority may speak \
-             for any member"
+            "--peer-skip-client-san-verification: any certificate signed by the peer CA \
+             can act as any member"
         );
     }
     Ok(Some(Arc::new(PeerTls::new(settings, !files.skip_client_san_verification)?)))
 }
 
-/// etcd's warnings about settings that a cleartext URL leaves without effect.
+/// Logs etcd's warnings about TLS settings that have no effect on cleartext URLs.
 fn warn_if_cleartext(port: &str, files: &TlsFiles, listen: &[&Urls]) {
     let urls = listen.iter().flat_map(|urls| urls.iter());
     for url in urls.filter(|url| !url.scheme().is_secure()) {
@@ -90,7 +90,7 @@ fn warn_if_cleartext(port: &str, files: &TlsFiles, listen: &[&Urls]) {
     }
 }
 
-/// The settings of a port; none if none of the URLs it listens on is for TLS.
+/// Returns the TLS settings of an endpoint, or `None` if none of its listen URLs uses TLS.
 fn settings(
     config: &Config,
     endpoint: Endpoint,
@@ -111,7 +111,7 @@ fn settings(
     } else if files.auto_tls {
         let dir = config.data_dir.join(GENERATED_DIR).join(port);
         (settings.cert_file, settings.key_file) = generate_self_signed(config, &dir, san_urls)?;
-        // Who made his own certificate has nobody to vouch for it.
+        // Without a CA, a self-signed certificate cannot be verified.
         settings.self_signed = settings.trusted_ca_file.as_os_str().is_empty();
     }
     Ok(Some(settings))

@@ -1,4 +1,4 @@
-//! Between the start and the ports: the log is replayed, consensus runs, and what runs beside it begins.
+//! The middle of startup: replays the log and starts Raft and the background services.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// What opening leaves: consensus running, nothing served yet.
+/// A member whose Raft node is running but that does not serve clients yet.
 pub(super) struct StartingMember {
     node: RaftGuard,
     engine: Arc<dyn Engine>,
@@ -41,7 +41,7 @@ pub(super) struct StartingMember {
 }
 
 impl StartingMember {
-    /// Blocks: replays the log.
+    /// Opens storage and starts Raft. Blocks while the log is replayed.
     pub(super) fn open(
         config: &Config,
         kind: EngineKind,
@@ -52,7 +52,7 @@ impl StartingMember {
         dir_lock: fs::File,
     ) -> Result<Self, StartError> {
         let member_dir = config.data_dir.join(MEMBER_DIR);
-        let io = |source| StartError::Io { action: "make the log's directory".into(), source };
+        let io = |source| StartError::Io { action: "create the log directory".into(), source };
         config.separate_wal_dir().map_or(Ok(()), dirs::create_private).map_err(io)?;
         let is_restart = identity::exists(&member_dir);
         let action = format!("open {}", member_dir.display());
@@ -66,7 +66,7 @@ impl StartingMember {
         let fatal: FatalHook = Arc::new(move |reason: &str| {
             failed_tx.send_replace(Some(reason.to_owned()));
         });
-        // Bound before consensus starts, so that a port in use shows at once.
+        // Bind before starting Raft, to fail fast if the port is in use.
         let listeners = peers::bind(config, tls)?;
         let bootstrap = if config.force_new_cluster && is_restart {
             Bootstrap::ForceNewCluster
@@ -85,7 +85,7 @@ impl StartingMember {
         Ok(Self { node, engine, identity, failed })
     }
 
-    /// Starts what runs beside consensus.
+    /// Starts the background services.
     pub(super) async fn start_services(self, config: &Config) -> Result<Member, StartError> {
         let Self { node, engine, identity, failed } = self;
         let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
@@ -168,7 +168,7 @@ impl StartingMember {
     }
 }
 
-/// What etcd and we advertise to peers without a flag.
+/// The default advertised peer URL, as in etcd.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) -> RaftConfig {
@@ -184,7 +184,7 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.learners_max = config.initial_learners.len().max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
     raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);
-    // Where no flag says it, the default is not where others find this member.
+    // Do not advertise the default URL, which peers cannot use to reach this member.
     let advertised = config.initial_advertise_peer_urls.iter_strs().map(str::to_owned);
     raft.peer_urls = advertised.filter(|url| url != DEFAULT_PEER_URL).collect();
     raft.state.quota_bytes =

@@ -10,24 +10,24 @@ use tripod_storage::engine::{DiskEngine, Engine, MemoryEngine};
 
 use super::{EngineKind, StartError, identity};
 
-/// Folder of the store inside the member's directory.
+/// Name of the store directory inside the member directory.
 pub(super) const DIR: &str = "store";
 /// Entries of the member directory that identify an unsupported pre-release storage format.
 const PRE_RELEASE_ENTRIES: [&str; 2] = ["db", "db.current"];
 
-/// Everything that starts a member beside its store.
+/// The arguments for starting Raft, apart from the store.
 pub(super) struct RaftStarter {
     pub(super) raft: RaftConfig,
     pub(super) bootstrap: Bootstrap,
-    /// Who is asked for a state where the log does not know the members.
+    /// The peers to fetch a snapshot from if the log has no membership.
     pub(super) initial_members: BTreeMap<NodeId, Peer>,
     pub(super) transport: Arc<dyn PeerTransport>,
     pub(super) fatal: FatalHook,
 }
 
 impl RaftStarter {
-    /// Opens the store and starts consensus on it. A member whose store is damaged has its state from
-    /// another one first. Blocks.
+    /// Opens the store and starts Raft. If the store is corrupt, first fetches a snapshot from a
+    /// peer. Blocks.
     pub(super) fn run(self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
         let pre_release = PRE_RELEASE_ENTRIES.map(|name| self.raft.data_dir.join(name));
         if let Some(path) = pre_release.into_iter().find(|path| path.exists()) {
@@ -44,12 +44,12 @@ impl RaftStarter {
         if self.bootstrap == Bootstrap::ForceNewCluster {
             return Err(StartError::CorruptStore { detail });
         }
-        tracing::error!(%detail, "this member cannot use its store: asks the others for their state");
+        tracing::error!(%detail, "store is corrupt; fetching a snapshot from a peer");
         match fetch_snapshot(&self.raft, &self.initial_members, self.transport.clone()) {
             Err(RaftError::NoPeers) => return Err(StartError::CorruptStore { detail }),
             fetched => fetched?,
         }
-        // From here on the state is there to be installed, whatever happens.
+        // The snapshot is staged durably, so the corrupt store can be removed.
         remove(&self.raft.data_dir.join(DIR))?;
         Ok(self.try_start(kind)?)
     }

@@ -1,4 +1,4 @@
-//! What a member takes of its machine.
+//! Tests of platform injection and socket options.
 
 use std::{collections::BTreeMap, io, path::Path, thread::JoinHandle, time::Duration};
 

@@ -1,10 +1,15 @@
-//! What applying puts costs: microseconds a put, and memory after a million of them.
+//! Measures the cost of applying puts: microseconds per put, and memory after a million puts.
 //!
 //! `cargo run --release -p tripod-storage --example apply_cost -- [puts] [keys] [dir]`
 //!
-//! Workload: puts of 256-byte values over keys of about 20 bytes in a scattered order, entries
-//! of 100 puts, a flush whenever 4 MB wait. With a directory the engine is on disk, else in memory.
-#![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a measurement prints times")]
+//! Workload: 256-byte values, keys of about 20 bytes in scattered order, 100 puts per entry, and a
+//! flush whenever 4 MB are pending. Uses the disk engine if `dir` is given, otherwise the memory
+//! engine.
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "benchmarks measure and print timings"
+)]
 
 use std::{
     path::Path,
@@ -41,8 +46,8 @@ fn main() -> anyhow::Result<()> {
     let engine = open()?;
     let options = Options::default();
     let mut machine = StateMachine::open(Arc::clone(&engine), options.clone())?;
-    println!("{puts} puts of {VALUE_BYTES} B over {keys} keys, entries of {BATCH}");
-    println!("memory at the start {} MB", resident_mb());
+    println!("{puts} puts of {VALUE_BYTES} B over {keys} keys, {BATCH} per entry");
+    println!("initial memory {} MB", resident_mb());
 
     let (mut apply_time, mut flush_time) = (Duration::ZERO, Duration::ZERO);
     let started = Instant::now();
@@ -63,11 +68,11 @@ fn main() -> anyhow::Result<()> {
     engine.sync()?;
     let micros_per_put = |time: Duration| time.as_secs_f64() * 1e6 / puts as f64;
     println!(
-        "CPU: apply {:.2} us a put, flush {:.2} us a put",
+        "CPU: apply {:.2} us/put, flush {:.2} us/put",
         micros_per_put(apply_time),
         micros_per_put(flush_time)
     );
-    println!("all of it {:.1} s", started.elapsed().as_secs_f64());
+    println!("total {:.1} s", started.elapsed().as_secs_f64());
     println!("memory {} MB, in use {} MB", resident_mb(), machine.size_in_use_bytes() >> 20);
 
     let all = Range { key: b"\0"[..].into(), range_end: b"\0"[..].into(), ..Range::default() };
@@ -142,7 +147,7 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// CPU time of this thread: the machine may be busy with other things.
+/// Returns the CPU time of this thread, which other load on the host does not affect.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = stat.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0);

@@ -1,16 +1,16 @@
-//! What a drain of the log costs on this disk: `wal_sync [dir] [drains]`.
+//! Measures WAL write and sync latency on a disk: `wal_sync [dir] [batches]`.
 //!
-//! Drains of 16 KB (16 rows of 1000 bytes) and of one row of 256 bytes, each ended by `sync`:
-//! in the first segment, across segments made ahead, and in recycled ones. The same bytes
-//! appended to a growing file with fdatasync stand beside them.
-#![expect(clippy::print_stdout, reason = "the result of a measurement")]
-#![expect(clippy::disallowed_methods, reason = "a measurement needs the clock")]
+//! Writes batches of 16 KB (16 entries of 1000 bytes) and of one 256-byte entry, each followed by
+//! `sync`, to the first segment, to preallocated segments and to recycled segments. The baseline
+//! appends the same bytes to a plain file with fdatasync.
+#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
+#![expect(clippy::disallowed_methods, reason = "benchmarks need the clock")]
 
 use std::{error::Error, fs, io::Write as _, path::Path, time::Instant};
 
 use tripod_storage::log::{Wal, WalOptions};
 
-/// Microseconds by rank, for a sorted list.
+/// Prints the mean and percentiles of `micros`.
 fn print_latencies(label: &str, mut micros: Vec<u128>) {
     micros.sort_unstable();
     let quantile =
@@ -91,7 +91,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         append_to_file(dir.path(), batches, 256)?,
     );
     print_latencies(
-        "16 KB, with segments made ahead",
+        "16 KB, preallocated segments",
         workload.write_batches(3 * batches, 16, &entry, false)?,
     );
     print_latencies(

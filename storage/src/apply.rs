@@ -1,13 +1,13 @@
-//! The one door for changes, and the reads beside it.
+//! The replicated state machine: applies commands and serves reads.
 //!
 //! Invariants:
-//! - `apply` is total and deterministic: equal states and commands give equal answers, events
-//!   and states on every member; what a client asks never makes it fail;
-//! - data, small tables and the applied mark reach the engine in one atomic batch;
-//! - a crash loses at most what was not flushed, and the log from the mark on restores it.
+//! - `apply` is total and deterministic: the same state and commands produce the same responses,
+//!   events and state on every member, and no client request can make it fail;
+//! - data, metadata tables and the applied state are written to the engine in one atomic batch;
+//! - a crash loses only unflushed changes, which replaying the log from the applied index restores.
 //!
-//! The engine is written behind: `begin_flush` under the write lock (cheap), [`Flush::write`]
-//! without any lock, `end_flush` under the write lock again.
+//! The engine is updated write-behind: `begin_flush` under the write lock (cheap), [`Flush::write`]
+//! without a lock, then `end_flush` under the write lock.
 
 mod flush;
 mod open;
@@ -38,17 +38,17 @@ use crate::{
     v2,
 };
 
-/// How much the state machine holds in memory, and the quota.
+/// Memory limits and the storage quota of the state machine.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Most bytes of current keys and values held in memory; beyond it values are read from
-    /// the engine.
+    /// Maximum bytes of current keys and values cached in memory. Other values are read from the
+    /// engine.
     pub cache_bytes: u64,
-    /// Events kept in memory for watchers.
+    /// Maximum number of events buffered for watchers.
     pub events_max: usize,
-    /// Bytes of those events at most.
+    /// Maximum total size of the buffered events.
     pub events_bytes_max: usize,
-    /// Quota of the database in bytes; 0 and below: none.
+    /// Database quota in bytes. Zero or negative disables the quota.
     pub quota_bytes: i64,
 }
 
@@ -63,31 +63,31 @@ impl Default for Options {
     }
 }
 
-/// How far the log is applied: an index and bytes that the raft crate encodes (log id and
-/// membership). Stored in the same engine batch as the data.
+/// The applied index, plus the log ID and membership as encoded by the raft crate. Stored in the
+/// same engine batch as the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastApplied {
     /// Log index of the last applied entry.
     pub index: u64,
-    /// Opaque here.
+    /// Raft metadata, opaque to this crate.
     pub payload: Bytes,
 }
 
-/// A lease as the table knows it.
+/// An entry of the lease table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Lease id.
+    /// Lease ID.
     pub id: LeaseId,
     /// Granted time to live in seconds.
     pub ttl_s: i64,
-    /// Checkpointed remainder in seconds, `ttl_s` where none.
+    /// Remaining TTL in seconds at the last checkpoint, or `ttl_s` if there is none.
     pub remaining_s: i64,
 }
 
-/// What a member published about itself.
+/// The attributes that a member publishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberAttributes {
-    /// Human name.
+    /// Human-readable name.
     pub name: String,
     /// Advertised client URLs.
     pub client_urls: Vec<String>,
@@ -101,36 +101,37 @@ pub struct StateMachine {
     v2: v2::Tree,
     options: Options,
     last_applied: Option<LastApplied>,
-    /// The mark changed since the last flush began.
+    /// Whether the applied state has changed since the last flush started.
     last_applied_dirty: bool,
     pruning: PruneState,
     maintenance: Maintenance,
     lease_feed: LeaseFeed,
     auth: Auth,
-    /// Whether authentication is on, for threads that do not hold the lock.
+    /// Whether authentication is enabled, readable without the lock.
     auth_enabled_flag: Arc<AtomicBool>,
     login_feed: LoginFeed,
-    /// Held by exports and hashes: compacted history stays while they do.
+    /// Cloned by running exports and hashes to keep compacted history from being pruned.
     pin: Arc<()>,
 }
 
 impl StateMachine {
-    /// Lease changes wait to be taken.
+    /// Returns true if lease changes are pending.
     #[must_use]
     pub fn has_lease_changes(&self) -> bool {
         self.lease_feed.has_pending()
     }
 
-    /// Takes the lease changes applied since the last call, for the leader's deadlines; `None`
-    /// where more happened than is kept: then read [`StateMachine::leases`].
+    /// Drains the lease changes applied since the last call, for the leader's lessor. Returns
+    /// `None` if changes were dropped; the caller must then reload [`StateMachine::leases`].
     pub fn take_lease_changes(&mut self) -> Option<Vec<LeaseChange>> {
         self.lease_feed.take()
     }
 
-    /// Applies one Raft entry: each command on its own, in order, each with an answer.
+    /// Applies the commands of one Raft entry independently and in order. Returns one result per
+    /// command.
     ///
     /// # Errors
-    /// [`Error`] stops the node: the engine failed or is corrupt. Never because of a command.
+    /// Returns a fatal [`Error`] if the engine fails or is corrupt. A command cannot cause one.
     pub fn apply(
         &mut self,
         last_applied: LastApplied,
@@ -151,7 +152,7 @@ impl StateMachine {
         Ok(responses)
     }
 
-    /// Opens the envelope, decides whether its sender may, and applies.
+    /// Unwraps [`Command::As`], authorizes the caller and applies the command.
     fn authorize_and_apply(&mut self, command: Command, index: u64) -> Outcome<Response> {
         let (caller, command) = match command {
             Command::As { caller, command } => (caller, *command),
@@ -223,7 +224,7 @@ impl StateMachine {
             }
             Command::Noop => Ok(Ok(Response::Done)),
             Command::Auth(change) => Ok(self.change_auth(change, index)),
-            // Opened before; one inside another was refused.
+            // `authorize_and_apply` has unwrapped the outer `As` and rejected a nested one.
             Command::As { .. } => Ok(Err(Rejected::PermissionDenied)),
             Command::InTerm { .. } => Ok(Err(Rejected::StaleTerm)),
             Command::V2(change) => Ok(Ok(match *change {
@@ -236,7 +237,7 @@ impl StateMachine {
         }
     }
 
-    /// What raised alarms refuse. Alarms are replicated, so every member decides alike.
+    /// Rejects commands that an active alarm blocks. Alarms are replicated, so all members agree.
     fn check_alarms(&self, command: &Command) -> Result<(), Rejected> {
         if let Command::Txn(txn) = command
             && txn::depth(txn) > txn::TXN_DEPTH_MAX
@@ -264,7 +265,7 @@ impl StateMachine {
     }
 
     fn grant(&mut self, id: LeaseId, ttl_s: i64) -> Result<Response, Rejected> {
-        // Id 0 means "none" and is chosen by the leader before; apply stays total without it.
+        // The leader replaces ID 0 before proposing. Handle it anyway so that apply is total.
         if id == 0 {
             return Err(Rejected::LeaseNotFound);
         }
@@ -324,7 +325,7 @@ impl StateMachine {
     }
 }
 
-/// The key that `command` puts, if that is what it does.
+/// Returns the key if `command` is a put.
 fn put_key(command: &Command) -> Option<&[u8]> {
     let command = if let Command::As { command, .. } = command { command } else { command };
     if let Command::Put(put) = command { Some(&put.key) } else { None }

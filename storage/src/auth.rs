@@ -1,26 +1,26 @@
-//! Users, roles and what they may: replicated tables, the rules of their changes, and the one
-//! decision that every request passes.
+//! Users, roles and permissions: the replicated auth store and the authorization check for every
+//! request.
 //!
-//! | room | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `tables` | users, roles, the switch and the auth revision; how commands change them |
-//! | `backend` | the tables as an etcd backend has them |
-//! | `access` | `Auth::authorize`: may this caller do that? |
-//! | `spans` | key ranges granted to a user, merged |
-//! | `feed` | what happened to logins since somebody last looked |
+//! | `tables` | users, roles, auth status and revision, and the commands that change them |
+//! | `backend` | conversion to and from an etcd backend |
+//! | `access` | `Auth::authorize` |
+//! | `spans` | the merged key ranges granted to a user |
+//! | `feed` | the queue of login changes |
 //!
 //! Invariants:
-//! - every change of a user or role, and switching off, raises the auth revision by one;
-//!   what changes nothing raises nothing;
-//! - the tables hold bcrypt hashes, never passwords, and digests of tokens, never tokens;
-//! - while authentication is off everything is allowed but what only members do themselves;
-//! - the user and the role `root` cannot be taken away while it is on.
+//! - changing a user or role, or disabling authentication, increments the auth revision; a no-op
+//!   does not;
+//! - the tables hold only bcrypt hashes and token digests, never passwords or tokens;
+//! - while authentication is disabled, clients may do everything except send internal commands;
+//! - the `root` user and role cannot be removed while authentication is enabled.
 //!
-//! Absent: tokens and their lifetimes (they are the members' own), password hashing (slow, and
-//! done before a command is proposed).
+//! Out of scope: tokens and their lifetimes (local to each member) and password hashing (slow, so
+//! it runs before a command is proposed).
 //!
-//! Source: etcd's auth guide, <https://etcd.io/docs/latest/learning/design-auth-v3/>; answers
-//! measured on etcd 3.5.1, holes closed as in later releases.
+//! Source: etcd's auth guide, <https://etcd.io/docs/latest/learning/design-auth-v3/>. Responses
+//! match etcd 3.5.1, with the security fixes of later releases.
 
 mod access;
 mod backend;
@@ -41,46 +41,47 @@ pub use self::{
 };
 pub(crate) use self::{feed::LoginFeed, tables::Auth};
 
-/// Name of the user and of the role that may do everything.
+/// Name of the superuser and of its role.
 pub const ROOT: &str = "root";
 
-/// Revision of tables that nothing has changed yet.
+/// Initial auth revision.
 pub(crate) const FIRST_REVISION: u64 = 1;
 
-/// Who asks. Travels with a command, so that every member decides alike.
+/// The identity behind a request. Replicated with the command so that all members authorize it
+/// identically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Caller {
-    /// Somebody who has not said who he is.
+    /// A client without credentials.
     #[default]
     Anonymous,
-    /// Somebody with a token that means nothing here.
+    /// A client whose token is not recognized.
     InvalidToken,
-    /// A user who has proven who he is.
+    /// An authenticated user.
     User {
         /// User name.
         name: Arc<str>,
-        /// Auth revision that the proof is of.
+        /// Auth revision at which the user was authenticated.
         auth_revision: u64,
     },
-    /// The program that the member is part of.
+    /// The process that hosts the member.
     System,
 }
 
 /// SHA-256 of the random part of a token.
 pub type TokenDigest = [u8; 32];
 
-/// A bcrypt hash in its printed form. Not shown in debug output.
+/// An encoded bcrypt hash. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(Bytes);
 
 impl PasswordHash {
-    /// Wraps a printed hash. Bytes that are none are taken too: no password will match them.
+    /// Wraps an encoded hash without validating it. No password matches an invalid hash.
     #[must_use]
     pub fn new(hash: impl Into<Bytes>) -> Self {
         Self(hash.into())
     }
 
-    /// The printed form; `None` where it is no text, and so no hash.
+    /// Returns the encoded hash, or `None` if it is not UTF-8.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
@@ -93,14 +94,14 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// A right on a key or range of keys (etcd `authpb.Permission`).
+/// A permission on a key or key range (etcd `authpb.Permission`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
     /// `Permission.Type` number: 0 read, 1 write, 2 both; any other grants nothing.
     pub kind: i32,
     /// First key.
     pub key: Bytes,
-    /// Exclusive end; empty: one key; `\0`: no end.
+    /// Exclusive end. Empty selects a single key; `\0` means unbounded.
     pub range_end: Bytes,
 }
 
@@ -117,28 +118,29 @@ impl Permission {
         self.key == key && self.range_end == range_end
     }
 
-    /// No key can lie in it. etcd refuses such since 3.5.8.
+    /// Returns true if the range cannot contain a key. etcd rejects such ranges since 3.5.8.
     fn is_empty(&self) -> bool {
         let is_inverted = !matches!(&self.range_end[..], [] | [0]) && self.range_end <= self.key;
         self.key.is_empty() || is_inverted
     }
 }
 
-/// One change of the auth tables.
+/// A change to the auth tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AuthChange {
-    /// Switch authentication on.
+    /// Enable authentication.
     Enable,
-    /// Switch it off.
+    /// Disable authentication.
     Disable,
-    /// A user has proven his password to a member, which hands out a token.
+    /// Record that a member has verified a user's password and is issuing a token.
     Login {
         /// User name.
         name: Arc<str>,
-        /// Auth revision that the password was checked at: another now, and it must be again.
+        /// Auth revision at which the password was verified. If it is stale, the check must be
+        /// repeated.
         auth_revision: u64,
-        /// What the token will be known by; none where tokens prove themselves.
+        /// Digest of the token, or `None` for self-contained tokens (JWT).
         token: Option<TokenDigest>,
     },
     /// Add a user.
@@ -157,17 +159,17 @@ pub enum AuthChange {
     UserChangePassword {
         /// User name.
         name: String,
-        /// `None`: what the client sent as a hash cannot be one.
+        /// `None` if the client sent a malformed hash.
         password: Option<PasswordHash>,
     },
-    /// Give a user a role.
+    /// Grant a role to a user.
     UserGrantRole {
         /// User name.
         user: String,
         /// Role name.
         role: String,
     },
-    /// Take a role from a user.
+    /// Revoke a role from a user.
     UserRevokeRole {
         /// User name.
         user: String,
@@ -179,25 +181,25 @@ pub enum AuthChange {
         /// Role name, not empty.
         name: String,
     },
-    /// Remove a role, from its users too.
+    /// Delete a role and revoke it from all users.
     RoleDelete {
         /// Role name.
         name: String,
     },
-    /// Give a role a right.
+    /// Grant a permission to a role.
     RoleGrantPermission {
         /// Role name.
         name: String,
-        /// The right.
+        /// The permission to grant.
         permission: Option<Permission>,
     },
-    /// Take a right from a role.
+    /// Revoke a permission from a role.
     RoleRevokePermission {
         /// Role name.
         name: String,
-        /// First key of the right.
+        /// First key of the permission's range.
         key: Bytes,
-        /// End of the right.
+        /// End of the permission's range.
         range_end: Bytes,
     },
 }

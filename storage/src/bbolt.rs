@@ -1,4 +1,4 @@
-//! etcd's file format: a bbolt database, read and written without bbolt.
+//! A reader and writer for bbolt databases, etcd's file format.
 //!
 //! ```text
 //! page: id u64 | flags u16 | count u16 | overflow u32 | body      (little endian, 16 bytes of header)
@@ -9,16 +9,16 @@
 //! bucket (a value of a leaf element with flag 1): root page u64 | sequence u64 | if the root
 //!     is 0, an inline leaf page
 //! ```
-//! A page with an overflow of N is N pages longer. The newer valid meta page counts.
+//! A page with an overflow of N spans N more pages. The newer valid meta page is used.
 //!
 //! Invariants:
-//! - the reader is total: any bytes give pairs or an error, in bounded memory and in time
-//!   proportional to the file;
-//! - the writer streams: it holds one page for each level of a tree, whatever the size;
-//! - keys of a bucket ascend strictly, read or written.
+//! - the reader never panics: any input yields pairs or an error, in bounded memory and in time
+//!   linear in the file size;
+//! - the writer streams: it buffers one page per tree level, regardless of database size;
+//! - keys in a bucket are strictly ascending.
 //!
-//! Absent: changing a file, nested buckets below the first level, reading the freelist (no page
-//! on it is reachable).
+//! Not supported: modifying a file, nested buckets, and reading the freelist (free pages are
+//! unreachable anyway).
 //!
 //! Source: the file format as documented and as etcd 3.4 to 3.6 write it.
 
@@ -33,36 +33,36 @@ pub use self::{
     writer::Writer,
 };
 
-/// Why a file cannot be read as a database.
+/// An error reading or writing a bbolt database.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The system refused.
-    #[error("cannot read or write the database file")]
+    /// An I/O operation failed.
+    #[error("failed to read or write the database file")]
     Io(#[from] io::Error),
-    /// It is something else.
+    /// The file is not a bbolt database.
     #[error(
-        "no etcd database: {0}; give a file made by `snapshot save`, or member/snap/db of a \
-             stopped etcd"
+        "not an etcd database: {0}; use a file created by `snapshot save`, or \
+         member/snap/db of a stopped etcd"
     )]
     NotADatabase(&'static str),
-    /// Its end is missing.
-    #[error("the file is cut short: {actual} of {expected} bytes are there; copy or save it again")]
+    /// The file is truncated.
+    #[error("file is truncated: found {actual} of {expected} bytes; copy or save it again")]
     Truncated {
-        /// Bytes there are.
+        /// Actual size in bytes.
         actual: u64,
-        /// Bytes there should be.
+        /// Expected size in bytes.
         expected: u64,
     },
-    /// Its pages do not fit together.
+    /// The page structure is inconsistent.
     #[error("page {page} is corrupt: {detail}; copy or save the file again")]
     Corrupt {
-        /// Number of the page.
+        /// Page ID.
         page: u64,
-        /// What does not hold.
+        /// The check that failed.
         detail: &'static str,
     },
-    /// The bucket that a caller needs is not there, or its rows are none of etcd's.
+    /// A required bucket is missing, or its contents are not in etcd's format.
     #[error("invalid etcd data: {0}; save the file again from a running etcd")]
     NotEtcd(String),
 }

@@ -1,11 +1,11 @@
-//! The one codec of stored records, log rows and peer frames: a format byte, then bincode.
+//! The codec for stored records, log entries and peer frames: a format byte followed by bincode.
 //!
 //! Invariants:
-//! - the first byte names the format, so that the body's encoding can be replaced;
-//! - decoding never allocates more than the input's size times a small constant: a length is
-//!   believed only as far as bytes are really there, whatever it claims;
-//! - nesting is bounded by [`DEPTH_MAX`], so that forged input cannot exhaust the stack;
-//! - the whole input must be used: bytes left over are an error, not ignored.
+//! - the first byte identifies the format, so the body encoding can be replaced;
+//! - decoding allocates at most a small multiple of the input size, because length prefixes are
+//!   never trusted beyond the available bytes;
+//! - nesting is limited to [`DEPTH_MAX`], so crafted input cannot overflow the stack;
+//! - trailing bytes are an error.
 //!
 //! Layout of the body: bincode 2, little endian, variable-length integers, fields in the order
 //! of declaration and enum variants by position. Adding a field or reordering variants changes
@@ -15,44 +15,43 @@ mod guard;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// First byte of everything encoded here.
+/// The format version, written as the first byte.
 pub const FORMAT: u8 = 1;
 
-/// Levels of nested values (struct in vector in variant ...) that decoding follows. A
-/// transaction nested in a transaction takes about 5.
+/// Maximum nesting depth when decoding. Each nested transaction uses about 5 levels.
 pub const DEPTH_MAX: u32 = 256;
 
-/// Why bytes are not a value.
+/// A decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nothing at all, not even a format byte.
+    /// The input is empty.
     #[error("empty record")]
     Empty,
-    /// Written by another version of this program.
+    /// The input was written by another version of Tripod.
     #[error("unknown record format {0}, this version reads {FORMAT}")]
     Format(u8),
-    /// More bytes than the caller allows.
+    /// The input exceeds the caller's limit.
     #[error("record of {len} bytes is over the limit of {limit}")]
     TooLong {
-        /// Bytes given.
+        /// Input size in bytes.
         len: usize,
-        /// Bytes allowed.
+        /// Limit in bytes.
         limit: usize,
     },
-    /// The body does not decode.
+    /// The body is invalid.
     #[error("malformed record: {0}")]
     Malformed(String),
-    /// The body ends before the input does.
-    #[error("{0} bytes left over after a record")]
+    /// Bytes remain after the value.
+    #[error("{0} trailing bytes after record")]
     TrailingBytes(usize),
 }
 
-/// The encoding of `value`, format byte first.
+/// Encodes `value`, prefixed with the format byte.
 ///
 /// # Panics
-/// If the type's `Serialize` refuses (a sequence of unknown length, a custom error). Types of
-/// this workspace derive it and never do.
+/// Panics if `Serialize` fails (a sequence of unknown length, or a custom error). The derived
+/// implementations in this workspace never do.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     encode_into(value, &mut out);
@@ -62,16 +61,16 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// Appends the encoding of `value` to `out`, format byte first.
 ///
 /// # Panics
-/// As [`encode`].
+/// Same as [`encode`].
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     out.push(FORMAT);
     bincode::serde::encode_into_writer(value, guard::Appender(out), guard::CONFIG)
         .expect("derived serialization into memory does not fail");
 }
 
-/// The value that `bytes` encode, all of them.
+/// Decodes a value from all of `bytes`.
 ///
-/// Cost: O(bytes) time and memory, whatever lengths the bytes claim.
+/// Cost: O(bytes) time and memory, regardless of the length prefixes in the input.
 ///
 /// # Errors
 /// [`Error`] if the bytes are not exactly one value of this format.
@@ -83,10 +82,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     guard::decode(body)
 }
 
-/// As [`decode`], refusing more than `limit` bytes before looking at them.
+/// Like [`decode`], but rejects input longer than `limit` bytes up front.
 ///
 /// # Errors
-/// As [`decode`], and [`Error::TooLong`].
+/// Same as [`decode`], and [`Error::TooLong`].
 pub fn decode_limited<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Error> {
     if bytes.len() > limit {
         return Err(Error::TooLong { len: bytes.len(), limit });

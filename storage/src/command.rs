@@ -1,9 +1,8 @@
-//! The replicated vocabulary: every change that goes through the log, and its answer.
+//! The commands replicated through the log, and their responses.
 //!
-//! Requests arrive here already validated (non-empty keys, operation counts, duplicate keys:
-//! [`crate::mvcc::validate`]); what depends on the state is decided at apply and answered as
-//! [`Rejected`].
-//! Enumerations that etcd lets through unknown (compare results, sort numbers) stay numbers.
+//! Requests have already passed [`crate::mvcc::validate`] (empty keys, operation counts, duplicate
+//! keys). Checks that depend on the state run during apply and fail with [`Rejected`]. Enums for
+//! which etcd accepts unknown values (compare results, sort options) are kept as integers.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,89 +22,90 @@ pub enum Command {
     Put(Put),
     /// Delete a key or range, in one revision.
     DeleteRange(DeleteRange),
-    /// Compare, then one branch of operations, in one revision.
+    /// Evaluate compares and run one branch of operations, in one revision.
     Txn(Txn),
-    /// Forget history below a revision.
+    /// Discard history below a revision.
     Compact(Compact),
-    /// Make a lease. The leader has chosen `id` and raised the TTL to its minimum.
+    /// Create a lease. The leader has already chosen `id` and enforced the minimum TTL.
     LeaseGrant {
-        /// Never 0 here.
+        /// Lease ID, never 0.
         id: LeaseId,
         /// Time to live in seconds, 1..=9_000_000_000.
         ttl_s: i64,
     },
-    /// Delete a lease and every key attached to it. Also how the leader expires one.
+    /// Delete a lease and every key attached to it.
     LeaseRevoke {
-        /// Lease to end.
+        /// Lease to revoke.
         id: LeaseId,
     },
-    /// The leader ends a lease whose time has passed. As [`Command::LeaseRevoke`], but the raft
-    /// crate turns it into [`Command::Noop`] in an entry of another term: a leader that was
-    /// deposed meanwhile must not end what its successor renews.
+    /// Revoke an expired lease. Like [`Command::LeaseRevoke`], except that the raft crate turns it
+    /// into [`Command::Noop`] if the entry has a different term: a deposed leader must not expire a
+    /// lease that its successor has renewed.
     LeaseExpire {
-        /// Lease to end.
+        /// Lease to revoke.
         id: LeaseId,
         /// Term of the leader that saw it expire.
         term: u64,
     },
-    /// The leader's view of remaining time, so that a new leader does not restart full TTLs. In an
-    /// entry of another term the raft crate leaves only the zeros: what a deposed leader saw run down
-    /// may have been renewed with its successor.
+    /// Record remaining TTLs so that a new leader does not reset them. If the entry has a different
+    /// term, the raft crate keeps only the zero values, because the new leader may have renewed the
+    /// other leases.
     LeaseCheckpoint {
-        /// (lease, remaining seconds) pairs; 0 is the full TTL again; unknown leases are skipped.
+        /// `(lease, remaining seconds)` pairs. Zero restores the full TTL. Unknown leases are
+        /// skipped.
         remaining_s: Vec<(LeaseId, i64)>,
-        /// Term of the leader whose view it is.
+        /// Term of the leader that took the checkpoint.
         term: u64,
     },
     /// Raise or clear an alarm of one member.
     Alarm {
-        /// What to do.
+        /// Whether to raise or clear the alarm.
         action: AlarmAction,
-        /// Member concerned.
+        /// The affected member.
         member_id: u64,
-        /// Which alarm.
+        /// The alarm type.
         alarm: AlarmKind,
     },
     /// A member publishes its name and client URLs, as etcd does when it starts.
     MemberAttributes {
-        /// Raft node id.
+        /// Raft node ID.
         member_id: u64,
-        /// Human name.
+        /// Human-readable name.
         name: String,
         /// Advertised client URLs.
         client_urls: Vec<String>,
     },
-    /// Nothing: carries a read barrier or keeps an index moving.
+    /// Do nothing. Serves as a read barrier or advances the log index.
     Noop,
-    /// Change users, roles or the switch of authentication.
+    /// Change users or roles, or enable or disable authentication.
     Auth(AuthChange),
-    /// A command asked for by somebody, while authentication is on. Apply decides whether he may.
+    /// Run a command on behalf of a caller while authentication is enabled. Authorized during
+    /// apply.
     As {
-        /// Who asks.
+        /// The caller's identity.
         caller: Caller,
-        /// What for; never this variant again.
+        /// The wrapped command, which must not be another `As`.
         command: Box<Command>,
     },
-    /// A change of the v2 tree.
+    /// Change the v2 tree.
     V2(Box<v2::Change>),
-    /// A command that a leader decided on what it saw in its term. The raft crate opens it in an
-    /// entry of that term; in any other one apply refuses it: a deposed leader must not change what
-    /// its successor decides on.
+    /// A command fenced by a Raft term. The raft crate unwraps it if the entry has that term;
+    /// otherwise apply rejects it, so a deposed leader cannot interfere with its successor.
     InTerm {
-        /// The term.
+        /// Term of the leader that issued the command.
         term: u64,
-        /// What was decided; never this variant again.
+        /// The wrapped command, which must not be another `InTerm`.
         command: Box<Command>,
     },
-    /// The members outside the home site that confirm writes for it.
+    /// Set the members outside the home site that acknowledge its writes.
     RemoteMembers {
-        /// Raft node ids.
+        /// Raft node IDs.
         ids: Vec<u64>,
     },
 }
 
 impl Command {
-    /// Values that it writes without bringing them: puts that keep the present one.
+    /// Returns the number of writes that copy an existing value instead of carrying one.
     #[must_use]
     pub fn copied_values(&self) -> usize {
         match self {
@@ -141,11 +141,11 @@ pub struct Put {
     pub value: Bytes,
     /// Lease to attach, 0 detaches.
     pub lease: LeaseId,
-    /// Answer with the version before.
+    /// Return the previous version.
     pub prev_kv: bool,
-    /// Keep the present value; the key must exist.
+    /// Keep the current value. The key must exist.
     pub ignore_value: bool,
-    /// Keep the present lease; the key must exist.
+    /// Keep the current lease. The key must exist.
     pub ignore_lease: bool,
 }
 
@@ -154,38 +154,39 @@ pub struct Put {
 pub struct DeleteRange {
     /// First key, not empty.
     pub key: Bytes,
-    /// Exclusive end; empty: one key; `\0`: no end.
+    /// Exclusive end. Empty selects a single key; `\0` means unbounded.
     pub range_end: Bytes,
-    /// Answer with the versions deleted.
+    /// Return the deleted versions.
     pub prev_kv: bool,
 }
 
-/// etcd `RangeRequest`. `serializable` is the caller's business and not here.
+/// etcd `RangeRequest`, without `serializable`, which the caller handles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     /// First key, not empty.
     pub key: Bytes,
-    /// Exclusive end; empty: one key; `\0`: no end.
+    /// Exclusive end. Empty selects a single key; `\0` means unbounded.
     pub range_end: Bytes,
-    /// Most pairs to answer; 0 and below: all.
+    /// Maximum number of pairs to return. Unlimited if not positive.
     pub limit: i64,
-    /// Revision to read at; 0 and below: now (in a transaction below 0 is compacted or passes).
+    /// Revision to read at, or the current one if not positive. In a transaction, a negative value
+    /// below the compact revision is rejected as compacted.
     pub revision: Revision,
     /// `RangeRequest.SortOrder` number.
     pub sort_order: i32,
     /// `RangeRequest.SortTarget` number.
     pub sort_target: i32,
-    /// Leave values out of the answer.
+    /// Omit values from the response.
     pub keys_only: bool,
-    /// Answer the count alone.
+    /// Return only the count.
     pub count_only: bool,
-    /// Lower bound of mod_revision, 0: none.
+    /// Lower bound of mod_revision, or 0 for none.
     pub min_mod_revision: Revision,
-    /// Upper bound of mod_revision, 0: none.
+    /// Upper bound of mod_revision, or 0 for none.
     pub max_mod_revision: Revision,
-    /// Lower bound of create_revision, 0: none.
+    /// Lower bound of create_revision, or 0 for none.
     pub min_create_revision: Revision,
-    /// Upper bound of create_revision, 0: none.
+    /// Upper bound of create_revision, or 0 for none.
     pub max_create_revision: Revision,
 }
 
@@ -194,11 +195,12 @@ pub struct Range {
 pub struct Compare {
     /// `CompareResult` number; an unknown one is always true.
     pub result: i32,
-    /// What is compared, with the operand (0 or empty where absent or of another target).
+    /// The field to compare and its operand, which is zero or empty if the request has no matching
+    /// one.
     pub target: CompareTarget,
     /// First key, not empty.
     pub key: Bytes,
-    /// Exclusive end; empty: one key; `\0`: no end.
+    /// Exclusive end. Empty selects a single key; `\0` means unbounded.
     pub range_end: Bytes,
 }
 
@@ -211,9 +213,9 @@ pub enum CompareTarget {
     Create(Revision),
     /// Modification revision.
     Mod(Revision),
-    /// Value; false for a missing key whatever the comparison.
+    /// Value. Any comparison is false for a missing key.
     Value(Bytes),
-    /// Lease id.
+    /// Lease ID.
     Lease(LeaseId),
     /// A target number etcd does not know: compares 0 with 0.
     Unknown,
@@ -222,11 +224,11 @@ pub enum CompareTarget {
 /// etcd `TxnRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// All must hold for `success`.
+    /// Conditions that must all hold for `success` to run.
     pub compare: Vec<Compare>,
     /// Operations if all compares hold.
     pub success: Vec<TxnOp>,
-    /// Operations otherwise.
+    /// Operations if any compare fails.
     pub failure: Vec<TxnOp>,
 }
 
@@ -241,40 +243,40 @@ pub enum TxnOp {
     DeleteRange(DeleteRange),
     /// Nested transaction.
     Txn(Txn),
-    /// A wire operation without a request in it. Validation refuses it
-    /// ([`Rejected::KeyNotFound`]), and so does apply.
+    /// A `RequestOp` with no request set. Validation and apply both reject it with
+    /// [`Rejected::KeyNotFound`].
     Empty,
 }
 
 /// etcd `CompactionRequest`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compact {
-    /// Reads below this revision are refused from now on.
+    /// Reads below this revision will be rejected.
     pub revision: Revision,
 }
 
-/// What an [`Command::Alarm`] does.
+/// The action of a [`Command::Alarm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AlarmAction {
-    /// Raise; raising again changes nothing and still answers the alarm.
+    /// Raise the alarm. Idempotent; always returns the alarm.
     Activate,
-    /// Clear; clearing what is not raised answers an empty list.
+    /// Clear the alarm. Returns an empty list if it was not raised.
     Deactivate,
 }
 
-/// Alarms of etcd, and one of ours.
+/// etcd's alarm types, plus the Tripod-specific `Remote`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
     /// The database is over its quota.
     NoSpace,
-    /// Members disagree.
+    /// Members have inconsistent data.
     Corrupt,
-    /// The other site does not confirm writes.
+    /// The remote site is not acknowledging writes.
     Remote,
 }
 
 impl AlarmKind {
-    /// Its number on the wire and on disk.
+    /// Returns the numeric value used on the wire and on disk.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -284,7 +286,7 @@ impl AlarmKind {
         }
     }
 
-    /// The alarm of a number; `None` for one that is not known.
+    /// Returns the alarm type with this numeric value, if any.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         match number {
@@ -296,103 +298,103 @@ impl AlarmKind {
     }
 }
 
-/// The answer of one applied command; `revision` is the store's revision after it.
+/// The result of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// For the response header.
+    /// The store revision after the command, for the response header.
     pub revision: Revision,
-    /// The answer, or why it was refused.
+    /// The response, or the reason for rejection.
     pub outcome: Result<Response, Rejected>,
 }
 
-/// Answers by command.
+/// The response to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Response {
-    /// Of a put.
+    /// Response to a put.
     Put(PutResponse),
-    /// Of a delete.
+    /// Response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// Of a transaction.
+    /// Response to a transaction.
     Txn(TxnResponse),
-    /// Of a lease grant: id and granted TTL in seconds.
+    /// Response to a lease grant.
     LeaseGrant {
-        /// Lease id.
+        /// Lease ID.
         id: LeaseId,
         /// Granted TTL in seconds.
         ttl_s: i64,
     },
-    /// Of an alarm change: the alarms concerned.
+    /// The alarms affected by an alarm command.
     Alarm(Vec<(u64, AlarmKind)>),
-    /// Of everything that has nothing to say beyond the revision.
+    /// Response to a command that returns only the revision.
     Done,
-    /// Of a write into the v2 tree: what happened, or why nothing did.
+    /// Result of a v2 write.
     V2(Box<Result<v2::Event, v2::Error>>),
 }
 
-/// Of a put; `revision` is what a nested header shows.
+/// Response to a put. In a transaction, `revision` goes in the nested header.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutResponse {
     /// Revision of the write.
     pub revision: Revision,
-    /// The version before, where asked for and present.
+    /// The previous version, if requested and present.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// Of a delete.
+/// Response to a delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteRangeResponse {
-    /// Revision visible after it (unchanged if nothing was deleted).
+    /// Revision after the delete, unchanged if nothing was deleted.
     pub revision: Revision,
     /// Number of keys deleted.
     pub deleted: i64,
-    /// The versions deleted, where asked for, in key order.
+    /// The deleted versions in key order, if requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// Of a range.
+/// Response to a range request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeResponse {
     /// Current revision at the read (inside a transaction: visible at that point).
     pub revision: Revision,
     /// Pairs after filters, sort and limit.
     pub kvs: Vec<KeyValue>,
-    /// The limit cut something.
+    /// Whether the limit truncated the result.
     pub more: bool,
     /// Keys in the range at that revision, before filters and limit.
     pub count: i64,
 }
 
-/// Of a transaction.
+/// Response to a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnResponse {
-    /// Which branch ran.
+    /// Whether the `success` branch ran.
     pub succeeded: bool,
-    /// One answer an operation.
+    /// One response per operation.
     pub responses: Vec<TxnOpResponse>,
 }
 
-/// Answer of one operation in a transaction.
+/// Response to one operation in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOpResponse {
-    /// Of a read.
+    /// Response to a range request.
     Range(RangeResponse),
-    /// Of a write.
+    /// Response to a put.
     Put(PutResponse),
-    /// Of a delete.
+    /// Response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// Of a nested transaction.
+    /// Response to a nested transaction.
     Txn(TxnResponse),
 }
 
-/// A change of one key, as watchers see it.
+/// A change to one key, as delivered to watchers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Put or delete.
     pub kind: EventKind,
     /// The version written; a delete has only key and mod_revision.
     pub kv: KeyValue,
-    /// The version at `mod_revision - 1`, where there was one.
+    /// The version at `mod_revision - 1`, if any.
     pub prev_kv: Option<KeyValue>,
 }
 

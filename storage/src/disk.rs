@@ -1,17 +1,17 @@
-//! The disk as the log sees it: one flat directory of files, with every durability step named.
+//! The file system abstraction under the log: a flat directory with explicit sync operations.
 //!
-//! | disk | for |
+//! | implementation | use |
 //! |---|---|
-//! | [`DirDisk`] | a directory of the real file system |
-//! | [`FaultDisk`] | tests and simulation: power cuts, torn writes, failing syncs, a full disk |
+//! | [`DirDisk`] | a directory on the real file system |
+//! | [`FaultDisk`] | tests and simulation: power loss, torn writes, failed syncs, a full disk |
 //!
-//! What callers may rely on, and what [`FaultDisk`] takes away as far as it is allowed to:
-//! - a file's bytes are durable after its [`DiskFile::sync`], not before; at a power cut every
-//!   512-byte sector written since is either old or new;
-//! - a name (made, renamed, removed) is durable after [`Disk::sync`]; at a power cut the
-//!   operations since survive up to some point, in their order;
-//! - a failed sync leaves the state of the disk unknown, and a later sync may "succeed" without
-//!   having written anything: never retry one.
+//! Callers may rely only on these guarantees, and [`FaultDisk`] provides nothing more:
+//! - file data is durable only after [`DiskFile::sync`]; on power loss, each 512-byte sector
+//!   written since then has either its old or its new contents;
+//! - creating, renaming or removing a file is durable after [`Disk::sync`]; on power loss, some
+//!   prefix of the later operations survives;
+//! - after a failed sync the disk state is unknown, and another sync may succeed without writing
+//!   anything, so a sync must never be retried.
 
 mod dir;
 mod fault;
@@ -23,62 +23,62 @@ pub use self::{
     fault::{FaultDisk, Faults},
 };
 
-/// Held while a directory is in exclusive use; dropping it lets go.
+/// An exclusive lock on a directory, released on drop.
 pub trait DiskLock: fmt::Debug + Send + Sync {}
 
 /// A directory. Names are plain file names without separators.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Names of all files, in ascending order.
+    /// Returns the names of all files, sorted.
     ///
     /// # Errors
-    /// What the system says, here and for every operation.
+    /// Returns any I/O error.
     fn list(&self) -> io::Result<Vec<String>>;
 
     /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// `NotFound` among others.
+    /// Returns an I/O error such as `NotFound`.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Makes an empty file.
+    /// Creates an empty file.
     ///
     /// # Errors
-    /// `AlreadyExists` among others.
+    /// Returns an I/O error such as `AlreadyExists`.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Renames a file, replacing one of the new name.
+    /// Renames a file, replacing `to` if it exists.
     ///
     /// # Errors
-    /// `NotFound` among others.
+    /// Returns an I/O error such as `NotFound`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file. Open handles stay usable.
     ///
     /// # Errors
-    /// `NotFound` among others.
+    /// Returns an I/O error such as `NotFound`.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes all names durable.
+    /// Makes all directory entries durable.
     ///
     /// # Errors
-    /// What the system says; never retry.
+    /// Returns any I/O error. Never retry a failed sync.
     fn sync(&self) -> io::Result<()>;
 
-    /// Takes the directory for this process alone.
+    /// Locks the directory for exclusive use.
     ///
     /// # Errors
-    /// `WouldBlock` while another holder, in this or another process, has it.
+    /// Returns `WouldBlock` if this or another process holds the lock.
     fn lock(&self) -> io::Result<Box<dyn DiskLock>>;
 
-    /// A number that others cannot guess. Checksums start from it, so that bytes a client
-    /// chose cannot pass for a record of ours.
+    /// Returns an unpredictable checksum seed, which keeps client-chosen bytes from being mistaken
+    /// for a valid record.
     fn salt(&self) -> u64;
 
-    /// Whether slow work may move to a thread. A simulated disk says no: its faults must
-    /// strike at the same operation each time.
+    /// Returns whether slow work may run on a background thread. Simulated disks return false to
+    /// keep fault injection deterministic.
     fn allows_threads(&self) -> bool;
 
-    /// The path, for messages.
+    /// Returns the path, for error messages.
     fn path(&self) -> String;
 }
 
@@ -87,25 +87,24 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Reads exactly `buffer.len()` bytes at `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` where the file ends before.
+    /// Returns `UnexpectedEof` if the file is too short.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` at `offset`, growing the file if need be.
+    /// Writes all of `bytes` at `offset`, extending the file if needed.
     ///
     /// # Errors
-    /// `StorageFull` among others; part of the bytes may have been written.
+    /// Returns an I/O error such as `StorageFull`, possibly after a partial write.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Overwrites `from..to` with zeros that really take their space: overwriting them later
-    /// needs no allocation.
+    /// Writes zeros to `from..to`, so that later writes to the range need no block allocation.
     ///
     /// # Errors
-    /// As [`DiskFile::write_at`].
+    /// Same as [`DiskFile::write_at`].
     fn zero_fill(&self, from: u64, to: u64) -> io::Result<()> {
         static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
         let mut offset = from;
         while offset < to {
-            // The minimum fits: it is at most the length of ZEROS.
+            // The result is at most `ZEROS.len()`, so it fits in `usize`.
             let len = usize::try_from(to - offset)
                 .map_or(ZEROS.len(), |remaining| remaining.min(ZEROS.len()));
             self.write_at(&ZEROS[..len], offset)?;
@@ -114,47 +113,47 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Makes an empty file `bytes` long, of zeros, with their space reserved where that is possible
-    /// without writing them.
+    /// Extends an empty file to `bytes` zeros, preallocating the space without writing it if
+    /// possible.
     ///
     /// # Errors
-    /// As [`DiskFile::write_at`].
+    /// Same as [`DiskFile::write_at`].
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.zero_fill(0, bytes)
     }
 
-    /// Says that `bytes` written at `offset` are synced soon, so that the disk may begin with them.
-    /// Promises nothing.
+    /// Hints that the `bytes` written at `offset` will be synced soon, so writeback can start. Does
+    /// not guarantee durability.
     fn start_writeback(&self, _offset: u64, _bytes: u64) {}
 
-    /// Makes the bytes, and the length if it changed, durable.
+    /// Makes the file's data and length durable.
     ///
     /// # Errors
-    /// What the system says; never retry.
+    /// Returns any I/O error. Never retry a failed sync.
     fn sync(&self) -> io::Result<()>;
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns any I/O error.
     fn len(&self) -> io::Result<u64>;
 
-    /// True for a file of no bytes.
+    /// Returns true if the file is empty.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns any I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Cuts or extends (with zeros that take no space).
+    /// Truncates the file, or extends it sparsely.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns any I/O error.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 }
 
-/// Reads or writes a file from its beginning on.
+/// Reads or writes a [`DiskFile`] sequentially.
 #[derive(Clone, Debug)]
 pub struct FileCursor {
     file: Arc<dyn DiskFile>,
@@ -162,13 +161,13 @@ pub struct FileCursor {
 }
 
 impl FileCursor {
-    /// Begins with the first byte of `file`.
+    /// Creates a cursor at the start of `file`.
     #[must_use]
     pub fn new(file: Arc<dyn DiskFile>) -> Self {
         Self { file, offset: 0 }
     }
 
-    /// The file.
+    /// Returns the underlying file.
     #[must_use]
     pub fn file(&self) -> &dyn DiskFile {
         &*self.file

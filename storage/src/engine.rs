@@ -1,15 +1,14 @@
-//! Ordered bytes on disk or in memory, written in atomic batches.
+//! An ordered key-value engine with atomic batches, on disk or in memory.
 //!
 //! | engine | use |
 //! |---|---|
 //! | [`DiskEngine`] | a member's data directory: a log, with sled as its index |
 //! | [`MemoryEngine`] | tests and simulation; can lose its unsynced tail on demand |
 //!
-//! Invariants, which one shared test set holds both engines to:
-//! - a batch is visible at once and survives a crash as a whole or not at all;
-//! - after `sync` every earlier batch survives a crash; without it, batches may be lost, but
-//!   only the latest ones: what is found at open is a prefix of what was written;
-//! - a scan started during a write may see some pairs from before and some from after it.
+//! Invariants, checked for both engines by a shared test suite:
+//! - a batch is visible immediately and is atomic across a crash;
+//! - `sync` makes all earlier batches durable; a crash loses only a suffix of the unsynced batches;
+//! - a scan concurrent with a write may see a mix of old and new pairs.
 
 mod disk;
 mod memory;
@@ -21,8 +20,7 @@ use bytes::Bytes;
 pub use self::{disk::DiskEngine, memory::MemoryEngine};
 use crate::Error;
 
-/// Puts and deletes that become visible and durable together. Of several writes of one key
-/// the last wins.
+/// Puts and deletes that are applied atomically. The last write to a key wins.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     /// Key and new value; `None` deletes.
@@ -30,26 +28,26 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Gives `key` a value.
+    /// Sets `key` to `value`.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
         self.writes.push((key.into(), Some(value.into())));
     }
 
-    /// Deletes `key`, if it is there.
+    /// Deletes `key` if it exists.
     pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
         self.writes.push((key.into(), None));
     }
 }
 
-/// One ordered key space of bytes. Shared by the writer thread and readers.
+/// An ordered map from byte keys to byte values, shared by one writer and many readers.
 pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// [`Error::Engine`] as for every operation here: the node must stop.
+    /// [`Error::Engine`]. Engine errors are fatal unless a method documents otherwise.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// Up to `limit` pairs in ascending order of keys. An inverted range is empty.
+    /// Returns up to `limit` pairs in key order. An inverted range is empty.
     ///
     /// # Errors
     /// [`Error::Engine`].
@@ -59,78 +57,78 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, Error>;
 
-    /// The greatest pair at or below `key`.
+    /// Returns the pair with the greatest key at or below `key`.
     ///
     /// # Errors
     /// [`Error::Engine`].
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error>;
 
-    /// Writes a batch: atomic, visible at once, durable after [`Engine::sync`].
+    /// Writes a batch atomically. It is visible immediately and durable after [`Engine::sync`].
     ///
-    /// Cost: the batch is in memory twice meanwhile.
+    /// Temporarily holds a second copy of the batch in memory.
     ///
     /// # Errors
     /// [`Error::Engine`].
     fn write(&self, batch: WriteBatch) -> Result<(), Error>;
 
-    /// Returns when everything written before is on disk.
+    /// Makes all earlier writes durable.
     ///
     /// # Errors
     /// [`Error::Engine`].
     fn sync(&self) -> Result<(), Error>;
 
-    /// Bytes in use on disk (memory engine: bytes held).
+    /// Returns the number of bytes in use on disk, or in memory for [`MemoryEngine`].
     ///
     /// # Errors
     /// [`Error::Engine`].
     fn size_bytes(&self) -> Result<u64, Error>;
 
-    /// Removes everything, durably and at once: a crash leaves all of it or nothing.
+    /// Removes all keys, atomically and durably.
     ///
     /// # Errors
     /// [`Error::Engine`].
     fn clear(&self) -> Result<(), Error>;
 
-    /// Gives the space of what was removed back to the file system, where the engine keeps it
-    /// for itself. Reads and writes go on meanwhile. Blocks: reads and writes everything.
+    /// Releases the space of deleted data to the file system. Blocks the caller while it rewrites
+    /// all data, but allows concurrent reads and writes.
     ///
     /// # Errors
-    /// Nothing was changed: the engine serves as before, so the node need not stop.
+    /// An error is not fatal: the data is unchanged and the engine keeps serving.
     fn defragment(&self) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Lets others open what this engine has on disk, whoever still holds it. Nothing is written from now on, and reads
-    /// may fail.
+    /// Releases the directory lock even if references to the engine remain. Nothing is written
+    /// afterward, and reads may fail.
     fn close(&self) {}
 
-    /// An empty engine that can be filled and then take this one's place, while this one is in use.
+    /// Creates an empty engine that can be populated while this one is in use, and then replace it.
     ///
     /// # Errors
-    /// Nothing was changed. An engine that can be read but not replaced always answers one.
+    /// On error this engine is unchanged. Always fails if the engine does not support replacement.
     fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
         Err(Error::Io {
-            action: "put another engine in the place of this one".to_owned(),
+            action: "replace the storage engine".to_owned(),
             source: io::ErrorKind::Unsupported.into(),
         })
     }
 }
 
-/// An engine on its way to take another one's place. Dropped before, it leaves nothing; dropped
-/// after, it lets go of the one before, which takes a while.
+/// A staged replacement for an engine. Dropping it discards the staged data if uncommitted;
+/// otherwise it frees the old data, which can be slow.
 pub trait Replacement {
-    /// The engine to fill.
+    /// Returns the engine to populate.
     fn engine(&self) -> Arc<dyn Engine>;
 
-    /// Everybody who has the engine before has this one from now on, also after a crash. Quick where
-    /// all was synced. Nothing may be written into the engine before meanwhile.
+    /// Durably switches the original engine to the staged data. Fast if that data is already
+    /// synced. The original engine must not be written concurrently.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     fn commit(&mut self) -> Result<(), Error>;
 }
 
-/// True where no key can lie between the bounds; ordered maps panic or err on some of these.
+/// Returns true if the range cannot contain a key. Ordered maps panic or fail on some such ranges.
 fn is_empty_range(range: &(Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     use Bound::{Excluded, Included, Unbounded};
     match (range.0, range.1) {

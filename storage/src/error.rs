@@ -1,27 +1,27 @@
-//! Errors, split by who must act: the client ([`Rejected`]) or this node ([`Error`]).
+//! Request errors returned to the client ([`Rejected`]) and fatal storage errors ([`Error`]).
 
 use crate::types::Revision;
 
-/// A request the state machine refuses. It is part of the replicated answer: every replica
+/// The reason the state machine rejected a request. Rejections are deterministic: every replica
 /// computes the same one, and the entry still counts as applied.
 ///
-/// The texts are etcd's own (they are part of the interface: clients map errors by text).
+/// The messages must match etcd's, because clients identify errors by their text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum Rejected {
-    /// The history asked for is gone; read again at a newer revision.
+    /// The requested revision has been compacted. Retry at a newer revision.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted {
         /// The store's compact revision.
         compact_revision: Revision,
     },
-    /// The revision asked for does not exist yet.
+    /// The requested revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// A put names a lease that does not exist.
+    /// The lease does not exist.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// A grant names an id that is taken.
+    /// The lease ID is already in use.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
     /// `ignore_value` or `ignore_lease` on a key that does not exist.
@@ -30,25 +30,25 @@ pub enum Rejected {
     /// The database is over its quota.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// Members disagree about the data; writes are refused.
+    /// Members have inconsistent data, so writes are rejected.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// Sort order or target is none of etcd's.
+    /// The sort order or target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// Transactions nested deeper than anything that validation lets through.
+    /// The transaction exceeds the nesting limit.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// Authentication cannot be switched on without the user root.
+    /// Enabling authentication requires the root user.
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
-    /// Authentication cannot be switched on while root lacks the role root.
+    /// Enabling authentication requires the root user to have the root role.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
     /// A user of that name exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
-    /// Nobody was named: no user to add, or no token while authentication is on.
+    /// The user name is empty, or authentication is enabled and the request has no token.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// No such user.
@@ -66,13 +66,13 @@ pub enum Rejected {
     /// Unknown user or wrong password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    /// A user without password cannot log in with one (etcd's text, which has no gRPC twin).
+    /// A password was given for a no-password user. etcd has no gRPC error for this message.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPasswordUser,
-    /// A grant without a permission in it.
+    /// The grant request has no permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
-    /// The user may not do this.
+    /// The user lacks the required permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
     /// The user does not have the role.
@@ -81,65 +81,65 @@ pub enum Rejected {
     /// The role does not have the permission.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// There is nothing to log in to.
+    /// Authentication is disabled.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
-    /// The token is unknown here, has expired, or was made with another key.
+    /// The token is unknown, expired, or signed with another key.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// The change would lock everybody out, or its range holds no key.
+    /// The change would remove root access, or its key range is empty.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
-    /// Users or roles have changed since the caller proved who he is: prove it again.
+    /// Users or roles changed after the caller authenticated. The caller must authenticate again.
     #[error("etcdserver: revision of auth store is old")]
     AuthOldRevision,
-    /// The reads of a transaction, or the previous values that a delete asks for, would answer more
-    /// than [`TXN_RESPONSE_BYTES_MAX`](crate::mvcc::answer::TXN_ANSWER_BYTES_MAX). etcd has no such
-    /// limit.
+    /// The response to a transaction, or to a delete with `prev_kv`, would exceed
+    /// [`TXN_RESPONSE_BYTES_MAX`](crate::mvcc::response_size::TXN_RESPONSE_BYTES_MAX). etcd has no
+    /// such limit.
     #[error(
-        "etcdserver: the answer is too large: read page by page outside of a transaction, delete \
-         in parts or without the previous values"
+        "etcdserver: response is too large: paginate reads outside a transaction, or \
+         delete in batches or without prev_kv"
     )]
     ResponseTooLarge,
-    /// The command was decided by the leader of a term that is over.
+    /// The command was issued by the leader of an earlier term.
     #[error("etcdserver: leader changed")]
     StaleTerm,
 }
 
-/// A failure of this node alone: it must stop serving, never answer, or replicas diverge.
+/// A failure local to this member. The member must stop serving, or replicas could diverge.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The disk refused or lost an operation.
-    #[error("cannot {action}")]
+    /// An I/O operation failed.
+    #[error("failed to {action}")]
     Io {
-        /// What was attempted, with the path.
+        /// The failed operation, including the path.
         action: String,
-        /// The system's reason.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// Stored bytes are not what was written.
+    /// Stored data is corrupt.
     #[error("{subject} is corrupt: {detail}; restore this member from a peer or a backup")]
     Corrupt {
-        /// File or table and position.
+        /// The file or table, and the position in it.
         subject: String,
-        /// What does not hold.
+        /// The check that failed.
         detail: String,
     },
     /// The storage engine failed.
-    #[error("storage engine cannot {action}")]
+    #[error("storage engine failed to {action}")]
     Engine {
-        /// What was attempted.
+        /// The failed operation.
         action: String,
-        /// The engine's reason.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
 impl Error {
-    /// What was stored cannot be had back from this disk: its bytes are wrong, or its sectors cannot be read.
+    /// Returns true if stored data is corrupt or unreadable (`EIO`).
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         match self {

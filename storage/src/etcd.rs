@@ -1,4 +1,4 @@
-//! The state as an etcd backend: what `etcdctl snapshot save` writes and etcd starts from.
+//! Export to and import from an etcd backend, the format of `etcdctl snapshot save`.
 //!
 //! | bucket | key | value |
 //! |---|---|---|
@@ -14,11 +14,11 @@
 //! | | `confState` | JSON |
 //!
 //! Invariants:
-//! - history from the compact revision on goes out and comes in change by change: equal pairs,
-//!   revisions, versions and leases, so equal HashKV;
-//! - a file is imported whole or the engine stays marked as incomplete.
+//! - history from the compact revision onward is transferred change by change, preserving pairs,
+//!   revisions, versions and leases, and therefore HashKV;
+//! - the engine stays marked as incomplete until the whole file is imported.
 //!
-//! Source: files of etcd 3.5.1, observed; field numbers from etcd's `.proto` files.
+//! Source: files written by etcd 3.5.1, and field numbers from etcd's `.proto` files.
 
 mod auth;
 mod export;
@@ -33,7 +33,7 @@ pub use self::{
     status::{FileStatus, file_status},
 };
 
-/// Buckets of every file, in order.
+/// Bucket names, in sorted order.
 pub(crate) mod bucket {
     pub(crate) const ALARM: &[u8] = b"alarm";
     pub(crate) const AUTH: &[u8] = b"auth";

@@ -1,12 +1,12 @@
-//! Every change ever made and not yet compacted away, in revision order.
+//! All uncompacted changes, in revision order.
 //!
-//! Changes are encoded into a [`block`] as they are applied. A full block is sealed and waits in
-//! memory until a flush hands it to the engine: one engine record holds many changes.
+//! Changes are encoded into a [`block`] as they are applied. A full block is sealed and stays in
+//! memory until a flush writes it to the engine as a single value.
 //!
 //! Invariants:
-//! - blocks are disjoint and ordered: every change of a block is below the first of the next;
-//! - a block in the engine is replaced or deleted only by compaction, never extended;
-//! - a change stays readable from the moment it is pushed until compaction drops it.
+//! - blocks are disjoint and ordered by revision;
+//! - a stored block is never extended, and only compaction replaces or deletes it;
+//! - a change is readable from when it is pushed until compaction drops it.
 
 pub(crate) mod block;
 mod dead;
@@ -32,29 +32,29 @@ use crate::{
     types::Rev,
 };
 
-/// Decoded engine blocks kept for neighbouring reads.
+/// Number of decoded blocks cached for reads of nearby revisions.
 const CACHED_BLOCKS_MAX: usize = 8;
 
-/// What is remembered of a block in the engine or on its way there.
+/// In-memory metadata of a sealed or stored block.
 #[derive(Debug)]
 pub(crate) struct BlockInfo {
-    /// Changes in it.
+    /// Number of changes.
     pub(crate) count: u32,
-    /// Bytes of it.
+    /// Encoded size.
     pub(crate) bytes: u32,
     /// Changes that compaction dropped.
     pub(crate) dead: DeadSet,
 }
 
 impl BlockInfo {
-    /// Bytes of its live changes, about: dead ones count as the average.
+    /// Estimates the size of the live changes, assuming that dead ones are of average size.
     fn live_bytes(&self) -> u64 {
         let average_bytes = u64::from(self.bytes / self.count.max(1));
         u64::from(self.bytes).saturating_sub(average_bytes * self.dead.len() as u64)
     }
 }
 
-/// See the module.
+/// The change history: stored blocks, sealed blocks waiting for a flush, and one open block.
 #[derive(Debug)]
 pub(crate) struct History {
     engine: Arc<dyn Engine>,
@@ -62,19 +62,19 @@ pub(crate) struct History {
     builder: BlockBuilder,
     /// Full blocks that are not known to be in the engine, ascending.
     sealed: Vec<Arc<Block>>,
-    /// How many of `sealed`, from the front, a flush has taken.
+    /// Number of leading `sealed` blocks that are being flushed.
     flushing: usize,
-    /// A flush under way replaces stored blocks by others, which may begin elsewhere.
+    /// Whether the current flush rewrites stored blocks, which can move block boundaries.
     pub(crate) is_rewriting: bool,
-    /// Bytes in `sealed` beyond `flushing`.
+    /// Size of the sealed blocks that are not being flushed.
     sealed_bytes: u64,
     /// All sealed and stored blocks by first change.
     pub(crate) blocks: BTreeMap<Rev, BlockInfo>,
-    /// Blocks from which changes were dropped since the last [`Self::take_dirty`].
+    /// Blocks whose dead sets have changed since the last [`Self::take_dirty`].
     dirty: BTreeSet<Rev>,
-    /// Recently read engine blocks, latest last.
+    /// LRU cache of stored blocks, most recently used last.
     cache: Mutex<Vec<Arc<Block>>>,
-    /// Bytes of all live changes, about (dead ones count at their block's average).
+    /// Estimated size of all live changes.
     pub(crate) live_bytes: u64,
 }
 
@@ -94,7 +94,7 @@ impl History {
         }
     }
 
-    /// Adds a change; revisions only grow.
+    /// Appends a change. Revisions must be increasing.
     pub(crate) fn push(&mut self, change: ChangeRef<'_>) {
         if self.builder.must_seal_before(&change) {
             self.seal();
@@ -114,7 +114,7 @@ impl History {
         self.sealed.push(Arc::new(block));
     }
 
-    /// Registers a sealed or stored block, and counts what lives in it.
+    /// Registers a sealed or stored block and accounts for its live bytes.
     pub(crate) fn register(&mut self, block: &Block, dead: DeadSet) {
         let info = BlockInfo {
             count: u32::try_from(block.len()).unwrap_or(u32::MAX),
@@ -125,45 +125,46 @@ impl History {
         self.blocks.insert(block.first(), info);
     }
 
-    /// A block that is no longer in the engine.
+    /// Unregisters a block that was removed from the engine.
     pub(crate) fn unregister(&mut self, first: Rev) -> Option<BlockInfo> {
         let info = self.blocks.remove(&first)?;
         self.live_bytes = self.live_bytes.saturating_sub(info.live_bytes());
         Some(info)
     }
 
-    /// Reads from `engine` from now on, which has the same blocks.
+    /// Switches to `engine`, which must contain the same blocks.
     pub(crate) fn set_engine(&mut self, engine: Arc<dyn Engine>) {
         self.engine = engine;
     }
 
-    /// Changes were dropped from the block since the last [`Self::take_dirty`].
+    /// Returns true if the block's dead set has changed since the last [`Self::take_dirty`].
     pub(crate) fn is_dirty(&self, first: Rev) -> bool {
         self.dirty.contains(&first)
     }
 
-    /// Blocks that the next flush writes.
+    /// Returns the number of sealed blocks waiting for the next flush.
     pub(crate) fn pending_blocks(&self) -> usize {
         self.sealed.len() - self.flushing
     }
 
-    /// Blocks from which changes were dropped since the last call.
+    /// Returns the blocks whose dead sets have changed since the last call.
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<Rev> {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Bytes pushed and not yet taken by a flush.
+    /// Returns the bytes pushed and not yet taken by a flush.
     pub(crate) fn pending_bytes(&self) -> u64 {
         self.sealed_bytes + self.builder.bytes()
     }
 
-    /// Revisions below this one are in the engine; values at them may leave memory.
+    /// Returns the first unflushed revision. Values below it can be evicted from memory.
     pub(crate) fn unflushed_from(&self) -> Rev {
         let unsealed = self.builder.first().unwrap_or(Rev { main: i64::MAX, sub: u32::MAX });
         self.sealed.first().map_or(unsealed, |block| block.first())
     }
 
-    /// Hands everything pending to a flush; it stays readable until [`Self::end_flush`].
+    /// Returns all pending blocks for a flush. They stay readable from memory until
+    /// [`Self::end_flush`].
     pub(crate) fn begin_flush(&mut self) -> Vec<Arc<Block>> {
         self.seal();
         let blocks = self.sealed[self.flushing..].to_vec();
@@ -172,24 +173,24 @@ impl History {
         blocks
     }
 
-    /// The first `count` blocks that flushes hold are in the engine now.
+    /// Releases the first `count` sealed blocks, which are now in the engine.
     pub(crate) fn end_flush(&mut self, count: usize) {
         let count = count.min(self.flushing);
         self.sealed.drain(..count);
         self.flushing -= count;
     }
 
-    /// The version written at exactly `rev`.
+    /// Returns the version written at exactly `rev`.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if it is not there: the index said it is.
+    /// Returns [`Error::Corrupt`] if it is missing, because `rev` comes from the index.
     pub(crate) fn get(&self, rev: Rev) -> Result<KeyValue, Error> {
         let mut found = None;
         self.get_many(std::iter::once(rev), |_, kv| found = Some(kv))?;
         found.ok_or_else(|| missing(rev))
     }
 
-    /// As [`Self::get`] for many; each block is read once where `revs` ascend.
+    /// Batch version of [`Self::get`]. Reads each block once if `revs` is sorted.
     pub(crate) fn get_many(
         &self,
         revs: impl Iterator<Item = Rev>,
@@ -213,7 +214,7 @@ impl History {
         Ok(())
     }
 
-    /// The sealed or stored block that would hold `rev`.
+    /// Returns the sealed or stored block that would hold `rev`.
     fn block_at(&self, rev: Rev) -> Result<Option<Arc<Block>>, Error> {
         let after = self.sealed.partition_point(|block| block.first() <= rev);
         if let Some(block) = after.checked_sub(1).and_then(|i| self.sealed.get(i)) {
@@ -244,24 +245,25 @@ impl History {
         Ok(Some(block))
     }
 
-    /// Drops what was read from engine blocks that are being replaced.
+    /// Clears the block cache after stored blocks were replaced.
     pub(crate) fn clear_cache(&self) {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// The sealed or stored block with the first change at or after `from`; it may begin
-    /// before. `None`: only the block being filled can have any.
+    /// Returns the sealed or stored block that contains the first change at or after `from`. `None`
+    /// means that only the open block can contain it.
     pub(crate) fn next_block(&self, from: Rev) -> Result<Option<Arc<Block>>, Error> {
         if self.sealed.first().is_none_or(|block| from < block.first()) {
             if let Some(block) = self.stored_block_at(from)?.filter(|block| block.last() >= from) {
                 return Ok(Some(block));
             }
-            // What a flush is writing is whole here; there a later block may show before an earlier one.
+            // Read blocks that are being flushed from memory: the engine may expose them out of
+            // order.
             let unflushed = self.unflushed_from();
             let next = Self::load_page(&*self.engine, from, 1)?.pop();
             let next = next.filter(|block| block.first() < unflushed);
             if self.is_rewriting {
-                // The one before may have grown since we looked at it.
+                // A concurrent merge may have extended the previous block since the lookup above.
                 let bound = next.as_ref().map_or(unflushed, Block::first);
                 let merged = self.stored_block_at(prev_rev(bound))?;
                 if let Some(merged) = merged.filter(|merged| merged.last() >= from) {
@@ -276,7 +278,8 @@ impl History {
         Ok(self.sealed.get(i).cloned())
     }
 
-    /// Changes from `from` on that are physically there, in order, until `each` returns false.
+    /// Visits changes in order starting at `from`, including dead ones not yet removed, until
+    /// `visit` returns false.
     pub(crate) fn scan(
         &self,
         mut from: Rev,
@@ -298,13 +301,13 @@ impl History {
         Ok(())
     }
 
-    /// True where compaction dropped the change at `rev`.
+    /// Returns true if compaction dropped the change at `rev`.
     pub(crate) fn is_dead(&self, rev: Rev) -> bool {
         let block = self.blocks.range(..=rev).next_back();
         block.is_some_and(|(_, info)| info.dead.contains(rev))
     }
 
-    /// Notes that compaction dropped the change at `rev`. The block must be sealed.
+    /// Marks the change at `rev` as dropped by compaction, sealing its block if needed.
     pub(crate) fn mark_dead(&mut self, rev: Rev) {
         if self.builder.covers(rev) {
             self.seal();
@@ -317,13 +320,13 @@ impl History {
         }
     }
 
-    /// A stored block.
+    /// Loads the stored block that starts at `first`.
     pub(crate) fn load(engine: &dyn Engine, first: Rev) -> Result<Option<Block>, Error> {
         let bytes = engine.get(&rev_key(keys::HISTORY, first))?;
         bytes.map(|bytes| Block::decode(first, bytes)).transpose()
     }
 
-    /// Blocks in the engine, `max` of them, whose first change is at or after `from`.
+    /// Loads up to `max` stored blocks that start at or after `from`.
     pub(crate) fn load_page(
         engine: &dyn Engine,
         from: Rev,
@@ -339,7 +342,7 @@ impl History {
     }
 }
 
-/// The least revision above `rev`.
+/// Returns the successor of `rev`.
 pub(crate) fn next_rev(rev: Rev) -> Rev {
     match rev.sub.checked_add(1) {
         Some(sub) => Rev { main: rev.main, sub },
@@ -347,7 +350,7 @@ pub(crate) fn next_rev(rev: Rev) -> Rev {
     }
 }
 
-/// The greatest revision below `rev`.
+/// Returns the predecessor of `rev`.
 fn prev_rev(rev: Rev) -> Rev {
     match rev.sub.checked_sub(1) {
         Some(sub) => Rev { main: rev.main, sub },
@@ -356,5 +359,5 @@ fn prev_rev(rev: Rev) -> Rev {
 }
 
 fn missing(rev: Rev) -> Error {
-    corrupt(format!("history at {}.{}", rev.main, rev.sub), "the index names it and it is gone")
+    corrupt(format!("history at {}.{}", rev.main, rev.sub), "referenced by the index but not found")
 }

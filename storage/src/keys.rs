@@ -13,14 +13,15 @@
 //! | `2` + path | a node of the v2 tree |
 //! | `3` + index (u64 BE) | an event of the v2 tree |
 //!
-//! Big endian so that byte order is numeric order. Other tables take another first byte.
+//! Integers are big-endian so that byte order matches numeric order. Each table has its own prefix
+//! byte.
 
 use crate::{
     Error,
     types::{LeaseId, Rev},
 };
 
-/// First bytes of the tables.
+/// Table prefixes.
 pub(crate) const HISTORY: u8 = b'h';
 pub(crate) const DEAD: u8 = b'd';
 pub(crate) const LEASE: u8 = b'l';
@@ -31,7 +32,7 @@ pub(crate) const ROLE: u8 = b'r';
 pub(crate) const V2_NODE: u8 = b'2';
 pub(crate) const V2_EVENT: u8 = b'3';
 
-/// Single rows.
+/// Keys of singleton rows.
 pub(crate) const FORMAT_ROW: &[u8] = b"mformat";
 pub(crate) const LAST_APPLIED_ROW: &[u8] = b"mmark";
 pub(crate) const COMPACT_ROW: &[u8] = b"mcompact";
@@ -40,7 +41,7 @@ pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
 pub(crate) const V2_ROW: &[u8] = b"mv2";
 pub(crate) const REMOTE_ROW: &[u8] = b"mremote";
 
-/// Key of a row that belongs to one revision.
+/// Returns the key of a row that belongs to one revision.
 pub(crate) fn rev_key(table: u8, rev: Rev) -> Vec<u8> {
     let mut key = Vec::with_capacity(13);
     key.push(table);
@@ -49,9 +50,9 @@ pub(crate) fn rev_key(table: u8, rev: Rev) -> Vec<u8> {
     key
 }
 
-/// The revision in a key made by [`rev_key`].
+/// Decodes a key built by [`rev_key`].
 pub(crate) fn decode_rev_key(key: &[u8]) -> Result<Rev, Error> {
-    let bad = || corrupt("engine key", "it is no revision key");
+    let bad = || corrupt("engine key", "malformed revision key");
     let body = key.get(1..).ok_or_else(bad)?;
     let (main, sub) = body.split_at_checked(8).ok_or_else(bad)?;
     Ok(Rev {
@@ -60,7 +61,7 @@ pub(crate) fn decode_rev_key(key: &[u8]) -> Result<Rev, Error> {
     })
 }
 
-/// Key of a lease row; negative ids sort before positive ones.
+/// Returns the key of a lease row; negative IDs sort before positive ones.
 pub(crate) fn lease_key(id: LeaseId) -> Vec<u8> {
     let mut key = Vec::with_capacity(9);
     key.push(LEASE);
@@ -68,13 +69,13 @@ pub(crate) fn lease_key(id: LeaseId) -> Vec<u8> {
     key
 }
 
-/// The lease id in a key made by [`lease_key`].
+/// Decodes a key built by [`lease_key`].
 pub(crate) fn decode_lease_key(key: &[u8]) -> Result<LeaseId, Error> {
     let id = decode_u64_key(key)?;
     Ok((id ^ (1 << 63)).cast_signed())
 }
 
-/// Key of a member's attributes.
+/// Returns the key of a member's attributes.
 pub(crate) fn member_key(member_id: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(9);
     key.push(MEMBER);
@@ -82,7 +83,7 @@ pub(crate) fn member_key(member_id: u64) -> Vec<u8> {
     key
 }
 
-/// Key of a raised alarm.
+/// Returns the key of a raised alarm.
 pub(crate) fn alarm_key(member_id: u64, alarm: u8) -> Vec<u8> {
     let mut key = Vec::with_capacity(10);
     key.push(ALARM);
@@ -91,35 +92,35 @@ pub(crate) fn alarm_key(member_id: u64, alarm: u8) -> Vec<u8> {
     key
 }
 
-/// Key of a user.
+/// Returns the key of a user.
 pub(crate) fn user_key(name: &str) -> Vec<u8> {
     [&[USER], name.as_bytes()].concat()
 }
 
-/// Key of a role.
+/// Returns the key of a role.
 pub(crate) fn role_key(name: &str) -> Vec<u8> {
     [&[ROLE], name.as_bytes()].concat()
 }
 
-/// Key of a node of the v2 tree; a folder sorts before what lies in it.
+/// Key of a v2 node. A directory sorts before its children.
 pub(crate) fn v2_node_key(path: &[u8]) -> Vec<u8> {
     [&[V2_NODE][..], path].concat()
 }
 
-/// Key of an event of the v2 tree.
+/// Returns the key of an event of the v2 tree.
 pub(crate) fn v2_event_key(index: u64) -> Vec<u8> {
     [&[V2_EVENT][..], &index.to_be_bytes()].concat()
 }
 
-/// The number after the table byte.
+/// Decodes the integer that follows the table prefix.
 pub(crate) fn decode_u64_key(key: &[u8]) -> Result<u64, Error> {
     key.get(1..9)
         .and_then(|body| body.try_into().ok())
         .map(u64::from_be_bytes)
-        .ok_or_else(|| corrupt("engine key", "it holds no number"))
+        .ok_or_else(|| corrupt("engine key", "key is too short"))
 }
 
-/// Appends `value` in 7-bit groups, low ones first.
+/// Appends `value` as an LEB128 varint.
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push((value & 0x7f) as u8 | 0x80);
@@ -128,7 +129,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push((value & 0x7f) as u8);
 }
 
-/// Takes a varint off the front of `bytes`.
+/// Consumes a varint from the front of `bytes`.
 pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
@@ -146,7 +147,7 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// [`Error::Corrupt`] in fewer words.
+/// Creates an [`Error::Corrupt`].
 pub(crate) fn corrupt(subject: impl Into<String>, detail: impl Into<String>) -> Error {
     Error::Corrupt { subject: subject.into(), detail: detail.into() }
 }

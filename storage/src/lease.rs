@@ -1,10 +1,10 @@
-//! Leases: the replicated table, and the leader's deadlines beside it.
+//! The replicated lease table and the leader's expiry tracking.
 //!
-//! The table says which leases there are and which keys hang on them; it changes only at apply
-//! and knows no time. Deadlines are the leader's alone ([`Lessor`]): it proposes a revoke when
-//! one passes.
+//! The table stores leases and their attached keys. It changes only during apply and has no notion
+//! of time. Only the leader tracks deadlines ([`Lessor`]), and it proposes a revoke when one
+//! passes.
 //!
-//! Invariant: the keys of a lease here are exactly the live keys whose newest version names it.
+//! Invariant: a lease's keys are exactly the live keys whose newest version references it.
 //!
 //! Source: etcd lease API, <https://etcd.io/docs/latest/learning/api/#lease-api>.
 
@@ -28,12 +28,12 @@ use crate::{
 #[derive(Debug, Default)]
 struct Lease {
     ttl_s: i64,
-    /// Checkpointed remainder; 0: none.
+    /// Remaining TTL at the last checkpoint, or 0 if there is none.
     remaining_s: i64,
     keys: BTreeSet<Box<[u8]>>,
 }
 
-/// See the module.
+/// All leases and their attached keys.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
@@ -48,7 +48,7 @@ impl LeaseTable {
         self.leases.contains_key(&id)
     }
 
-    /// False where the id is taken.
+    /// Adds a lease. Returns false if the ID is in use.
     pub(crate) fn grant(&mut self, id: LeaseId, ttl_s: i64) -> bool {
         if self.contains(id) {
             return false;
@@ -57,13 +57,13 @@ impl LeaseTable {
         true
     }
 
-    /// Removes a lease; its keys are deleted before.
+    /// Removes a lease. The caller must delete its keys first.
     pub(crate) fn remove(&mut self, id: LeaseId) {
         self.leases.remove(&id);
     }
 
-    /// Notes the remaining time; 0, below, or the full TTL and above: forgets it. False where
-    /// nothing changed.
+    /// Records the remaining TTL. A value outside `1..ttl_s` clears the checkpoint. Returns false
+    /// if nothing changed.
     pub(crate) fn checkpoint(&mut self, id: LeaseId, remaining_s: i64) -> bool {
         let Some(lease) = self.leases.get_mut(&id) else { return false };
         let is_partial = remaining_s > 0 && remaining_s < lease.ttl_s;
@@ -71,14 +71,14 @@ impl LeaseTable {
         std::mem::replace(&mut lease.remaining_s, remaining_s) != remaining_s
     }
 
-    /// Hangs `key` on lease `id`; 0 is none.
+    /// Attaches `key` to lease `id`. Does nothing for ID 0.
     pub(crate) fn attach(&mut self, id: LeaseId, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.keys.insert(Box::from(key));
         }
     }
 
-    /// Takes `key` off lease `id`; 0 is none.
+    /// Detaches `key` from lease `id`. Does nothing for ID 0.
     pub(crate) fn detach(&mut self, id: LeaseId, key: &[u8]) {
         if id == 0 {
             return;
@@ -92,28 +92,28 @@ impl LeaseTable {
         self.leases.get(&id).map(|lease| info(id, lease))
     }
 
-    /// All leases by id.
+    /// Returns all leases by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = LeaseInfo> + '_ {
         self.leases.iter().map(|(&id, lease)| info(id, lease))
     }
 
-    /// Keys of a lease, ascending.
+    /// Returns the keys of a lease, ascending.
     pub(crate) fn keys(&self, id: LeaseId) -> impl Iterator<Item = &[u8]> {
         self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter().map(|key| &**key))
     }
 
-    /// As [`Self::keys`], copied.
+    /// Like [`Self::keys`], but returns copies.
     pub(crate) fn keys_owned(&self, id: LeaseId) -> Vec<Bytes> {
         self.keys(id).map(Bytes::copy_from_slice).collect()
     }
 
-    /// The stored row of a lease: TTL and remainder.
+    /// Encodes a lease's TTL and remaining TTL for storage.
     pub(crate) fn row(&self, id: LeaseId) -> Option<Vec<u8>> {
         let lease = self.leases.get(&id)?;
         Some([lease.ttl_s.to_le_bytes(), lease.remaining_s.to_le_bytes()].concat())
     }
 
-    /// Takes a stored row in.
+    /// Loads a stored row.
     ///
     /// # Errors
     /// [`Error::Corrupt`].
@@ -121,7 +121,7 @@ impl LeaseTable {
         let id = decode_lease_key(key)?;
         let (numbers, rest) = row.as_chunks::<8>();
         let (&[ttl_s, remaining_s], []) = (numbers, rest) else {
-            return Err(corrupt(format!("lease {id:x}"), "its row has a wrong length"));
+            return Err(corrupt(format!("lease {id:x}"), "invalid row length"));
         };
         let ttl_s = i64::from_le_bytes(ttl_s);
         let remaining_s = i64::from_le_bytes(remaining_s);

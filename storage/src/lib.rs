@@ -1,24 +1,25 @@
-//! Data at rest: what Tripod stores, how a command changes it, and how it survives a crash.
+//! Tripod's storage layer: the replicated state machine and its persistence.
 //!
-//! | room | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`command`] | the whole replicated vocabulary: commands, answers, events |
-//! | [`mvcc`] | the revisioned key space: index, range, transactions, compaction |
-//! | `history` | every change in order of revision, many in one engine record |
-//! | [`v2`] | the v2 keys API's tree, with its own index, history and watchers |
-//! | [`lease`] | the replicated lease table and the leader's deadline book |
-//! | [`auth`] | users, roles and permissions; the one decision who may do what |
-//! | [`apply`] | [`apply::StateMachine`]: the one door for changes, and the reads beside it |
-//! | [`watch`] | which watcher gets which event; the ring of recent events |
-//! | [`log`] | the write-ahead log: segments, checksums, one sync per drain |
-//! | [`disk`] | files below the log: a real directory, or one that fails on demand |
-//! | [`engine`] | atomic batches on disk (a log, sled as its index) or in memory |
-//! | [`snapshot`] | the whole state out and in, in checked chunks |
-//! | [`bbolt`] | etcd's file format: pages in, pages out |
-//! | [`etcd`] | the state as an etcd backend in such a file, and back |
-//! | [`codec`], `keys` | the only places that know byte layouts |
+//! | [`command`] | replicated commands, responses and events |
+//! | [`mvcc`] | the multi-version keyspace: index, ranges, transactions, compaction |
+//! | `history` | all changes in revision order, stored in blocks |
+//! | [`v2`] | the tree of the v2 keys API, with its own index, history and watchers |
+//! | [`lease`] | the replicated lease table and the leader's lessor |
+//! | [`auth`] | users, roles, permissions and authorization |
+//! | [`apply`] | [`apply::StateMachine`], which applies commands and serves reads |
+//! | [`watch`] | matching events to watchers, and the ring buffer of recent events |
+//! | [`log`] | the write-ahead log: segments, checksums, one sync per batch |
+//! | [`disk`] | the file system abstraction, real or with fault injection |
+//! | [`engine`] | atomic batches on disk (a log indexed by sled) or in memory |
+//! | [`snapshot`] | snapshot export and import in checksummed chunks |
+//! | [`bbolt`] | a reader and writer for etcd's file format |
+//! | [`etcd`] | export to and import from an etcd backend |
+//! | [`codec`], `keys` | value encoding and the layout of engine keys |
 //!
-//! Pure but for [`log`], [`engine`] and [`bbolt`]: no tokio, no openraft, no clock, no randomness.
+//! The crate does not use tokio, openraft or a clock. Everything except [`log`], [`disk`],
+//! [`engine`] and [`bbolt`] is deterministic and free of direct I/O.
 
 pub mod apply;
 pub mod auth;

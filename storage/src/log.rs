@@ -1,30 +1,29 @@
-//! The write-ahead log: numbered rows and a few meta records in checked segments.
+//! The write-ahead log: indexed entries and a few meta records in checksummed segments.
 //!
 //! Invariants:
-//! - what was appended before a successful [`Wal::sync`] is there at the next open, whatever
-//!   happens to the process or the power; what is found is always a prefix of what was called;
-//! - a torn write at the very end is cut; a record that was durable once and does not verify now
-//!   is [`Error::Corrupt`], never an end of the log: cutting there could forget a vote or an
-//!   acknowledged row;
-//! - after any failed write or sync the log refuses everything: after a failed fsync nobody
-//!   knows what is on disk, and a second fsync may lie (the page cache forgets the error);
-//! - no segment is recycled before the purge that frees it is durable.
+//! - everything appended before a successful [`Wal::sync`] survives a crash or power loss, and the
+//!   recovered log is always a prefix of the operations performed;
+//! - a torn write at the tail is truncated, but an invalid record that was once durable is
+//!   [`Error::Corrupt`], because truncating there could lose a vote or an acknowledged entry;
+//! - after a failed write or sync, every operation fails: the disk state is unknown, and a second
+//!   fsync may falsely succeed because the page cache clears the error;
+//! - a segment is recycled only after the purge that frees it is durable.
 //!
-//! | part | what it does |
+//! | module | contents |
 //! |---|---|
-//! | `record` | bytes of a record and of a segment's header |
-//! | `segments` | index of rows: four bytes each |
-//! | `scan`, `recover` | reading segments back, telling torn from corrupt |
-//! | `supply` | segment files: zero-filled ahead of need, recycled after a purge |
+//! | `record` | encoding of records and segment headers |
+//! | `segments` | the entry index, four bytes per entry |
+//! | `scan`, `recover` | recovery, which distinguishes torn writes from corruption |
+//! | `watermark` | the last synced position, stored next to the log |
+//! | `pool` | preallocation and recycling of segment files |
 //!
-//! Torn or corrupt: each record carries the offset below which its segment was durable when it
-//! was made, and a new segment begins only when the one before is durable and sealed. A bad record
-//! that a later good record (in its segment or a later one) calls durable is corruption. A bad
-//! record with good ones behind it that call it *not yet* durable is what a power cut leaves of
-//! several writes without a sync between; it is cut, and what lies behind is erased.
+//! Each record stores the segment's synced offset at the time it was written, and a new segment
+//! starts only after the previous one is sealed and durable. An invalid record is corruption if a
+//! later valid record or segment shows that it had been synced. Otherwise it is a torn write: the
+//! log is truncated there, and any later records are erased.
 //!
-//! Overwriting zero-filled space keeps an fdatasync free of file system metadata: about half the
-//! time of appending to a growing file.
+//! Overwriting zero-filled space lets fdatasync skip file system metadata, which takes about half
+//! as long as appending to a growing file.
 
 mod fuzz;
 mod options;
@@ -59,69 +58,71 @@ use crate::{
     disk::{DirDisk, Disk, DiskFile, DiskLock},
 };
 
-/// Most bytes of one row. A segment of its own is made for a row above the segment size. Near the 4 GiB that offsets allow:
-/// what one entry of the Raft log changes is one row of the store, and a member whose store refuses it never starts again.
+/// Maximum size of an entry, close to the 4 GiB limit of offsets. An entry larger than a segment
+/// gets its own segment. The limit is high because the store writes all changes of a Raft entry as
+/// one entry, and a member whose store rejects it could never restart.
 pub const ENTRY_BYTES_MAX: usize = 3 << 30;
-/// Most bytes of one meta record or purge payload: all of them go into each new segment.
+/// Maximum size of a meta record or purge payload. These are copied into every new segment.
 pub const META_BYTES_MAX: usize = 64 << 10;
-/// The meta record of [`Wal::write_sync_marker`]. It is empty: that it was made later says all.
+/// The meta record written by [`Wal::write_sync_marker`]. It has no payload; only the synced offset
+/// in its header matters.
 const META_SYNCED: u8 = u8::MAX;
-/// Bytes buffered before they are handed to the system without being asked for.
+/// Buffer size that triggers an automatic write.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
-/// Capacity kept for the next drain.
+/// Buffer capacity retained between batches.
 const BUFFER_CAPACITY: usize = 1 << 20;
 
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// Where bytes lie: a segment by its number, and an offset in it.
+/// A byte position in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// Number of the segment.
+    /// Sequence number of the segment.
     pub segment: u64,
     /// Offset in bytes.
     pub offset: u32,
 }
 
-/// What an open finds, row by row, while it checks the log.
+/// A callback that receives the index, position and payload of each entry during recovery.
 ///
-/// A row may be seen that was purged; none that was truncated is asked for by those who use this.
+/// It may also receive purged entries, and is not meant for logs that get truncated.
 pub type EntryVisitor<'a> = &'a mut dyn FnMut(u64, Position, &[u8]) -> Result<(), String>;
 
-/// One row: a Raft log index and bytes that the raft crate encodes.
+/// A log entry: an index and an opaque payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalEntry {
     /// Raft log index.
     pub index: u64,
-    /// The caller's bytes.
+    /// The payload, encoded by the caller.
     pub payload: Bytes,
 }
 
-/// The log of one member. Single owner, no interior locking.
+/// A write-ahead log. It has a single owner and no internal locking.
 #[derive(Debug)]
 pub struct Wal {
     contents: Contents,
-    /// Records behind `written`, on their way to the current segment.
+    /// Encoded records waiting to be written at offset `written`.
     buffer: Vec<u8>,
-    /// End of what was handed to the system, in the current segment.
+    /// Offset up to which the current segment has been written.
     written: u64,
-    /// End of what is durable, in the current segment.
+    /// Offset up to which the current segment is durable.
     synced: u64,
     /// Sequence and length of segments to recycle once their purge is durable.
     released: Vec<(u64, u64)>,
-    /// What failed first; nothing works from then on.
+    /// The first failure. Once it is set, all operations fail.
     failed: Option<String>,
     pool: SegmentPool,
     watermark: Watermark,
-    /// Last, so that it is let go last. None once it is closed.
+    /// Declared last so that it is dropped last. `None` after `close`.
     lock: Option<Box<dyn DiskLock>>,
 }
 
 /// Opening.
 impl Wal {
-    /// Opens the log in `dir`, making it if need be.
+    /// Opens the log in `dir`, creating it if needed.
     ///
-    /// Cost: reads every segment once, in pieces of 1 MB.
+    /// Reads every segment once, in 1 MB chunks.
     ///
     /// # Errors
     /// [`Error::Corrupt`] with file and offset if durable records are invalid or files are
@@ -134,20 +135,21 @@ impl Wal {
         Self::open_in(Arc::new(disk), options)
     }
 
-    /// As [`Wal::open`], on any disk.
+    /// Like [`Wal::open`], with a custom [`Disk`].
     ///
     /// # Errors
-    /// As [`Wal::open`].
+    /// Same as [`Wal::open`].
     pub fn open_in(disk: Arc<dyn Disk>, options: WalOptions) -> Result<Self, Error> {
         Self::open_with_visitor(disk, options, &mut |_, _, _| Ok(()))
     }
 
-    /// As [`Wal::open_in`], and shows every row that is there to `visitor`, in order, with where its
-    /// payload lies: whoever needs all rows at the start reads them once.
+    /// Like [`Wal::open_in`], but passes each entry to `visitor` in order, so that a caller that
+    /// needs all entries does not read the log twice.
     ///
     /// # Errors
-    /// As [`Wal::open`]; what `visitor` answers becomes [`Error::Corrupt`] with file and offset.
-    #[expect(clippy::needless_pass_by_value, reason = "the shape of `open`")]
+    /// Same as [`Wal::open`]. An error from `visitor` becomes [`Error::Corrupt`] with the file and
+    /// offset.
+    #[expect(clippy::needless_pass_by_value, reason = "matches the signature of `open`")]
     pub fn open_with_visitor(
         disk: Arc<dyn Disk>,
         options: WalOptions,
@@ -156,7 +158,7 @@ impl Wal {
         let lock = disk.lock().map_err(|source| lock_error(&*disk, source))?;
         let segment_bytes = options.segment_bytes.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
         let segment_bytes = segment_bytes.next_multiple_of(SEGMENT_HEADER_BYTES);
-        let action = || format!("open the mark of the log in {}", disk.path());
+        let action = || format!("open the log watermark in {}", disk.path());
         let watermark =
             Watermark::open(&*disk).map_err(|source| Error::Io { action: action(), source })?;
         let (mut pool, sequences) = SegmentPool::open(disk, segment_bytes, options.preallocation)?;
@@ -176,7 +178,7 @@ impl Wal {
         match end {
             None => {
                 if let Some(last) = wal.contents.segments.current() {
-                    // What it purges may be known to the system alone.
+                    // Its purge records may be only in the page cache.
                     let synced = last.file.sync();
                     wal.check_io("sync", synced)?;
                     wal.recycle()?;
@@ -191,42 +193,43 @@ impl Wal {
     }
 }
 
-/// What the log holds.
+/// Reads.
 impl Wal {
-    /// Lowest and highest index held, `None` when empty.
+    /// Returns the first and last index, or `None` if the log is empty.
     pub fn bounds(&self) -> Option<(u64, u64)> {
         self.contents.segments.bounds()
     }
 
-    /// The opaque payload given with the last purge (the purged log id), with its index.
+    /// Returns the index and payload (the purged log ID) of the last purge.
     pub fn purged(&self) -> Option<(u64, Bytes)> {
         self.contents.purged.clone()
     }
 
-    /// The meta record `kind` as last set.
+    /// Returns the current value of the meta record `kind`.
     pub fn meta(&self, kind: u8) -> Option<Bytes> {
         self.contents.meta.get(&kind).cloned()
     }
 
-    /// Bytes of all files, those waiting for use among them.
+    /// Returns the size of all segment files, including spare ones.
     pub fn size_bytes(&self) -> u64 {
         let in_use: u64 = self.contents.segments.iter().map(|segment| segment.file_bytes).sum();
         in_use + self.pool.spare_bytes()
     }
 
-    /// Number and file of every segment in use, ascending. The files stay readable when their
-    /// segment is recycled, and hold something else then.
+    /// Returns the sequence number and file of each segment in use, oldest first. A file stays
+    /// readable after it is recycled, but its contents change.
     pub fn segments(&self) -> impl DoubleEndedIterator<Item = (u64, &Arc<dyn DiskFile>)> {
         self.contents.segments.iter().map(|segment| (segment.sequence, &segment.file))
     }
 
-    /// Rows `from..to` as far as they are held, stopping after about `max_bytes` (at least one
-    /// row). Rows not yet written or synced are among them.
+    /// Reads the available entries in `from..to`, including buffered and unsynced ones. Stops after
+    /// about `max_bytes`, but returns at least one entry.
     ///
-    /// Cost: one read for each segment touched. The rows share the memory they were read into.
+    /// Issues one read per segment. The entries share the read buffer.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if a row does not verify, [`Error::Io`] if the disk fails.
+    /// Returns [`Error::Corrupt`] if an entry fails verification, or [`Error::Io`] if the read
+    /// fails.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<WalEntry>, Error> {
         self.check_not_failed()?;
         let mut entries = Vec::new();
@@ -240,7 +243,7 @@ impl Wal {
                 let entry =
                     decode_entry(&bytes, (offset - start) as usize, run.segment.codec, index);
                 let corrupt = || {
-                    let detail = format!("row {index} does not verify");
+                    let detail = format!("entry {index} failed verification");
                     let dir = self.pool.disk().path();
                     corrupt_segment(&dir, run.segment.sequence, u64::from(offset), detail)
                 };
@@ -255,7 +258,7 @@ impl Wal {
         Ok(entries)
     }
 
-    /// The bytes that hold a run, from the disk or the buffer.
+    /// Reads the bytes of a run from the disk or the write buffer.
     fn read_run(&self, run: Run<'_>, max_bytes: usize) -> Result<Bytes, Error> {
         let (start, mut end) = (u64::from(run.offsets[0]), u64::from(run.end));
         let is_current = self.current()?.sequence == run.segment.sequence;
@@ -267,7 +270,7 @@ impl Wal {
             source,
         };
         if run.offsets.len() == 1 && end - start > max_bytes as u64 {
-            // Dead records may lie between this row and the next: take its own length.
+            // Truncated records may follow this entry, so use the length from its header.
             let mut header = [0; RECORD_HEADER_BYTES];
             run.segment.file.read_at(&mut header, start).map_err(error)?;
             if let Some(header) = run.segment.codec.parse(&header) {
@@ -282,7 +285,7 @@ impl Wal {
         Ok(Bytes::from(bytes))
     }
 
-    /// Part of the buffer by offset in the current segment.
+    /// Returns the buffered bytes between two offsets of the current segment.
     fn buffered(&self, start: u64, end: u64) -> &[u8] {
         let position = |offset: u64| usize::try_from(offset.saturating_sub(self.written)).ok();
         let range = position(start).zip(position(end));
@@ -290,7 +293,7 @@ impl Wal {
     }
 }
 
-/// The row `index` at `at`, if it verifies.
+/// Decodes the record at `offset` if it is a valid entry with the given `index`.
 fn decode_entry(bytes: &Bytes, offset: usize, codec: RecordCodec, index: u64) -> Option<WalEntry> {
     let raw = bytes.get(offset..)?.first_chunk::<RECORD_HEADER_BYTES>()?;
     let header = codec.parse(raw)?;
@@ -302,26 +305,26 @@ fn decode_entry(bytes: &Bytes, offset: usize, codec: RecordCodec, index: u64) ->
     is_valid.then(|| WalEntry { index, payload: bytes.slice(start..end) })
 }
 
-/// Changes. All are buffered: durable after [`Wal::sync`], in the order of the calls.
+/// Writes. They are buffered in call order and become durable on [`Wal::sync`].
 impl Wal {
-    /// Adds a row to the write buffer and says where `parts`, concatenated, will lie. Indexes are
-    /// contiguous: a row follows the last one, or the purged one in an empty log.
+    /// Buffers an entry whose payload is the concatenation of `parts`, and returns the payload's
+    /// position. `index` must follow the last index, or the purged index if the log is empty.
     ///
     /// # Errors
-    /// [`Error::Io`] if the index does not follow or the row is above [`ENTRY_BYTES_MAX`], if no
-    /// new segment can be made, or if the log has failed before.
+    /// Returns [`Error::Io`] if the index is not contiguous, the entry exceeds [`ENTRY_BYTES_MAX`],
+    /// a new segment cannot be created, or the log has already failed.
     pub fn append(&mut self, index: u64, parts: &[&[u8]]) -> Result<Position, Error> {
         self.check_not_failed()?;
         let next = self.contents.next_index();
         if next.is_some_and(|next| next != index) || index == u64::MAX {
             return Err(invalid_input(format!(
-                "append row {index} to the log where {next:?} follows"
+                "append log entry {index}: expected index {next:?}"
             )));
         }
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         if bytes > ENTRY_BYTES_MAX {
             return Err(invalid_input(format!(
-                "append a row of {bytes} bytes, above {ENTRY_BYTES_MAX}"
+                "append a log entry of {bytes} bytes: the limit is {ENTRY_BYTES_MAX}"
             )));
         }
         let (offset, end) = self.put(Kind::Entry, 0, index, parts)?;
@@ -329,10 +332,11 @@ impl Wal {
         Ok(Position { segment: self.current()?.sequence, offset: payload_offset(offset) })
     }
 
-    /// Sets a small named record (vote, committed, ...); last write wins; survives purge.
+    /// Sets a meta record, such as the vote or commit index. The last write wins and survives
+    /// purges.
     ///
     /// # Errors
-    /// [`Error::Io`] above [`META_BYTES_MAX`], and as [`Wal::append`].
+    /// Returns [`Error::Io`] if the payload exceeds [`META_BYTES_MAX`]. See also [`Wal::append`].
     pub fn set_meta(&mut self, kind: u8, payload: &[u8]) -> Result<(), Error> {
         self.check_not_failed()?;
         check_meta(payload)?;
@@ -344,10 +348,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Drops every row after `index` (all rows for `None`).
+    /// Removes all entries after `index`, or all entries if it is `None`.
     ///
     /// # Errors
-    /// As [`Wal::append`].
+    /// Same as [`Wal::append`].
     pub fn truncate_after(&mut self, index: Option<u64>) -> Result<(), Error> {
         self.check_not_failed()?;
         let Some((_, last)) = self.bounds() else { return Ok(()) };
@@ -359,12 +363,12 @@ impl Wal {
         Ok(())
     }
 
-    /// Drops rows up to and including `index`, remembering `payload`. Segments without any
-    /// other row are recycled by the next [`Wal::sync`]. An index above the last row empties
-    /// the log, which goes on behind `index`; one below the last purge changes nothing.
+    /// Removes entries up to and including `index`, and stores `payload`. The next [`Wal::sync`]
+    /// recycles the segments left empty. An index past the last entry empties the log, which then
+    /// continues after `index`. An index that is already purged is a no-op.
     ///
     /// # Errors
-    /// [`Error::Io`] if the payload is above [`META_BYTES_MAX`], and as [`Wal::append`].
+    /// Returns [`Error::Io`] if the payload exceeds [`META_BYTES_MAX`]. See also [`Wal::append`].
     pub fn purge_to(&mut self, index: u64, payload: &[u8]) -> Result<(), Error> {
         self.check_not_failed()?;
         check_meta(payload)?;
@@ -377,11 +381,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Hands the buffer to the operating system (pwrite), without waiting for the disk, which may
-    /// begin with it.
+    /// Writes the buffer with pwrite and may start writeback, but does not wait for the disk.
     ///
     /// # Errors
-    /// [`Error::Io`] if the disk refuses or the log has failed before. Nothing works after.
+    /// Returns [`Error::Io`] if the write fails or the log has already failed. The log is then
+    /// unusable.
     pub fn write(&mut self) -> Result<(), Error> {
         self.check_not_failed()?;
         if self.buffer.is_empty() {
@@ -402,10 +406,10 @@ impl Wal {
         Ok(())
     }
 
-    /// `write`, then one fdatasync if anything is unsynced.
+    /// Writes the buffer, then calls fdatasync if anything is unsynced.
     ///
     /// # Errors
-    /// As [`Wal::write`]. Never call it again then: stop the node.
+    /// Same as [`Wal::write`]. Do not retry: the member must stop.
     pub fn sync(&mut self) -> Result<(), Error> {
         self.write()?;
         if self.written > self.synced {
@@ -419,48 +423,48 @@ impl Wal {
         Ok(())
     }
 
-    /// Notes in the log how far it is synced. Damage to what lies before is told from a torn end
-    /// then, even if nothing else is ever written. The note itself needs no sync.
+    /// Writes a record with the current synced offset, so that recovery can distinguish corruption
+    /// from a torn tail even if nothing else is written. The marker itself needs no sync.
     ///
     /// # Errors
-    /// As [`Wal::write`].
+    /// Same as [`Wal::write`].
     pub fn write_sync_marker(&mut self) -> Result<(), Error> {
         self.check_not_failed()?;
         self.put(Kind::Meta, META_SYNCED, 0, &[])?;
         self.write()
     }
 
-    /// Gives the space of segments that wait for use back to the file system.
+    /// Deletes spare segment files to free disk space.
     ///
     /// # Errors
-    /// As [`Wal::write`].
+    /// Same as [`Wal::write`].
     pub fn release_spare(&mut self) -> Result<(), Error> {
         self.check_not_failed()?;
         let released = self.pool.release_spare();
         self.record_failure(released)
     }
 
-    /// Lets another owner have the directory. What was not synced may be lost, and every use from now on fails.
+    /// Releases the directory lock. Unsynced data may be lost, and all later operations fail.
     pub fn close(&mut self) {
-        self.failed.get_or_insert_with(|| "it was closed".to_owned());
+        self.failed.get_or_insert_with(|| "the log is closed".to_owned());
         self.pool.wait_for_preallocation();
         self.lock = None;
     }
 }
 
-/// Inside.
+/// Internals.
 impl Wal {
     fn check_not_failed(&self) -> Result<(), Error> {
         match &self.failed {
             None => Ok(()),
             Some(cause) => Err(Error::Io {
-                action: "use the log: it failed before, this member must be restarted".to_owned(),
+                action: "use the log after an earlier failure (restart this member)".to_owned(),
                 source: io::Error::other(cause.clone()),
             }),
         }
     }
 
-    /// Passes a result of the disk on; an error is the end of this log.
+    /// Adds context to an I/O error and marks the log as failed.
     fn check_io(&mut self, action: &str, result: io::Result<()>) -> Result<(), Error> {
         result.or_else(|source| {
             let name = segment_name(self.current()?.sequence);
@@ -469,7 +473,7 @@ impl Wal {
         })
     }
 
-    /// Remembers a failure, if it is one.
+    /// Marks the log as failed if `result` is an error.
     fn record_failure<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &result {
             let source = std::error::Error::source(error).map(ToString::to_string);
@@ -485,8 +489,8 @@ impl Wal {
             .ok_or_else(|| invalid_input("write a log without a segment"))
     }
 
-    /// Encodes a record behind the buffer, in a new segment if the present one is full.
-    /// Returns its offset and end.
+    /// Buffers a record, starting a new segment if the current one is full. Returns the record's
+    /// start and end offsets.
     fn put(
         &mut self,
         kind: Kind,
@@ -498,7 +502,8 @@ impl Wal {
         let end = self.written + (self.buffer.len() + bytes + record_bytes(0)) as u64;
         if end > self.current()?.file_bytes {
             self.seal_segment()?;
-            // What was purged is known to be, now: on a full disk there may be no other place.
+            // Pending purges are now durable. Recycle first, because a full disk may have no other
+            // space.
             self.recycle()?;
             self.start_segment(bytes)?;
         } else if self.buffer.len() >= BUFFER_BYTES_MAX {
@@ -525,7 +530,7 @@ impl Wal {
         Ok((start, to_u32(self.written + self.buffer.len() as u64)?))
     }
 
-    /// Makes the present segment complete and durable: only then may a next one exist.
+    /// Seals and syncs the current segment, which must happen before the next one is created.
     fn seal_segment(&mut self) -> Result<(), Error> {
         self.encode(Kind::Seal, 0, 0, &[])?;
         self.write()?;
@@ -533,14 +538,14 @@ impl Wal {
         self.check_io("sync", result)
     }
 
-    /// Takes a new segment with room for a record of `bytes`, and writes into it everything
-    /// that a reader who has lost the older ones must know.
+    /// Starts a segment that can hold a record of size `bytes`, and writes its preamble: the base,
+    /// purge and meta records that recovery needs once older segments are gone.
     fn start_segment(&mut self, bytes: usize) -> Result<(), Error> {
         let meta = self.contents.meta.clone();
         let purged = self.contents.purged.clone();
         let payloads = meta.values().chain(purged.as_ref().map(|(_, payload)| payload));
         let preamble_bytes: usize = payloads.map(|payload| record_bytes(payload.len())).sum();
-        // Besides it: base and seal.
+        // Include the base and seal records.
         let needed = SEGMENT_HEADER_BYTES
             + (preamble_bytes + record_bytes(8) + record_bytes(0) + bytes) as u64;
         let sequence = self.contents.segments.current().map_or(0, |segment| segment.sequence) + 1;
@@ -566,8 +571,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Completes what a segment begins with, where a crash may have cut it: older segments,
-    /// which hold the same, are recycled in the belief that it is there.
+    /// Rewrites the preamble in case a crash truncated it. Recycling older segments is safe only if
+    /// it is complete.
     fn rewrite_preamble(&mut self, is_blank: bool) -> Result<(), Error> {
         if is_blank {
             self.put_base()?;

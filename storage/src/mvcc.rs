@@ -1,22 +1,21 @@
-//! The revisioned key space: each write adds a version, reads choose a revision.
+//! The multi-version keyspace: each write adds a version, and each read selects a revision.
 //!
 //! Invariants:
-//! - a command takes one new main revision if it changed a key, none if it did not;
+//! - a command increments the main revision once if it changes any key, and otherwise not at all;
 //! - a read at revision R sees each key's newest version with `mod_revision <= R`;
-//! - a read below the compact revision is refused with [`Rejected::Compacted`], equal to it is
-//!   answered;
-//! - whether a command can fail is decided before it changes anything.
+//! - a read strictly below the compact revision fails with [`Rejected::Compacted`];
+//! - all checks that can reject a command run before it changes anything.
 //!
-//! | room | what it does |
+//! | module | contents |
 //! |---|---|
-//! | `index`, `key`, `hints` | keys in order; short ones inline; lately written ones by hash |
-//! | `entry`, `older` | where the versions of a key are; newest values in memory |
-//! | `range` | reads with every option of etcd |
-//! | `write` | puts and deletes: index, history, leases and events together |
-//! | `txn` | compares, checks, then operations |
-//! | [`response_size`] | how much the reads of a transaction will answer |
-//! | `compact` | dropping history, hashing what is kept |
-//! | [`validate`] | what can be refused without the state |
+//! | `index`, `key`, `hints` | the ordered key index, inline short keys, a hash cache of recently written keys |
+//! | `entry`, `older` | the revisions of a key and its cached newest value |
+//! | `range` | range requests with all etcd options |
+//! | `write` | puts and deletes, which update the index, history, leases and events |
+//! | `txn` | transactions: compares, checks, then operations |
+//! | [`response_size`] | response size limits |
+//! | `compact` | compaction and hashing |
+//! | [`validate`] | stateless request validation |
 //!
 //! Source: etcd data model, <https://etcd.io/docs/latest/learning/data_model/>.
 
@@ -43,16 +42,16 @@ use crate::{
     types::KeyRange, watch::EventRing,
 };
 
-/// Revision of a store that nothing was written to.
+/// Revision of a new store.
 pub(crate) const FIRST_REVISION: Revision = 1;
 
-/// Compact revision of a store that was never compacted; etcd shows the same.
+/// Compact revision of a store that was never compacted, as in etcd.
 pub(crate) const NEVER_COMPACTED: Revision = -1;
 
-/// An answer, or why it is refused; outside of it, a failure of this node.
+/// The inner result goes to the client. The outer error is a fatal storage failure.
 pub(crate) type Outcome<T> = Result<Result<T, Rejected>, Error>;
 
-/// The key space with all that a change of a key touches.
+/// The keyspace and all state that a write updates.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) index: Index,
@@ -77,8 +76,7 @@ impl Store {
         }
     }
 
-    /// The version of `key` visible at `revision`; `None` where there was none or it is
-    /// compacted.
+    /// Returns the version of `key` visible at `revision`, or `None` if it is absent or compacted.
     pub(crate) fn version_at(
         &self,
         key: &[u8],
@@ -99,14 +97,14 @@ impl Store {
     }
 }
 
-/// Where a range of etcd's convention ends.
+/// A parsed etcd `range_end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RangeEnd<'a> {
     /// One key.
     Single,
-    /// Every key from the first on.
+    /// All keys at or after the start.
     Unbounded,
-    /// Exclusive.
+    /// All keys from the start up to, but not including, this one.
     Exclusive(&'a [u8]),
 }
 
@@ -119,7 +117,7 @@ impl<'a> RangeEnd<'a> {
         }
     }
 
-    /// True where `key` lies in the range that begins at `start`.
+    /// Returns true if `key` is in the range from `start` to this end.
     pub(crate) fn contains(self, start: &[u8], key: &[u8]) -> bool {
         match self {
             Self::Single => key == start,
@@ -130,13 +128,13 @@ impl<'a> RangeEnd<'a> {
 }
 
 impl KeyRange {
-    /// True where `key` lies in the range.
+    /// Returns true if `key` is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         RangeEnd::new(&self.end).contains(&self.key, key)
     }
 
-    /// True where no key can lie in the range (an end at or below the key).
+    /// Returns true if the range ends at or before its start.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         matches!(RangeEnd::new(&self.end), RangeEnd::Exclusive(end) if end <= &self.key[..])

@@ -1,4 +1,4 @@
-//! The whole state out and in, in checked chunks; never the whole of it in memory.
+//! Snapshot export and import, streamed in checksummed chunks so that memory use stays bounded.
 //!
 //! ```text
 //! chunk: kind u8 | sequence u32 | crc32c of kind, sequence, payload u32 | payload   (little endian)
@@ -6,8 +6,8 @@
 //! rows (any number): count u32, then key length u32 | value length u32 | key | value
 //! trailer (last): rows u64 | bytes of keys and values u64
 //! ```
-//! Rows are those of the engine (`keys`): small tables first, then history blocks in order,
-//! without what compaction dropped.
+//! The rows are engine rows (see `keys`): metadata tables first, then history blocks in order,
+//! excluding compacted changes.
 
 mod export;
 mod fuzz;
@@ -22,7 +22,7 @@ use crate::{Error, Revision, apply::LastApplied, keys::corrupt};
 /// A chunk is closed once its payload reaches this many bytes.
 pub const CHUNK_BYTES_TARGET: usize = 1 << 20;
 
-/// Larger chunks are refused: a block holds at most one request beyond its full size.
+/// Maximum chunk size. A block exceeds its target size by at most one request.
 pub const CHUNK_BYTES_MAX: usize = 256 << 20;
 
 const MAGIC: &[u8; 8] = b"tripod-s";
@@ -35,26 +35,26 @@ const TRAILER: u8 = 3;
 const CRC_OFFSET: usize = 5;
 const PAYLOAD_OFFSET: usize = 9;
 
-/// What a snapshot says about itself in its first chunk.
+/// Snapshot metadata, stored in the first chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Revision of the state.
     pub revision: Revision,
-    /// Reads below it are refused; -1 where nothing was compacted.
+    /// The compact revision, or -1 if the store was never compacted.
     pub compact_revision: Revision,
-    /// How far the log is in it; `None` for a state to which nothing was applied.
+    /// The last log entry included, or `None` if nothing was applied.
     pub last_applied: Option<LastApplied>,
 }
 
 impl Header {
-    /// Reads the first chunk of a snapshot alone.
+    /// Decodes the header from the first chunk of a snapshot.
     ///
     /// # Errors
     /// [`Error::Corrupt`].
     pub fn from_chunk(chunk: &[u8]) -> Result<Self, Error> {
         match decode_chunk(chunk, 0)? {
             (HEADER, payload) => Self::decode(payload),
-            _ => Err(corrupt_snapshot("it does not begin with a header")),
+            _ => Err(corrupt_snapshot("first chunk is not a header")),
         }
     }
 
@@ -71,10 +71,9 @@ impl Header {
     }
 
     fn decode(payload: &[u8]) -> Result<Self, Error> {
-        let rest =
-            payload.strip_prefix(MAGIC).ok_or_else(|| corrupt_snapshot("it is no snapshot"))?;
+        let rest = payload.strip_prefix(MAGIC).ok_or_else(|| corrupt_snapshot("invalid magic"))?;
         let (&format, mut rest) =
-            rest.split_first().ok_or_else(|| corrupt_snapshot("its header is short"))?;
+            rest.split_first().ok_or_else(|| corrupt_snapshot("truncated header"))?;
         if format != FORMAT {
             return Err(corrupt_snapshot(&format!(
                 "unknown format {format}, this version reads {FORMAT}"
@@ -86,7 +85,7 @@ impl Header {
             Some(i64::from_le_bytes(*number))
         };
         let (Some(revision), Some(compact_revision)) = (next_i64(), next_i64()) else {
-            return Err(corrupt_snapshot("its header is short"));
+            return Err(corrupt_snapshot("truncated header"));
         };
         let last_applied = match next_i64() {
             Some(index) => Some(LastApplied {
@@ -94,7 +93,7 @@ impl Header {
                 payload: Bytes::copy_from_slice(rest),
             }),
             None if rest.is_empty() => None,
-            None => return Err(corrupt_snapshot("its header is odd")),
+            None => return Err(corrupt_snapshot("malformed header")),
         };
         Ok(Self { revision, compact_revision, last_applied })
     }
@@ -110,14 +109,14 @@ fn encode_chunk(kind: u8, sequence: u32, payload: &[u8]) -> Vec<u8> {
     chunk
 }
 
-/// Kind and payload of a chunk that is whole and in its place.
+/// Verifies a chunk's checksum and sequence number, and returns its kind and payload.
 fn decode_chunk(chunk: &[u8], sequence: u32) -> Result<(u8, &[u8]), Error> {
     if chunk.len() > CHUNK_BYTES_MAX {
-        return Err(corrupt_snapshot("a chunk is too long"));
+        return Err(corrupt_snapshot("chunk is too large"));
     }
     let (head, payload) = chunk
         .split_at_checked(PAYLOAD_OFFSET)
-        .ok_or_else(|| corrupt_snapshot("a chunk is cut short"))?;
+        .ok_or_else(|| corrupt_snapshot("truncated chunk"))?;
     let (prefix, crc) = head.split_at(CRC_OFFSET);
     if crc32c::crc32c_append(crc32c::crc32c(prefix), payload).to_le_bytes() != *crc {
         return Err(corrupt_snapshot(&format!("the checksum of chunk {sequence} does not match")));

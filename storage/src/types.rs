@@ -1,14 +1,14 @@
-//! Plain values that every room shares.
+//! Basic types shared by all modules.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Main revision of the store: grows by one with every command that changes a key.
+/// Main revision of the store, incremented by every command that changes a key.
 ///
-/// A fresh store is at revision 1; the first write makes revision 2. Signed as on etcd's wire.
+/// A new store is at revision 1, so the first write creates revision 2. Signed, as in the etcd API.
 pub type Revision = i64;
 
-/// Lease id; 0 means "no lease". Any other `i64` is valid, negative ones too.
+/// Lease ID. 0 means no lease; any other value is valid, including negative ones.
 pub type LeaseId = i64;
 
 /// A full revision: the main revision and the position of one change inside it.
@@ -27,7 +27,7 @@ pub struct Rev {
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The value; empty where only keys were asked for.
+    /// The value. Empty in keys-only responses.
     pub value: Bytes,
     /// Revision that created this generation.
     pub create_revision: Revision,
@@ -39,13 +39,12 @@ pub struct KeyValue {
     pub lease: LeaseId,
 }
 
-/// Half-open byte range in etcd's convention: empty `end` is the single key, `\0` is
-/// "from key on".
+/// A half-open key range, following etcd's conventions for `range_end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     /// First key.
     pub key: Bytes,
-    /// Exclusive end, empty for one key, `\0` for no end.
+    /// Exclusive end. Empty selects a single key; `\0` means unbounded.
     pub end: Bytes,
 }
 

@@ -1,26 +1,26 @@
-//! The v2 key space: a tree of directories and files, one counter, one history, watchers.
+//! The v2 keyspace: a tree of directories and files with its own index, event history and watchers.
 //!
 //! Invariants:
-//! - separate from the revisioned key space: nothing here reads or moves a revision;
-//! - the index grows by one with every change, expiry included, and with nothing else;
-//! - apply takes no clock: deadlines and the time they are measured from arrive in the
-//!   [`Change`], and a node ends only by [`Change::Expire`];
-//! - a change that is refused changes nothing;
-//! - every node but the root has a parent that is a directory and lists it.
+//! - it is independent of the v3 keyspace and never reads or changes the revision;
+//! - the index is incremented exactly once per change, including expiry;
+//! - apply never reads a clock: each [`Change`] carries its own timestamps, and nodes expire only
+//!   through [`Change::Expire`];
+//! - a rejected change has no effect;
+//! - every node except the root is listed in its parent directory.
 //!
-//! | room | what it does |
+//! | module | contents |
 //! |---|---|
-//! | `change` | what goes through the log, and how it changes the tree |
-//! | `tree` | nodes, deadlines, reads |
-//! | `history` | the latest events, for watchers that come late |
-//! | `watchers` | watchers of this member and which of them an event concerns |
-//! | `rows` | the tree and its history as engine rows |
-//! | `path` | tidy paths |
+//! | `change` | replicated changes and how they are applied |
+//! | `tree` | nodes, deadlines and reads |
+//! | `history` | recent events, for watches that start at a past index |
+//! | `watchers` | this member's watchers and event matching |
+//! | `rows` | persistence of the tree and its history |
+//! | `path` | path normalization |
 //!
-//! Absent on purpose: etcd's own `/0` and `/2` folders (members and v2 users), so the index
-//! starts where etcd's stands after it has written about its first member.
+//! etcd's internal `/0` and `/2` directories (members and v2 users) are not stored. The index
+//! starts at the value that etcd reaches after registering its first member.
 //!
-//! Source: etcd v2 API, <https://etcd.io/docs/v2.3/api/>, and answers of etcd 3.5.1.
+//! Source: the etcd v2 API, <https://etcd.io/docs/v2.3/api/>, and responses of etcd 3.5.1.
 
 mod change;
 mod event;
@@ -37,18 +37,18 @@ pub use event::{Action, Error, ErrorCode, Event, NodeView};
 pub use tree::{Stats, Tree};
 pub use watchers::{WATCHERS_MAX, Watch};
 
-/// Index of a tree nothing was written to: what etcd's is after it has started.
+/// Index of a new tree, which matches a freshly started etcd.
 pub const FIRST_INDEX: u64 = 3;
 
-/// Events kept for watchers that ask for the past, as etcd.
+/// Number of events retained for watches at a past index, as in etcd.
 pub const HISTORY_EVENTS_MAX: usize = 1000;
 
-/// Bytes of those events at most; beyond it older ones go early.
+/// Maximum total size of the retained events. Older ones are evicted beyond it.
 pub const HISTORY_BYTES_MAX: usize = 64 << 20;
 
-/// Parts of a key at most: bounds how deep answers nest.
+/// Maximum number of components in a key. Bounds the nesting of responses.
 pub const PATH_DEPTH_MAX: usize = 256;
 
-/// Deadlines before 2000-01-01 mean "never" where a node is made, as etcd: they come from
-/// numbers that ran over.
+/// As in etcd, a new node with a deadline before 2000-01-01 never expires, because such values
+/// result from overflow.
 const EXPIRES_NS_MIN: i64 = 946_684_800_000_000_000;

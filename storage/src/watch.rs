@@ -1,12 +1,12 @@
-//! Which watcher gets which event. No channels here: who sends is the server's business.
+//! Matches events to watchers. Delivery is left to the server.
 //!
-//! | item | what |
+//! | item | purpose |
 //! |---|---|
-//! | `EventRing` | the latest events, shared by all watchers |
-//! | [`Listener`] | whoever needs events to be kept |
-//! | [`WatcherSet`] | the watchers that an event's key concerns |
-//! | [`Filters`] | kinds of events a watcher does not want |
-//! | [`fragments`] | a long answer in parts that fit a message |
+//! | `EventRing` | a ring buffer of recent events, shared by all watchers |
+//! | [`Listener`] | a guard that enables event buffering |
+//! | [`WatcherSet`] | finds the watchers of a key |
+//! | [`Filters`] | the event types that a watcher excludes |
+//! | [`fragments`] | splits a large response into several messages |
 
 mod interval;
 mod message;

@@ -1,8 +1,8 @@
-//! Golden scripts: sequences of commands and what a state machine says to each.
+//! Golden scripts: command sequences with the state machine's expected output.
 //!
-//! One script a file under `testdata/`. `UPDATE_GOLDENFILES=1 cargo test -p tripod-storage --test
-//! golden` writes what the machine says now; read the difference and commit only what you can
-//! explain. Each test runs its scripts on the memory engine.
+//! Each file under `testdata/` is one script, run on the memory engine. To regenerate the output,
+//! run the following and review the diff:
+//! `UPDATE_GOLDENFILES=1 cargo test -p tripod-storage --test golden`
 //!
 //! Commands: `put KEY VALUE [lease=N] [prev_kv] [ignore_value] [ignore_lease]`, `del KEY [END]
 //! [prev_kv]`, `get KEY [END] [rev=N] [limit=N] [order=N] [target=N] [keys_only] [count_only]`,
@@ -25,7 +25,7 @@ use tripod_storage::{
     mvcc::validate,
 };
 
-/// Most operations in a transaction of a script.
+/// Maximum number of operations per transaction in scripts.
 const TXN_OPS_MAX: usize = 16;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
@@ -95,8 +95,8 @@ impl Machine {
 }
 
 fn open(engine: &Arc<dyn Engine>) -> StateMachine {
-    let state =
-        StateMachine::open(engine.clone(), Options::default()).expect("a memory engine opens");
+    let state = StateMachine::open(engine.clone(), Options::default())
+        .expect("failed to open state machine");
     std::mem::forget(state.listen());
     state
 }
@@ -224,7 +224,7 @@ fn number(args: &mut Args<'_>) -> Outcome<i64> {
     Ok(args.next_pos().ok_or("a number is missing")?.parse()?)
 }
 
-/// 0 where it is absent.
+/// Parses the argument `name=N`, which defaults to 0.
 fn key_number(args: &mut Args<'_>, name: &str) -> Outcome<i64> {
     Ok(args.take_key(name).map_or(Ok(0), str::parse)?)
 }
@@ -344,11 +344,11 @@ fn response_text(response: &Response) -> String {
 fn run(dir: &str) {
     let dir = format!("{}/testdata/{dir}", env!("CARGO_MANIFEST_DIR"));
     let mut scripts: Vec<_> = std::fs::read_dir(&dir)
-        .expect("the folder of scripts")
-        .map(|entry| entry.expect("a readable entry").path())
+        .expect("failed to read script directory")
+        .map(|entry| entry.expect("failed to read directory entry").path())
         .collect();
     scripts.sort();
-    assert!(!scripts.is_empty(), "{dir} holds no script");
+    assert!(!scripts.is_empty(), "no scripts in {dir}");
     for script in scripts {
         if let Err(error) = goldenscript::run(&mut Machine::new(), &script) {
             panic!("{}: {error}", script.display());

@@ -1,6 +1,6 @@
-//! How much memory a state takes beside its keys: the engine must give history back.
+//! Checks that flushed history does not stay in memory.
 //!
-//! Alone in its process, which it measures.
+//! This test has its own binary because it measures the resident size of the process.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -16,11 +16,11 @@ use tripod_storage::{
 const KEYS: u64 = 1_000;
 const PUTS: u64 = 128_000;
 const VALUE_BYTES: usize = 1_000;
-/// Changes in an entry, and entries in a flush of about 4 MB.
+/// Puts per entry, and entries per flush of about 4 MB.
 const BATCH: u64 = 100;
 const ENTRIES_PER_FLUSH: u64 = 40;
-/// Most memory for 1 MB of values, 128 MB of history on disk, recent events and the store's index. sled's
-/// unused statistics take 21 more where its feature is left out.
+/// Memory limit for 1 MB of values, 128 MB of history on disk, recent events and the store index.
+/// sled's unused metrics add 21 MB unless its feature flag disables them.
 const RESIDENT_MB_MAX: u64 = 64;
 
 fn resident_mb() -> Result<u64> {

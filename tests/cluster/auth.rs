@@ -1,5 +1,5 @@
-//! Authentication on real processes: what the disk and the log hold, restarts, snapshots, three
-//! members, floods.
+//! Authentication tests on real processes: secrets on disk and in logs, restarts, snapshots,
+//! replication and login floods.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,12 @@ use crate::support::{
 
 pub(crate) const ROOT_PASSWORD: &str = "correct-horse-battery";
 pub(crate) const USER_PASSWORD: &str = "tr0ub4dor-and-3";
-/// Shorter than is wise.
+/// Short enough to trigger the weak-password warning.
 const SHORT_PASSWORD: &str = "x7%Qz!w";
-/// bcrypt's cheapest work factor: these tests are not about its strength.
+/// Minimum bcrypt cost, to keep the tests fast.
 pub(crate) const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 
-/// A message with a token, or without one where it is empty.
+/// Wraps `message` in a request that carries `token`, unless the token is empty.
 pub(crate) fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let (false, Ok(token)) = (token.is_empty(), token.parse()) {
@@ -40,7 +40,7 @@ async fn grant_role(client: &Client, token: &str, user: &str, role: &str) -> Res
     client.auth().user_grant_role(with_token(token, request)).await.map(drop)
 }
 
-/// Root, and a user who may read and write `k`; then authentication is on.
+/// Creates root and a user with read-write access to `k`, then enables authentication.
 pub(crate) async fn enable(client: &Client) -> Result<(), Status> {
     add_user(client, "", "root", ROOT_PASSWORD).await?;
     grant_role(client, "", "root", "root").await?;
@@ -73,7 +73,7 @@ fn ensure_rejected<T: std::fmt::Debug>(
     code: Code,
     text: &str,
 ) -> Result<()> {
-    let status = result.err().context("it should be refused")?;
+    let status = result.err().context("expected an error")?;
     ensure!(status.code() == code && status.message() == text, "{status:?}");
     Ok(())
 }
@@ -81,7 +81,7 @@ fn ensure_rejected<T: std::fmt::Debug>(
 const DENIED: &str = "etcdserver: permission denied";
 const STALE_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
-/// Repeats what came to a member that had not heard of a change of users yet, as clients do.
+/// Retries while the member reports a stale auth revision, as clients do.
 async fn retry_stale(call: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
     for _ in 0..100 {
         match call().await {
@@ -89,7 +89,7 @@ async fn retry_stale(call: impl AsyncFn() -> Result<(), Status>) -> Result<(), S
             other => return other,
         }
     }
-    Err(Status::internal("the revision stays old"))
+    Err(Status::internal("auth revision is still stale"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,7 +97,8 @@ async fn tokens_and_auth_changes_apply_to_all_members() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?.flag(MIN_BCRYPT_COST)).await?;
     let members: Vec<_> = cluster.members.iter().map(|member| member.client()).collect();
     enable(&members[0]).await?;
-    // The switch is replicated: a member that has not applied it yet still answers in order.
+    // Enabling auth is replicated, so a member that has not applied it yet still serves requests in
+    // order.
     let root = login(&members[0], "root", ROOT_PASSWORD).await?;
     let user = login(&members[1], "user", USER_PASSWORD).await?;
     for member in &members {
@@ -127,7 +128,7 @@ async fn tokens_and_auth_changes_apply_to_all_members() -> Result<()> {
     for member in &members {
         retry_stale(async || get(member, &user, "k").await).await?;
     }
-    // A new password ends the token everywhere.
+    // A password change invalidates the token on all members.
     let change = pb::AuthUserChangePasswordRequest {
         name: "user".into(),
         password: "new".into(),
@@ -135,7 +136,7 @@ async fn tokens_and_auth_changes_apply_to_all_members() -> Result<()> {
     };
     members[0].auth().user_change_password(with_token(&root, change)).await?;
     for member in &members {
-        wait::eventually("the token ends", START_TIMEOUT, || async {
+        wait::eventually("token is invalidated", START_TIMEOUT, || async {
             ensure_rejected(
                 retry_stale(async || get(member, &user, "k").await).await,
                 Code::Unauthenticated,
@@ -158,7 +159,7 @@ async fn jwt_is_valid_on_all_members_until_auth_changes() -> Result<()> {
     let members: Vec<_> = cluster.members.iter().map(|member| member.client()).collect();
     enable(&members[0]).await?;
     let user = login(&members[0], "user", USER_PASSWORD).await?;
-    ensure!(user.split('.').count() == 3, "no JWT: {user}");
+    ensure!(user.split('.').count() == 3, "not a JWT: {user}");
     for member in &members {
         get(member, &user, "k").await?;
     }
@@ -185,7 +186,7 @@ async fn users_survive_snapshot_transfer_and_full_restart() -> Result<()> {
     let client = cluster.members[(lagging + 1) % 3].client();
     enable(&client).await?;
     let root = login(&client, "root", ROOT_PASSWORD).await?;
-    // One after the other, so that the log grows by an entry each and is cut.
+    // Write sequentially so that each put is its own entry and the log gets purged.
     for number in 0..600 {
         let key = format!("fill/{number}");
         let request = pb::PutRequest { key: key.into(), ..Default::default() };
@@ -219,8 +220,8 @@ async fn check_users(client: &Client) -> Result<()> {
     Ok(put(client, &user, "k").await?)
 }
 
-/// CVE-2021-28235, GHSA-528j: a debug endpoint, logs and the WAL had passwords. Here no file has any,
-/// nor a token, and no log has a key's value.
+/// CVE-2021-28235, GHSA-528j: passwords leaked through a debug endpoint, logs and the WAL. No file
+/// may contain a password or token, and the server log must not contain values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     let options = Options::candidate(1)?.flag(MIN_BCRYPT_COST).flag("--log-level=debug");
@@ -246,7 +247,7 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
     client.kv().put(with_token(&root, secret)).await?;
     client.kv().txn(with_token(&root, txn.clone())).await?;
-    // One that is refused: what is wrong may be said, not what it was about.
+    // A rejected request may log its error, but not its payload.
     ensure!(client.kv().txn(with_token("made-up-token.1", txn)).await.is_err());
     ensure_rejected(
         get(&client, "made-up-token.1", "k").await,
@@ -269,12 +270,13 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     let mut hashes = 0;
     let mut stack = vec![member.data_dir.clone()];
     let log = member.log();
-    ensure!(!log.contains(value), "its log holds a value");
-    // CVE-2020-15115: a password may be of any length, as in etcd, and whoever runs this is told.
+    ensure!(!log.contains(value), "server log contains a value");
+    // CVE-2020-15115: as in etcd, passwords of any length are accepted, but a weak one logs a
+    // warning.
     let warnings = log.lines().filter(|line| line.contains("easy to guess"));
     let warnings: Vec<_> = warnings.collect();
     ensure!(warnings.len() == 1 && warnings[0].contains("careless"), "{warnings:?}");
-    let mut texts = vec![("its log".to_owned(), log.into_bytes())];
+    let mut texts = vec![("server log".to_owned(), log.into_bytes())];
     while let Some(path) = stack.pop() {
         if path.is_dir() {
             for entry in std::fs::read_dir(&path)? {
@@ -286,28 +288,28 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     }
     for (path, bytes) in &texts {
         for secret in &secrets {
-            ensure!(!contains(bytes, secret.as_bytes()), "{path} holds {secret}");
+            ensure!(!contains(bytes, secret.as_bytes()), "{path} contains {secret}");
         }
         hashes += usize::from(contains(bytes, b"$2b$04$"));
     }
-    ensure!(hashes > 0, "no hash was found, so this proves nothing");
+    ensure!(hashes > 0, "found no password hash, so the scan is not effective");
     cluster.suppress_logs();
     Ok(())
 }
 
 fn contains(bytes: &[u8], needle: &[u8]) -> bool {
-    // A log is mostly zeros that wait for use.
+    // Skip the preallocated zeros that make up most of a WAL segment.
     const BLANK: [u8; 4096] = [0; 4096];
     let blank = bytes.rchunks(BLANK.len()).take_while(|page| *page == BLANK).count();
     bytes[..bytes.len() - blank * BLANK.len()].windows(needle.len()).any(|window| window == needle)
 }
 
-/// CVE-2020-15115: short passwords are guessed one login after the other; what logins may take is
+/// CVE-2020-15115: short passwords invite brute-force logins, so the resources spent on logins are
 /// bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_flood_is_rejected_without_slowing_other_clients() -> Result<()> {
     const LOGINS: usize = 400;
-    /// Far above what a put takes, far below what hundreds of hashes take.
+    /// Well above the latency of a put, well below the time for hundreds of hashes.
     const PUT_LATENCY_MAX: Duration = Duration::from_millis(1_000);
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
@@ -326,20 +328,20 @@ async fn login_flood_is_rejected_without_slowing_other_clients() -> Result<()> {
         put(&client, &user, "k").await?;
         latencies.push(start.elapsed());
     }
-    // Behind hundreds of logins all would be slow.
+    // If puts queued behind the logins, all of them would be slow.
     latencies.sort_unstable();
     let slow = latencies[latencies.len() - 3];
     let mut rejected = 0;
     for login in flood {
-        let status = login.await?.err().context("the password is wrong")?;
+        let status = login.await?.err().context("wrong password was accepted")?;
         match status.code() {
             Code::ResourceExhausted => rejected += 1,
             Code::InvalidArgument => {}
             _ => anyhow::bail!("{status:?}"),
         }
     }
-    eprintln!("flood: {rejected} of {LOGINS} logins refused, third slowest put {slow:?}");
-    ensure!(rejected > 0, "the queue has no end");
+    eprintln!("flood: {rejected} of {LOGINS} logins rejected, third slowest put {slow:?}");
+    ensure!(rejected > 0, "login queue is unbounded");
     ensure!(slow < PUT_LATENCY_MAX, "puts took {slow:?}");
     cluster.close()
 }
@@ -352,7 +354,7 @@ async fn unused_token_expires() -> Result<()> {
     enable(&client).await?;
     let user = login(&client, "user", USER_PASSWORD).await?;
     get(&client, &user, "k").await?;
-    // Looking for it would renew it, so there is nothing to wait for but the time itself.
+    // Polling would renew the token, so sleep instead.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let text = "etcdserver: invalid auth token";
     ensure_rejected(get(&client, &user, "k").await, Code::Unauthenticated, text)?;

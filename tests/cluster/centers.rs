@@ -1,4 +1,5 @@
-//! Three centers on one machine, as docs/three-center.md walks through them: planned, deployed, lost one by one.
+//! Follows docs/three-center.md on one machine: plans and deploys three centers, then fails them
+//! one at a time.
 
 use std::{
     fs::{self, File},
@@ -15,29 +16,30 @@ use serde_json::Value;
 
 use crate::support::{binary::repository, lab, wait::eventually_blocking};
 
-/// For seven members to serve, and to stop.
+/// Timeout for seven members to start or stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Seconds for which a center is lost: long enough for the leader to be where the plan has it, whoever was elected first.
+/// Duration of a center outage in seconds. Long enough for leadership to reach the planned center,
+/// regardless of which member wins the first election.
 const OUTAGE_S: &str = "14";
-/// Nobody waits longer for a write, whichever center is lost and however.
+/// Maximum write outage for any center and fault type.
 const RTO_MS_MAX: f64 = 3_000.0;
-/// What the plan may be off: the members of this test are slow, and share two processors.
+/// Allowed deviation from the planned RTO. The test members are slow and share two CPUs.
 const PLAN_TOLERANCE_MS: f64 = 1_500.0;
 
-/// As the example has it.
+/// Inter-site round-trip time in the example manifest.
 const INTER_SITE_RTT_MS: f64 = 30.0;
-/// Puts at each URL that it is given, and says how long each took.
+/// Sends a site-durable put to each URL argument and prints its latency.
 const CURL_SITE_DURABLE_PUT: &str = r#"curl -sS --cacert $ETCDCTL_CACERT --cert $ETCDCTL_CERT --key $ETCDCTL_KEY \
     -H 'Tripod-Durability: site' -d '{"key":"Zm9v","value":"YmFy"}' -w '\ntook %{time_total}\n' "$@""#;
 
-/// `up` runs once on a machine.
+/// Only one `center up` can run per machine.
 static SERIAL: Mutex<()> = Mutex::new(());
 
 fn example() -> PathBuf {
     repository().join("examples/three-center/city.yaml")
 }
 
-/// A cluster over three centers, and the folder it is in.
+/// A three-center cluster and its working directory.
 struct CenterCluster {
     up: Child,
     dir: PathBuf,
@@ -64,20 +66,20 @@ impl CenterCluster {
         self.starts += 1;
         eventually_blocking("all members serve", TIMEOUT, || {
             let log = fs::read_to_string(self.dir.join("up.log"))?;
-            ensure!(self.up.try_wait()?.is_none(), "it has ended: {log}");
+            ensure!(self.up.try_wait()?.is_none(), "'center up' exited: {log}");
             ensure!(log.matches("All members serve").count() == self.starts, "{log}");
             Ok(())
         })
     }
 
-    /// Ctrl-C, and a clean end.
+    /// Sends SIGINT and expects a clean exit.
     fn stop(&mut self) -> Result<()> {
-        let id = Pid::from_raw(i32::try_from(self.up.id())?).context("a process id")?;
+        let id = Pid::from_raw(i32::try_from(self.up.id())?).context("invalid pid")?;
         kill_process(id, Signal::INT)?;
-        let status = eventually_blocking("the end of 'up'", TIMEOUT, || {
-            self.up.try_wait()?.context("it still runs")
+        let status = eventually_blocking("'center up' exits", TIMEOUT, || {
+            self.up.try_wait()?.context("still running")
         })?;
-        ensure!(status.success(), "ended with {status}");
+        ensure!(status.success(), "exited with {status}");
         Ok(())
     }
 
@@ -87,7 +89,7 @@ impl CenterCluster {
         self.wait()
     }
 
-    /// `tripod ARGS`, with the variables that the document has people read in.
+    /// Builds `tripod ARGS` with the environment that the guide tells users to source.
     fn command(&self, args: &str) -> Command {
         let mut tripod = Command::new(env!("CARGO_BIN_EXE_tripod"));
         tripod.args(args.split(' ')).current_dir(&self.dir).envs(self.env_vars());
@@ -105,11 +107,10 @@ impl CenterCluster {
         Ok(self.command(args).output()?)
     }
 
-    /// Runs the command of the document that begins so, as it stands there.
+    /// Runs the command from the guide that starts with `prefix`, verbatim.
     fn run_documented(&self, prefix: &str) -> Result<String> {
         let text = fs::read_to_string(repository().join("docs/three-center.md"))?;
-        let index =
-            text.find(&format!("\n{prefix}")).context("the document has no such command")?;
+        let index = text.find(&format!("\n{prefix}")).context("command not found in the guide")?;
         let command = text[index..].split("\n```").next().unwrap_or_default();
         let bin_dir =
             Path::new(env!("CARGO_BIN_EXE_tripod")).parent().context("no parent directory")?;
@@ -124,9 +125,9 @@ impl CenterCluster {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// A write is answered once the other city has it, as soon as its members have caught up.
+    /// Waits until the remote site has caught up and confirms a write.
     fn wait_for_site_durability(&self) -> Result<()> {
-        eventually_blocking("a write that the other city has", TIMEOUT, || {
+        eventually_blocking("remote site confirms a write", TIMEOUT, || {
             let response = self.run_documented("curl --cacert")?;
             ensure!(response.contains(r#""durability":"SITE""#), "{response}");
             Ok(())
@@ -143,25 +144,26 @@ impl CenterCluster {
 
     fn run_err(&self, args: &str) -> Result<String> {
         let output = self.tripod(args)?;
-        ensure!(!output.status.success(), "tripod {args} was not refused");
+        ensure!(!output.status.success(), "tripod {args} unexpectedly succeeded");
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
 
 impl Drop for CenterCluster {
     fn drop(&mut self) {
-        // One that has ended needs neither; its members end with it.
+        // Errors mean the process has already exited. Its members exit with it.
         let _ = self.up.kill();
         let _ = self.up.wait();
     }
 }
 
-/// The other city freezes under load: writes for it are refused, an alarm says why, and afterwards all is as before.
+/// Pauses the remote site under load. Site-durable writes must fail and raise an alarm, and the
+/// cluster must recover afterwards.
 fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
     let alarms = || cluster.run_ok("ctl alarm list");
     let mut drill = cluster.command("center drill remote --how freeze --seconds 12");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
-    eventually_blocking("a write that is not confirmed", TIMEOUT, || {
+    eventually_blocking("an unconfirmed write", TIMEOUT, || {
         let response = cluster.run_documented("curl --cacert")?;
         ensure!(response.contains("the write has taken effect at revision"), "{response}");
         Ok(())
@@ -171,18 +173,18 @@ fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
         ensure!(raised.contains("alarm:REMOTE"), "{raised}");
         Ok(())
     })?;
-    // From now on nothing is changed that would fail in the end.
+    // While the alarm is active, site-durable writes are rejected before they take effect.
     let rejected = cluster.run_documented("curl --cacert")?;
     ensure!(rejected.contains("the other site does not confirm writes"), "{rejected}");
     cluster.run_ok("ctl put meanwhile here")?;
     ensure!(drill.wait()?.success(), "the drill failed");
-    eventually_blocking("the end of the alarm", TIMEOUT, || {
+    eventually_blocking("alarm clears", TIMEOUT, || {
         let raised = alarms()?;
         ensure!(raised.is_empty(), "{raised}");
         Ok(())
     })?;
     cluster.wait_for_site_durability()?;
-    eventually_blocking("all have everything", TIMEOUT, || {
+    eventually_blocking("all members catch up", TIMEOUT, || {
         let status = cluster.run_ok("center status")?;
         let caught_up = status.lines().filter(|line| line.trim_end().ends_with(" 0"));
         ensure!(caught_up.count() == 7, "{status}");
@@ -190,8 +192,8 @@ fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
     })
 }
 
-/// Back to back, on one connection, through every member of the first city: a round trip to the other one and a sync each,
-/// not two round trips.
+/// Sends back-to-back writes on one connection through each member of the primary site. Each must
+/// cost one inter-site round trip plus a sync, not two round trips.
 #[test]
 fn site_durable_write_takes_one_round_trip() -> Result<()> {
     let _serial = SERIAL.lock();
@@ -213,8 +215,9 @@ fn site_durable_write_takes_one_round_trip() -> Result<()> {
         let mut seconds: Vec<f64> = timings.map(str::parse).collect::<Result<_, _>>()?;
         seconds.sort_by(f64::total_cmp);
         let median_ms = seconds[seconds.len() / 2] * 1e3;
-        eprintln!("a write for the other city through {address}: {median_ms:.0} ms");
-        // The fifth fastest: no write takes less than its round trips, and a disk may be slow for a while.
+        eprintln!("site-durable write through {address}: {median_ms:.0} ms");
+        // Use the fifth fastest: round trips are a lower bound, and the disk may be temporarily
+        // slow.
         ensure!(
             seconds[4] * 1e3 < 2.0 * INTER_SITE_RTT_MS,
             "more than one round trip: {seconds:?}"
@@ -223,21 +226,21 @@ fn site_durable_write_takes_one_round_trip() -> Result<()> {
     cluster.stop()
 }
 
-/// To the processes of some machines.
+/// Sends `signal` to all processes in the given members' network namespaces.
 fn signal(members: &[&str], signal: Signal) -> Result<()> {
     for member in members {
         let namespace = format!("tripod-city-{member}");
         let output = Command::new("ip").args(["netns", "pids", &namespace]).output()?;
         for id in String::from_utf8(output.stdout)?.lines() {
-            kill_process(Pid::from_raw(id.parse()?).context("a process id")?, signal)?;
+            kill_process(Pid::from_raw(id.parse()?).context("invalid pid")?, signal)?;
         }
     }
     Ok(())
 }
 
-/// Waits until all members answer and the leader is in the production center.
+/// Waits until all members respond and the leader is in the production center.
 fn wait_for_preferred_leader(cluster: &CenterCluster) -> Result<()> {
-    eventually_blocking("the leader at home", TIMEOUT, || {
+    eventually_blocking("leader is in the production center", TIMEOUT, || {
         let status = cluster.run_ok("center status")?;
         let mut lines = status.lines();
         let is_preferred = lines.any(|line| line.contains("production") && line.contains("leads"));
@@ -246,15 +249,15 @@ fn wait_for_preferred_leader(cluster: &CenterCluster) -> Result<()> {
     })
 }
 
-/// What is left of a city that is lost for good: the remote center says what it lacks, and a new cluster begins with its
-/// snapshot.
+/// Loses the primary site permanently. The remote center must report its replication lag, and its
+/// snapshot must bootstrap a new cluster.
 fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
     cluster.run_ok("ctl put last words")?;
     signal(&["p1", "p2", "d1", "d2"], Signal::STOP)?;
-    eventually_blocking("what is missing", TIMEOUT, || {
+    eventually_blocking("status reports the lost site", TIMEOUT, || {
         let output = cluster.tripod("center status")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        ensure!(!output.status.success(), "it has a leader: {stdout}");
+        ensure!(!output.status.success(), "cluster still has a leader: {stdout}");
         ensure!(stdout.contains("site shanghai was last heard of"), "{stdout}");
         Ok(())
     })?;
@@ -270,11 +273,12 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
     });
     new.kill()?;
     new.wait()?;
-    ensure!(found?.trim() == "words", "the last write is gone");
+    ensure!(found?.trim() == "words", "last write was lost");
     Ok(())
 }
 
-/// With authentication on a certificate's name is refused by the JSON gateway, as in etcd; so browsers have one without.
+/// As in etcd, the JSON gateway rejects client certificates with a common name when auth is
+/// enabled, so browsers get a certificate without one.
 fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
     cluster.run_documented("openssl pkcs12")?;
     for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
@@ -299,12 +303,12 @@ fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
     cluster.run_ok("ctl auth disable")?;
     let expected = ["\"token\":", "CommonName of client", "pages of this origin may not"];
     for (response, expected) in responses.iter().zip(expected) {
-        ensure!(response.contains(expected), "not {expected}: {response}");
+        ensure!(response.contains(expected), "expected {expected}, got: {response}");
     }
     Ok(())
 }
 
-/// Reads and watches at a learner of the remote center.
+/// Reads and watches through a learner in the remote center.
 fn check_remote_learner_reads(cluster: &CenterCluster) -> Result<()> {
     let endpoint = "--endpoints https://10.81.3.2:2379";
     let read =
@@ -315,7 +319,7 @@ fn check_remote_learner_reads(cluster: &CenterCluster) -> Result<()> {
     let mut stdout = BufReader::new(watch.stdout.take().context("piped")?);
     let mut line = String::new();
     let mut number = 0;
-    // The watch may begin after the first write.
+    // The watch may start after the first write.
     let received = std::thread::scope(|scope| {
         let reading = scope.spawn(|| stdout.read_line(&mut line));
         while !reading.is_finished() && number < 100 {
@@ -331,19 +335,19 @@ fn check_remote_learner_reads(cluster: &CenterCluster) -> Result<()> {
     Ok(())
 }
 
-/// What a drill measured, compared with what it must not exceed and with the plan. A machine that stands still for a moment
-/// makes one pause longer, not the next one, too.
+/// Runs a drill and returns the measured RTO, checked against the limit and the plan. Retries once,
+/// because a brief host stall can inflate a single measurement.
 fn run_drill(cluster: &CenterCluster, drill: &str) -> Result<f64> {
     let first = check_drill(&cluster.run_ok(drill)?)?;
     if first.1 {
         return Ok(first.0);
     }
     let (rto_ms, is_within_plan) = check_drill(&cluster.run_ok(drill)?)?;
-    ensure!(is_within_plan, "no writes for {} ms, and then for {rto_ms}", first.0);
+    ensure!(is_within_plan, "RTO exceeded twice: {} ms, then {rto_ms} ms", first.0);
     Ok(rto_ms)
 }
 
-/// Milliseconds without a write, and whether that is as planned.
+/// Returns the measured RTO in milliseconds and whether it is within the plan.
 fn check_drill(report: &str) -> Result<(f64, bool)> {
     let report: Value = serde_json::from_str(report.trim())?;
     let number = |name: &str| report[name].as_f64().with_context(|| format!("{name} in {report}"));
@@ -351,11 +355,14 @@ fn check_drill(report: &str) -> Result<(f64, bool)> {
     let rto_ms = number("pauseMs")?;
     let planned = report["plannedPauseMs"][1].as_f64().context("missing planned RTO")?;
     ensure!(report["leader"][1] == report["plannedLeader"], "{report}");
-    ensure!(report["homeMs"].is_number(), "the leader did not come home: {report}");
+    ensure!(
+        report["homeMs"].is_number(),
+        "leadership did not return to the preferred center: {report}"
+    );
     Ok((rto_ms, rto_ms < RTO_MS_MAX && rto_ms < planned + PLAN_TOLERANCE_MS))
 }
 
-/// In a network of its own, as whoever starts it has addresses of the manifest elsewhere.
+/// Runs in its own network namespace, because the host may already use the manifest's addresses.
 #[test]
 fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     let _serial = SERIAL.lock();
@@ -374,9 +381,9 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     cluster.wait_for_site_durability()?;
     check_browser_login(&cluster)?;
     wait_for_preferred_leader(&cluster)?;
-    // As before maintenance: no writes for a moment, and the leader comes home by itself.
+    // Planned maintenance: writes pause briefly, and leadership returns automatically.
     let moved = run_drill(&cluster, "center drill production --json --how move --seconds 5")?;
-    eprintln!("a planned move of the leader: no writes for {moved:.0} ms");
+    eprintln!("planned leadership transfer: no writes for {moved:.0} ms");
     check_remote_pause_and_recovery(&cluster)?;
 
     let rounds = std::env::var("TRIPOD_FAULT_ROUNDS").ok().and_then(|text| text.parse().ok());
@@ -395,7 +402,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
             "production center, {fault}: no writes for {median:.0} ms (median of {rounds}), {longest:.0} at most"
         );
     }
-    // Another center is away already: without both nobody could write.
+    // With one center already down, a second drill would break quorum.
     let mut first = cluster.command("center drill recovery --how kill --seconds 6");
     let mut first = first.stdout(Stdio::null()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {
@@ -405,7 +412,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     })?;
     let rejected = cluster.run_err("center drill production")?;
     ensure!(rejected.contains("without center production nobody could write"), "{rejected}");
-    ensure!(first.wait()?.success(), "the first drill went on");
+    ensure!(first.wait()?.success(), "first drill failed");
     let unknown = cluster.run_err("center drill moon")?;
     ensure!(
         unknown.contains("there is no center moon, only production, recovery, remote"),
@@ -434,7 +441,8 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     Ok(())
 }
 
-/// One more member may fail then. A center that others still reach is not lost, whatever the leader sees.
+/// Demotion lets the cluster tolerate one more failure. A center that other members can still reach
+/// is not lost, even if the leader cannot reach it.
 #[test]
 fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     const DEMOTION_DELAY: Duration = Duration::from_secs(5);
@@ -454,7 +462,8 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
         })
     };
     wait_for_preferred_leader(&cluster)?;
-    // Only the line between the two centers of the city. Then production is lost: the others have three votes of five.
+    // Partition only the two centers of the primary site, then fail production. The others still
+    // hold three of five votes.
     let blackhole = |verb: &str| -> Result<()> {
         for from in ["p1", "p2"] {
             for to in ["10.81.2.1", "10.81.2.2"] {
@@ -472,7 +481,7 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     signal(&["p1", "p2"], Signal::CONT)?;
     blackhole("delete")?;
     wait_for_preferred_leader(&cluster)?;
-    // A center that is lost for long, and then one more member: two votes of three.
+    // Fail a center until it is demoted, then one more member. Two of three votes remain.
     let mut drill = cluster.command("center drill recovery --how kill --seconds 25");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     std::thread::sleep(3 * DEMOTION_DELAY);
@@ -482,7 +491,7 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     written.context("with recovery and one more member lost")?;
     ensure!(drill.wait()?.success(), "the drill failed");
     wait_for_preferred_leader(&cluster)?;
-    // The command that has taken a center away is killed: it comes back all the same.
+    // The center must come back even if the drill command is killed.
     let mut drill = cluster.command("center drill recovery --how kill --seconds 8");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("a lost center", TIMEOUT, || {
@@ -496,7 +505,8 @@ fn lost_center_is_demoted_until_it_returns() -> Result<()> {
     cluster.stop()
 }
 
-/// Its folder is all that a new voter needs; and centers may have names that YAML takes for something else.
+/// A new voter needs only its rendered directory. Also covers center names that YAML would parse as
+/// non-strings.
 #[test]
 fn rendered_voter_joins_running_cluster() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -552,7 +562,7 @@ fn rendered_voter_joins_running_cluster() -> Result<()> {
     wait_for_members(4)
 }
 
-/// Members that end with the test.
+/// Member processes, killed on drop.
 #[derive(Default)]
 struct Processes(Vec<Child>);
 

@@ -1,4 +1,4 @@
-//! Kills under load: nothing acknowledged is lost, answers stay linearizable, members agree.
+//! Kills members under load and checks durability, linearizability and consistency between members.
 
 use std::{
     collections::BTreeMap,
@@ -18,13 +18,13 @@ use crate::{
     },
 };
 
-/// Rounds when `TRIPOD_CHAOS_ROUNDS` does not say otherwise: 20 of one or two members, 5 of all.
+/// Default for `TRIPOD_CHAOS_ROUNDS`: 20 rounds kill one or two members, 5 kill all.
 const ROUNDS: u64 = 25;
-/// Tasks that read and write.
+/// Number of concurrent client tasks.
 const CLIENTS: usize = 8;
-/// Every so many rounds all members die at once.
+/// Every Nth round kills all members at once.
 const KILL_ALL_EVERY: u64 = 5;
-/// History kept behind when a round compacts, in revisions.
+/// Number of revisions that a compaction retains.
 const RETAINED_REVISIONS: i64 = 300;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn acknowledged_writes_survive_kills_under_load() -> Result<()> {
     Ok(())
 }
 
-/// What a run did.
+/// Statistics of one run.
 #[derive(Debug, Default)]
 struct Report {
     kills: usize,
@@ -52,7 +52,7 @@ struct Report {
 
 async fn chaos(seed: u64, rounds: u64) -> Result<Report> {
     let mut random = Random::new(seed);
-    // Few entries between snapshots, so that restarts and catch-up go through them too.
+    // Snapshot often, so that restarts and catch-up also exercise snapshots.
     let options = Options::candidate(3)?.flag("--snapshot-count=500");
     let mut cluster = Cluster::start(options).await?;
     let urls: Vec<String> = cluster.members.iter().map(Member::client_url).collect();
@@ -108,7 +108,7 @@ async fn kill_members(
     cluster.members[victim].kill()?;
     report.kills += 1;
     report.leader_kills += usize::from(victim == leader);
-    // Now and then a second one: no quorum until the restart.
+    // Occasionally kill a second member, which breaks quorum until the restart.
     if random.chance(15) {
         cluster.members[(victim + 1) % 3].kill()?;
         report.kills += 1;
@@ -116,7 +116,7 @@ async fn kill_members(
     Ok(())
 }
 
-/// Compares what was acknowledged with what is there, on every member.
+/// Checks every member's state against the acknowledged operations.
 pub(crate) async fn verify(
     cluster: &Cluster,
     first: i64,
@@ -128,7 +128,7 @@ pub(crate) async fn verify(
     let last = witness.revision().await?;
     let known = changes.last().map_or(first, |change| change.revision);
     for event in witness.events(known + 1, last).await? {
-        changes.push(Change::from_event(&event).context("an event has a key")?);
+        changes.push(Change::from_event(&event).context("event has no key")?);
     }
     cluster.wait_consistent(last).await?;
     let expected = replay(changes);

@@ -1,4 +1,4 @@
-//! Programs and libraries that people use today, unchanged, against a cluster of three.
+//! Runs unmodified third-party etcd clients against a three-member cluster.
 
 use std::{
     path::PathBuf,
@@ -14,17 +14,17 @@ use crate::support::{
     wait,
 };
 
-/// Limit of one client program.
+/// Timeout for one client process.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Something that `scripts/setup.sh` put under target/tools.
+/// Returns the path of a tool that `scripts/setup.sh` installed under target/tools.
 pub(crate) fn tool_path(path: &str) -> Result<PathBuf> {
     let full = repository().join("target/tools").join(path);
     ensure!(full.exists(), "{} is missing: run scripts/setup.sh", full.display());
     Ok(full)
 }
 
-/// Runs a program to its end; what it printed. Fails with both outputs.
+/// Runs a command to completion and returns its stdout. Errors include stdout and stderr.
 pub(crate) fn run(command: &mut Command) -> Result<String> {
     let name = format!("{command:?}");
     let out = tempfile::NamedTempFile::new()?;
@@ -70,7 +70,7 @@ async fn etcdctl_works() -> Result<()> {
             command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));
             run(command.args(arguments))
         };
-        // Command and exactly what it prints.
+        // Arguments and the exact expected output.
         let cases: [(&[&str], &str); 16] = [
             (&["put", "foo", "bar"], "OK\n"),
             (&["put", "foo", "baz", "--prev-kv"], "OK\nfoo\nbar\n"),
@@ -91,9 +91,9 @@ async fn etcdctl_works() -> Result<()> {
         ];
         for (arguments, want) in cases {
             let stdout = ctl(arguments)?;
-            ensure!(stdout == want, "etcdctl {arguments:?} prints {stdout:?}, not {want:?}");
+            ensure!(stdout == want, "etcdctl {arguments:?} printed {stdout:?}, expected {want:?}");
         }
-        // Command and a part of what it prints.
+        // Arguments and a substring of the expected output.
         let lease = ctl(&["lease", "grant", "60"])?;
         let lease = lease.split(' ').nth(1).context("lease ID granted with TTL(60s)")?.to_owned();
         let parts: [(&[&str], &str); 10] = [
@@ -110,9 +110,12 @@ async fn etcdctl_works() -> Result<()> {
         ];
         for (arguments, want) in parts {
             let stdout = ctl(arguments)?;
-            ensure!(stdout.contains(want), "etcdctl {arguments:?} prints {stdout:?}, no {want:?}");
+            ensure!(
+                stdout.contains(want),
+                "etcdctl {arguments:?} printed {stdout:?}, missing {want:?}"
+            );
         }
-        ensure!(ctl(&["get", "leased"])?.is_empty(), "the revoked lease left its key");
+        ensure!(ctl(&["get", "leased"])?.is_empty(), "key outlived its revoked lease");
         Ok(())
     })
     .await

@@ -1,4 +1,4 @@
-//! Locks and elections across members: who owns, who comes next, and who has gone away.
+//! Locks and elections across members: ownership, queue order and cleanup of disconnected waiters.
 
 use std::{
     process::Command,
@@ -24,9 +24,9 @@ use crate::support::{
     wait,
 };
 
-/// Longest wait of one lock in these tests.
+/// Timeout for acquiring a lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a waiter is left alone before it is taken to be waiting.
+/// A call that takes this long is considered blocked.
 const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 async fn lease(client: &Client, id: i64, ttl: i64) -> Result<i64> {
@@ -56,7 +56,7 @@ async fn keys(member: &Member, prefix: &'static str, end: &'static str) -> Resul
 async fn wait_for_keys(member: &Member, want: &[&str]) -> Result<()> {
     wait::eventually(&format!("the queue is {want:?}"), START_TIMEOUT, || async {
         let keys = keys(member, "L/", "L0").await?;
-        ensure!(keys == want, "it is {keys:?}");
+        ensure!(keys == want, "got {keys:?}");
         Ok(())
     })
     .await
@@ -99,7 +99,7 @@ async fn disconnected_waiter_leaves_queue() -> Result<()> {
 async fn lease_expiry_passes_lock_to_next_waiter() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?).await?;
     let [first, second, third] = &cluster.members[..] else { anyhow::bail!("three members") };
-    // The owner's lease expires by itself, the one of a waiter behind it is revoked.
+    // The owner's lease expires, and the first waiter's lease is revoked.
     lease(&first.client(), 10, 2).await?;
     lease(&first.client(), 11, 600).await?;
     lease(&first.client(), 12, 600).await?;
@@ -109,7 +109,8 @@ async fn lease_expiry_passes_lock_to_next_waiter() -> Result<()> {
     let next = tokio::spawn(lock(third.client_url(), "L", 12));
     wait_for_keys(second, &["L/a", "L/b", "L/c"]).await?;
     first.client().lease().lease_revoke(LeaseRevokeRequest { id: 11 }).await?;
-    let error = tokio::time::timeout(LOCK_TIMEOUT, revoked).await??.expect_err("its key is gone");
+    let error =
+        tokio::time::timeout(LOCK_TIMEOUT, revoked).await??.expect_err("waiter's key was deleted");
     assert_eq!(
         (error.code(), error.message()),
         (tonic::Code::Unknown, "mutex: session is expired")
@@ -128,7 +129,7 @@ async fn candidate_with_deleted_key_does_not_win() -> Result<()> {
     lease(&member.client(), 11, 600).await?;
     let first = campaign(member.client_url(), 10, "one").await?;
     let second = tokio::spawn(campaign(member.client_url(), 11, "two"));
-    wait::eventually("both stand", START_TIMEOUT, || async {
+    wait::eventually("both candidates are campaigning", START_TIMEOUT, || async {
         ensure!(keys(member, "E/", "E0").await?.len() == 2);
         Ok(())
     })
@@ -136,15 +137,18 @@ async fn candidate_with_deleted_key_does_not_win() -> Result<()> {
     member.client().lease().lease_revoke(LeaseRevokeRequest { id: 11 }).await?;
     let mut election = ElectionClient::connect(member.client_url()).await?;
     election.resign(ResignRequest { leader: first.leader }).await?;
-    let error = tokio::time::timeout(LOCK_TIMEOUT, second).await??.expect_err("its key is gone");
+    let error = tokio::time::timeout(LOCK_TIMEOUT, second)
+        .await??
+        .expect_err("candidate's key was deleted");
     assert!(format!("{error:#}").contains("election: not leader"), "{error:#}");
-    let status = election.leader(LeaderRequest { name: "E".into() }).await.expect_err("nobody");
+    let status =
+        election.leader(LeaderRequest { name: "E".into() }).await.expect_err("there is no leader");
     assert_eq!(status.message(), "election: no leader");
     cluster.close()
 }
 
-/// What every owner was told, checked against the history of the store: at the revision of its
-/// answer its key was the oldest one.
+/// Checks each acquisition against the store's history: at the revision of the response, the
+/// owner's key must be the oldest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_stays_exclusive_across_leader_failures() -> Result<()> {
     const OWNERS: i64 = 6;
@@ -164,7 +168,7 @@ async fn lock_stays_exclusive_across_leader_failures() -> Result<()> {
                 while acquired.len() < ROUNDS {
                     ensure!(
                         started.elapsed() < 4 * LOCK_TIMEOUT,
-                        "owner {id} won {acquired:?} only"
+                        "owner {id} acquired only {acquired:?}"
                     );
                     index += 1;
                     let url = urls[index % urls.len()].clone();
@@ -174,9 +178,9 @@ async fn lock_stays_exclusive_across_leader_failures() -> Result<()> {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                         continue;
                     };
-                    let revision = held.header.context("a header")?.revision;
+                    let revision = held.header.context("missing header")?.revision;
                     acquired.push((revision, held.key.clone()));
-                    wait::eventually("the lock is given back", LOCK_TIMEOUT, || {
+                    wait::eventually("lock is released", LOCK_TIMEOUT, || {
                         index += 1;
                         let client =
                             Client::with_timeout(&urls[index % urls.len()], SHORT_WAIT * 4);
@@ -240,7 +244,7 @@ async fn ctl_lock_and_elect() -> Result<()> {
         ])
     })
     .await??;
-    let [failed, done, no_name, no_value, remaining] = outputs.try_into().expect("five");
+    let [failed, done, no_name, no_value, remaining] = outputs.try_into().expect("five outputs");
     assert_eq!(failed.0, 7, "{failed:?}");
     assert!(failed.1.starts_with("L/") && failed.1.ends_with(" 2\n"), "{failed:?}");
     assert_eq!((done.0, done.1.as_str()), (0, ""), "{done:?}");
@@ -252,6 +256,6 @@ async fn ctl_lock_and_elect() -> Result<()> {
         (no_value.0, no_value.2.as_str()),
         (128, "Error: no proposal argument but -l not set\n")
     );
-    assert_eq!(remaining.1, "", "the lock was given back");
+    assert_eq!(remaining.1, "", "lock should be released");
     cluster.close()
 }

@@ -1,4 +1,4 @@
-//! `tripod ctl` beside etcdctl: how endpoints, variables and flags may be written.
+//! Compares how `tripod ctl` and etcdctl parse endpoints, environment variables and flags.
 
 use std::{path::PathBuf, process::Command};
 
@@ -10,7 +10,7 @@ use crate::support::{
     cluster::{Cluster, Options},
 };
 
-/// Exit code and standard output.
+/// Runs the command and returns its exit code and stdout.
 fn run(
     mut command: Command,
     env_vars: &[(&str, String)],
@@ -25,7 +25,7 @@ fn run(
     Ok((output.status.code(), String::from_utf8(output.stdout)?))
 }
 
-/// Names and values of variables.
+/// Environment variable names and values.
 type EnvVars = &'static [(&'static str, &'static str)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,7 @@ async fn parses_endpoints_env_and_flags_like_etcdctl() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
     let port = cluster.members[0].client_port();
     cluster.members[0].client().put("a", "1").await?;
-    // PORT stands for the port; the last word of a case is the whole output.
+    // PORT is a placeholder. The last element of each case is the expected output.
     let cases: [(EnvVars, &[&str], &str); 12] = [
         (&[], &["--endpoints=:PORT", "get", "a"], "a\n1\n"),
         (&[], &["--endpoints=http://:PORT", "get", "a"], "a\n1\n"),
@@ -69,7 +69,7 @@ async fn parses_endpoints_env_and_flags_like_etcdctl() -> Result<()> {
     cluster.close()
 }
 
-/// What etcdctl 3.6 has and 3.5 has not yet; and a member that lost its quorum still tells what it knows.
+/// Covers flags added in etcdctl 3.6, including a serializable member list without quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn supports_etcdctl_3_6_flags() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(2)?).await?;
@@ -102,7 +102,7 @@ async fn supports_etcdctl_3_6_flags() -> Result<()> {
     ensure!(status.storage_version == status.version, "{status:?}");
     let mut snapshot = client.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
     let version = snapshot.message().await?.map(|first| first.version);
-    ensure!(version == Some(status.storage_version), "a snapshot is of {version:?}");
+    ensure!(version == Some(status.storage_version), "snapshot has version {version:?}");
     drop(snapshot);
     cluster.members[1].kill()?;
     let ctl = |consistency: &str| {
@@ -113,11 +113,11 @@ async fn supports_etcdctl_3_6_flags() -> Result<()> {
     let (code, output) = ctl("s")?;
     ensure!(code == Some(0) && output.lines().count() == 2, "{code:?} {output:?}");
     let (code, _) = ctl("l")?;
-    ensure!(code != Some(0), "nobody could confirm it");
+    ensure!(code != Some(0), "linearizable read succeeded without quorum");
     cluster.close()
 }
 
-/// Without a port, where a file's permissions say who may come.
+/// A Unix socket needs no port, and file permissions control access.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serves_clients_on_unix_socket() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(1)?)?;
@@ -145,7 +145,7 @@ async fn serves_clients_on_unix_socket() -> Result<()> {
         ensure!(ctl(["put", "by", "file"])? == "OK\n");
         ensure!(ctl(["get", "by", "--print-value-only"])? == "file\n");
         ensure!(http_get("/version")?.contains("etcdserver"));
-        // The file of a member that was killed is in nobody's way.
+        // A stale socket left by a killed member must not block the restart.
         cluster.members[0].kill()?;
         cluster.start_stopped().await?;
         ensure!(ctl(["get", "by", "--print-value-only"])? == "file\n");

@@ -1,5 +1,5 @@
-//! Starts that are cut short, and files that are damaged or gone: refused with a clear word, repaired from
-//! the other members, or harmless. Never wrong data.
+//! Interrupted startups and corrupt or missing files. A member must fail with a clear error, repair
+//! itself from its peers, or be unaffected. It must never serve wrong data.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use crate::support::{
     wait,
 };
 
-/// System calls that change what is on disk.
+/// System calls that modify the disk.
 const WRITE_SYSCALLS: [&str; 5] = [
     "write,pwrite64",
     "rename,renameat2",
@@ -23,14 +23,14 @@ const WRITE_SYSCALLS: [&str; 5] = [
     "ftruncate,fallocate",
     "fdatasync,fsync",
 ];
-/// More calls of one kind than a thread of a start makes.
+/// Upper bound on calls of one kind by one thread during startup.
 const CALLS_MAX: u64 = 200;
-/// Time a start has to be refused or to serve.
+/// Timeout for a starting member to either serve or exit.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Puts after which the log was cut several times.
+/// Enough puts to purge the log several times.
 const PUTS: usize = 900;
 
-/// A member whose log is cut all the time.
+/// Returns options that purge the log frequently.
 fn options(size: usize) -> Result<Options> {
     Ok(Options::candidate(size)?.flag("--snapshot-count=50").flag("--snapshot-catchup-entries=20"))
 }
@@ -44,7 +44,7 @@ async fn fill(client: &Client) -> Result<i64> {
     client.revision().await
 }
 
-/// Everything a client could see, history included.
+/// Returns the KV hash and event count, which cover all client-visible state and history.
 async fn fingerprint(client: &Client, revision: i64) -> Result<(u32, usize)> {
     let hash = client.hash_kv(revision).await?.hash;
     Ok((hash, client.events(2, revision).await?.len()))
@@ -60,14 +60,14 @@ async fn survives_kill_at_every_startup_write() -> Result<()> {
     let mut killed = 0;
     for calls in WRITE_SYSCALLS {
         for nth in 1.. {
-            ensure!(nth <= CALLS_MAX, "no start gets past its calls of {calls}");
+            ensure!(nth <= CALLS_MAX, "startup never gets past {calls}");
             let (trace, inject) =
                 (format!("trace={calls}"), format!("inject={calls}:signal=KILL:when={nth}"));
             let tracer =
                 ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", &trace, "-e", &inject];
             cluster.members[0].start_under(&tracer)?;
             if cluster.members[0].wait_healthy(START_TIMEOUT).await.is_ok() {
-                // It makes fewer such calls.
+                // Startup makes fewer than `nth` such calls.
                 cluster.members[0].kill()?;
                 break;
             }
@@ -76,19 +76,19 @@ async fn survives_kill_at_every_startup_write() -> Result<()> {
         }
         cluster.start_stopped().await.with_context(|| calls.to_owned())?;
         let found = fingerprint(&cluster.members[0].client(), revision).await?;
-        ensure!(found == want, "after kills at {calls}: {found:?} is not {want:?}");
+        ensure!(found == want, "after kills at {calls}: got {found:?}, expected {want:?}");
         cluster.members[0].kill()?;
     }
-    eprintln!("damage: {killed} starts killed");
-    ensure!(killed >= 10, "strace killed only {killed} starts");
+    eprintln!("corruption: {killed} startups killed");
+    ensure!(killed >= 10, "strace killed only {killed} startups");
     cluster.start_stopped().await?;
     cluster.close()
 }
 
-/// A change of one file.
+/// A way to corrupt one file.
 #[derive(Clone, Copy, Debug)]
 enum Corruption {
-    /// A bit at this part of the file's used length, in thousandths.
+    /// Flips a bit at this fraction of the file's used length, in thousandths.
     Flip(usize),
     Delete,
 }
@@ -119,7 +119,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 fn copy(from: &Path, to: &Path) -> Result<()> {
     for file in files(from)? {
         let copy = to.join(file.strip_prefix(from)?);
-        fs::create_dir_all(copy.parent().context("a file lies in a folder")?)?;
+        fs::create_dir_all(copy.parent().context("no parent directory")?)?;
         fs::copy(file, copy)?;
     }
     Ok(())
@@ -136,9 +136,9 @@ async fn single_member_rejects_corrupt_files_or_keeps_all_data() -> Result<()> {
     copy(&data, backup.path())?;
     let (mut rejected, mut harmless) = (0, 0);
     for file in files(backup.path())? {
-        let name = file.file_name().context("a file has a name")?.to_string_lossy().into_owned();
+        let name = file.file_name().context("no file name")?.to_string_lossy().into_owned();
         let is_empty = fs::metadata(&file)?.len() == 0;
-        // Space that waits for use holds nothing.
+        // Preallocated files hold no data.
         if is_empty || name.ends_with(".free") || name.ends_with(".new") {
             continue;
         }
@@ -154,30 +154,30 @@ async fn single_member_rejects_corrupt_files_or_keeps_all_data() -> Result<()> {
             if cluster.members[0].wait_healthy(STARTUP_TIMEOUT).await.is_ok() {
                 let found = fingerprint(&cluster.members[0].client(), revision).await;
                 let found = found.with_context(|| context.clone())?;
-                ensure!(found == want, "{context}: {found:?} is not {want:?}");
+                ensure!(found == want, "{context}: got {found:?}, expected {want:?}");
                 cluster.members[0].kill()?;
                 harmless += 1;
                 continue;
             }
             let status = cluster.members[0].wait_exit(STARTUP_TIMEOUT).context(context.clone())?;
-            ensure!(!status.success(), "{context}: it ended as if nothing were wrong");
+            ensure!(!status.success(), "{context}: member exited successfully");
             let log = cluster.members[0].log()[before..].to_owned();
             let names_file = log.contains(&name) || matches!(corruption, Corruption::Delete);
             let names_offset = !name.ends_with(".wal") || log.contains("at offset");
             let names_file =
                 names_file && (names_offset || matches!(corruption, Corruption::Delete));
-            ensure!(names_file, "{context}: nobody says where the damage is: {log}");
-            ensure!(log.contains("restore"), "{context}: nobody says what to do: {log}");
+            ensure!(names_file, "{context}: log does not locate the corruption: {log}");
+            ensure!(log.contains("restore"), "{context}: log has no recovery advice: {log}");
             rejected += 1;
         }
     }
-    eprintln!("damage: {rejected} starts refused, {harmless} harmless");
-    ensure!(rejected >= 4, "only {rejected} starts were refused");
+    eprintln!("corruption: {rejected} startups failed, {harmless} unaffected");
+    ensure!(rejected >= 4, "only {rejected} startups failed");
     cluster.suppress_logs();
     Ok(())
 }
 
-/// Right after its first start all that it has acknowledged is in the log alone.
+/// Right after the first start, acknowledged writes exist only in the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_member_with_lost_log_does_not_bootstrap_again() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
@@ -185,7 +185,7 @@ async fn new_member_with_lost_log_does_not_bootstrap_again() -> Result<()> {
     member.client().put("k", "v").await?;
     member.kill()?;
     fs::remove_dir_all(member.data_dir.join("member/wal"))?;
-    // A service manager tries again.
+    // Retry, as a service manager would.
     for attempts in 1..=2 {
         member.start()?;
         let (status, log) = (member.wait_exit(STARTUP_TIMEOUT)?, member.log());
@@ -196,7 +196,7 @@ async fn new_member_with_lost_log_does_not_bootstrap_again() -> Result<()> {
     Ok(())
 }
 
-/// A torn end of the log is cut off, since no answer depended on it. On this end one did.
+/// A torn tail is truncated because it was never acknowledged. This write was acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> {
     const LAST: &[u8] = b"the last acknowledged value";
@@ -221,13 +221,13 @@ async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> 
     Ok(())
 }
 
-/// The file that a log ends in.
+/// Returns the last segment of a log.
 fn newest_log(dir: &Path) -> Result<PathBuf> {
     let is_log = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "wal");
-    files(dir)?.into_iter().rfind(is_log).context("a log has a file")
+    files(dir)?.into_iter().rfind(is_log).context("log has no segments")
 }
 
-/// What was written to a file that is longer than that.
+/// Reads a preallocated file without its trailing zeros.
 fn read_written_bytes(file: &Path) -> Result<Vec<u8>> {
     let mut bytes = fs::read(file)?;
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
@@ -241,7 +241,7 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
     fill(&client).await?;
     for round in 0..4 {
         let leader = cluster.leader().await?;
-        // The leader too, once.
+        // One round targets the leader.
         let victim = if round == 1 { leader } else { (leader + 1) % 3 };
         cluster.members[victim].kill()?;
         let store = cluster.members[victim].data_dir.join("member/store");
@@ -249,14 +249,14 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
             .into_iter()
             .filter(|file| file.extension().is_some_and(|extension| extension == "wal"))
             .collect();
-        let first = segments.first().context("the store has a segment")?;
+        let first = segments.first().context("store has no segments")?;
         match round {
             0 | 1 => corrupt(first, Corruption::Flip(500))?,
             2 => corrupt(first, Corruption::Delete)?,
             _ => fs::remove_dir_all(&store)?,
         }
         let other = &cluster.members[(victim + 1) % 3].client();
-        wait::eventually("the others go on", START_TIMEOUT, || async {
+        wait::eventually("remaining members accept writes", START_TIMEOUT, || async {
             other.put("meanwhile", round.to_string()).await.map_err(anyhow::Error::from)
         })
         .await?;
@@ -266,18 +266,18 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
         cluster.start_stopped().await.with_context(|| format!("round {round}"))?;
         ensure!(
             read_written_bytes(&raft_log)?.starts_with(&persisted),
-            "round {round}: the repaired member has another log"
+            "round {round}: repair changed the Raft log"
         );
         let log = cluster.members[victim].log()[before..].to_owned();
         if !log.contains("received the state of this member") {
-            bail!("round {round}: the member had no need of the others, so this proves nothing");
+            bail!("round {round}: member did not fetch a snapshot, so repair was not exercised");
         }
         let revision = cluster.members[victim].client().revision().await?;
         cluster.wait_consistent(revision).await?;
-        // It votes and serves: with it alone beside one other the cluster works.
+        // The repaired member must vote and serve: it forms a quorum with just one peer.
         cluster.members[(victim + 1) % 3].kill()?;
         let client = cluster.members[victim].client();
-        wait::eventually("it makes a quorum", START_TIMEOUT, || async {
+        wait::eventually("repaired member forms a quorum", START_TIMEOUT, || async {
             client.put("after", round.to_string()).await.map_err(anyhow::Error::from)
         })
         .await?;

@@ -1,4 +1,4 @@
-//! Giving the space of deleted data back, and crashes meanwhile.
+//! Defragmentation: space reclamation and crash safety.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -12,12 +12,12 @@ use crate::support::{
     random::{Random, seed},
 };
 
-/// Bytes of files below a folder.
+/// Returns the total size of the files under `dir`.
 fn dir_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        // Files come and go meanwhile.
+        // Files may be created and deleted concurrently.
         bytes += match entry.metadata() {
             Ok(meta) if meta.is_dir() => dir_size(&entry.path()).unwrap_or_default(),
             Ok(meta) => meta.len(),
@@ -27,12 +27,12 @@ fn dir_size(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Bytes of the member's store.
+/// Returns the size of the member's store on disk.
 fn engine_bytes(member: &Member) -> Result<u64> {
     dir_size(&member.data_dir.join("member/store"))
 }
 
-/// Writes much and takes most of it away again.
+/// Writes a lot of data, then deletes and compacts most of it.
 async fn bloat(client: &Client) -> Result<()> {
     for index in 0..1_200 {
         client.put(format!("big{}", index % 300), vec![b'x'; 40_000]).await?;
@@ -54,7 +54,7 @@ async fn defragment_reclaims_disk_space() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
     bloat(&client).await?;
-    // The size is looked at once everything has reached the engine.
+    // Measure only after everything has been flushed to the engine.
     client.maintenance().defragment(pb::DefragmentRequest {}).await?;
     bloat(&client).await?;
     let (before, size) = (engine_bytes(&cluster.members[0])?, client.status().await?.db_size);
@@ -66,7 +66,7 @@ async fn defragment_reclaims_disk_space() -> Result<()> {
         status.db_size
     );
     ensure!(after * 4 < before, "{before} bytes became {after}");
-    ensure!(status.db_size * 4 < size, "the size told went from {size} to {}", status.db_size);
+    ensure!(status.db_size * 4 < size, "reported size went from {size} to {}", status.db_size);
     let hash = client.hash_kv(0).await?;
     cluster.members[0].kill()?;
     cluster.start_stopped().await?;
@@ -87,7 +87,7 @@ async fn crash_during_defragment_loses_no_data() -> Result<()> {
         }
         let hash = client.hash_kv(0).await?;
         let defragmenting = tokio::spawn(async move {
-            // It may or may not get an answer.
+            // The call may fail because of the kill.
             drop(client.maintenance().defragment(pb::DefragmentRequest {}).await);
         });
         let delay_ms = random.between(0, 60).unsigned_abs();
@@ -97,7 +97,7 @@ async fn crash_during_defragment_loses_no_data() -> Result<()> {
         cluster.start_stopped().await?;
         let found = cluster.members[0].client().hash_kv(0).await?;
         if found.hash != hash.hash {
-            bail!("round {round}, killed after {delay_ms} ms: {found:?} is not {hash:?}");
+            bail!("round {round}, killed after {delay_ms} ms: got {found:?}, expected {hash:?}");
         }
     }
     cluster.close()

@@ -1,4 +1,4 @@
-//! Clusters that find each other by DNS, and by two names of one place.
+//! DNS discovery, and peer URLs that use different names for the same address.
 
 use std::{process::Command, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 /// Type of SRV records.
 const SRV: u16 = 33;
 
-/// Answers SRV questions of loopback from `records` (service, port at localhost).
+/// Serves SRV queries on loopback. Each record is a service name and a port on localhost.
 async fn serve_dns(records: Vec<(String, u16)>) -> Result<(String, JoinHandle<()>)> {
     let socket = UdpSocket::bind(("127.0.0.1", 0)).await?;
     let address = socket.local_addr()?.to_string();
@@ -93,11 +93,11 @@ async fn discovers_cluster_from_srv_records() -> Result<()> {
             "endpoint",
             "health",
         ]);
-        ensure!(secure_only.is_err(), "cleartext servers are left out: {secure_only:?}");
+        ensure!(secure_only.is_err(), "cleartext endpoints should be skipped: {secure_only:?}");
         Ok(())
     })
     .await??;
-    // Its log knows the cluster from now on: no DNS is needed.
+    // Membership is now in the log, so a restart does not need DNS.
     task.abort();
     cluster.members[0].stop()?;
     cluster.start_stopped().await?;
@@ -121,7 +121,7 @@ async fn member_joins_with_equivalent_peer_urls() -> Result<()> {
     cluster.close()
 }
 
-/// The effect of a warning is one line that names neither key nor value.
+/// Each slow-request warning is one log line that contains neither key nor value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_request_warnings_omit_keys_and_values() -> Result<()> {
     let options = Options::candidate(1)?
@@ -159,7 +159,7 @@ async fn check_perf_prints_verdict_and_cleans_up() -> Result<()> {
                 .args(arguments))
         };
         let flags = ["--seconds=2", "--auto-compact", "--auto-defrag=true"];
-        // A busy machine may be too slow; what is said is the same but for the verdict.
+        // A busy machine may fail the check, but only the verdict changes.
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.args(["ctl", "--endpoints", &endpoints, "check", "perf"]).args(flags);
         let stdout = String::from_utf8(command.output()?.stdout)?;
@@ -177,7 +177,7 @@ async fn check_perf_prints_verdict_and_cleans_up() -> Result<()> {
         ensure!(["PASS", "FAIL"].contains(&lines[7]), "{stdout}");
         ensure!(ctl(&["get", "/etcdctl-check-perf/", "--prefix"])?.is_empty(), "keys are left");
         ctl(&["put", "/etcdctl-check-perf/x", "y"])?;
-        let error = ctl(&["check", "perf"]).expect_err("keys in the way").to_string();
+        let error = ctl(&["check", "perf"]).expect_err("prefix is not empty").to_string();
         ensure!(error.contains("has keys. Delete with"), "{error}");
         let unknown = ctl(&["check", "datascale", "--load=q"]).expect_err("no such load");
         ensure!(unknown.to_string().contains("unknown load option q"), "{unknown}");

@@ -1,4 +1,4 @@
-//! Disks that fill up or lie: a clear end, and nothing acknowledged lost.
+//! Full and corrupt disks must cause a clear failure and lose no acknowledged writes.
 
 use std::{
     fs::{self, Permissions},
@@ -18,23 +18,23 @@ use crate::support::{
     wait::eventually_blocking,
 };
 
-/// Room for the log's first segments and a little data.
+/// Enough for the first log segments and a little data.
 const DISK_BYTES: &str = "256m";
 /// Size of one value while the disk fills.
 const VALUE_BYTES: usize = 256 * 1024;
-/// Puts after which the disk must be full: more than the disk has room for.
+/// More puts than fit on the disk.
 const PUTS_MAX: usize = 2_000;
-/// Time a server has to end once its disk is full or its log is damaged.
+/// Timeout for a server to exit after its disk fills up or its log is corrupted.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A small file system of its own; unmounted when dropped.
+/// A small tmpfs, unmounted on drop.
 #[derive(Debug)]
 struct SmallDisk {
     root: tempfile::TempDir,
 }
 
 impl SmallDisk {
-    /// Mounts it; `None` for a user who is not root.
+    /// Mounts the file system. Returns `None` when not running as root.
     fn mount() -> Result<Option<Self>> {
         let root = tempfile::Builder::new().prefix("tripod-disk-").tempdir()?;
         let status = Command::new("mount")
@@ -45,13 +45,13 @@ impl SmallDisk {
         if status.success() {
             return Ok(Some(Self { root }));
         }
-        // Neither root nor CI may skip this in silence.
+        // The test must not be skipped as root or in CI.
         let may_skip = !rustix::process::geteuid().is_root() && std::env::var_os("CI").is_none();
-        ensure!(may_skip, "mounting a tmpfs needs root and its rights: {status}");
+        ensure!(may_skip, "mounting a tmpfs requires root privileges: {status}");
         Ok(None)
     }
 
-    /// Takes every free byte; the file that holds them.
+    /// Fills all free space with one file and returns its path.
     fn fill(&self) -> Result<PathBuf> {
         let path = self.root.path().join("ballast");
         let mut file = fs::OpenOptions::new().create(true).append(true).open(&path)?;
@@ -94,24 +94,24 @@ async fn full_disk_fails_clearly_and_keeps_acknowledged_writes() -> Result<()> {
         ensure!(acknowledged < PUTS_MAX, "the disk never filled up");
     };
     eprintln!("full disk: after {acknowledged} large puts: {error}");
-    // Either it answers that the disk is full, or it ends and says why in its log.
+    // The member either returns a disk-full error, or exits and logs the cause.
     let exit = cluster.members[0].wait_exit(EXIT_TIMEOUT);
     let reported = error.code() == Code::ResourceExhausted || mentions_disk_full(error.message());
     let logged = mentions_disk_full(&cluster.members[0].log());
-    eprintln!("full disk: ended {exit:?}, told {reported}, logged {logged}");
-    ensure!(reported || logged, "neither answer nor log says that the disk is full: {error}");
+    eprintln!("full disk: exit {exit:?}, reported {reported}, logged {logged}");
+    ensure!(reported || logged, "neither the response nor the log mentions a full disk: {error}");
     match exit {
-        Ok(status) => ensure!(!status.success(), "a failed disk is no success"),
+        Ok(status) => ensure!(!status.success(), "member exited successfully after a disk failure"),
         Err(_) => cluster.members[0].kill()?,
     }
-    // A start while there is no room serves or ends, and spoils nothing either way.
+    // Starting on a full disk may succeed or fail, but must not corrupt anything.
     drop(disk.fill()?);
     cluster.members[0].start()?;
     if cluster.members[0].wait_healthy(EXIT_TIMEOUT).await.is_ok() {
         cluster.members[0].kill()?;
     } else {
         let status = cluster.members[0].wait_exit(EXIT_TIMEOUT)?;
-        ensure!(!status.success(), "a start without room is no success");
+        ensure!(!status.success(), "member exited successfully on a full disk");
     }
     fs::remove_file(ballast)?;
     cluster.start_stopped().await?;
@@ -123,9 +123,9 @@ async fn full_disk_fails_clearly_and_keeps_acknowledged_writes() -> Result<()> {
     for number in 0..acknowledged {
         let response = client.get(format!("large/{number:08}")).await?;
         let kv = response.kvs.first().with_context(|| format!("large/{number:08} is lost"))?;
-        ensure!(kv.value.len() == VALUE_BYTES, "large/{number:08} is cut");
+        ensure!(kv.value.len() == VALUE_BYTES, "large/{number:08} is truncated");
     }
-    client.put("after", "1").await.context("no write after space came back")?;
+    client.put("after", "1").await.context("write failed after space was freed")?;
     cluster.close()
 }
 
@@ -150,19 +150,19 @@ async fn mid_log_corruption_prevents_startup() -> Result<()> {
         }
     }
     cluster.members[0].kill()?;
-    // Not in the store, which has the marker too after a while: it is made whole from the log.
+    // The store eventually contains the marker too, but it would be rebuilt from the log.
     let file = flip(&cluster.members[0].data_dir.join("member/wal"), MARKER.as_bytes())?;
     let before = cluster.members[0].log().len();
     cluster.members[0].start()?;
     let status = cluster.members[0].wait_exit(EXIT_TIMEOUT)?;
-    ensure!(!status.success(), "it ended as if nothing were wrong");
+    ensure!(!status.success(), "member exited successfully");
     let log = cluster.members[0].log()[before..].to_owned();
-    let name = file.file_name().context("a file has a name")?.to_string_lossy().into_owned();
+    let name = file.file_name().context("no file name")?.to_string_lossy().into_owned();
     eprintln!("flipped byte: {status}, names the file: {}", log.contains(&name));
-    // etcd reports only the checksums; we want the file.
+    // etcd reports only the checksums; Tripod must name the file.
     ensure!(is_etcd || log.contains(&name), "the log does not name {name}");
 
-    // The file is as it was found: putting the byte back brings everything back.
+    // The failed start must not modify the file, so restoring the byte restores all data.
     flip_at(&file, MARKER.as_bytes(), flipped)?;
     cluster.start_stopped().await?;
     let response = cluster.members[0].client().get("marked").await?;
@@ -172,7 +172,7 @@ async fn mid_log_corruption_prevents_startup() -> Result<()> {
     cluster.close()
 }
 
-/// Flips a byte of `marker` in the one log file that holds it; that file.
+/// Flips a bit of `marker` in the log file that contains it and returns that file's path.
 fn flip(dir: &Path, marker: &[u8]) -> Result<PathBuf> {
     let extension = std::env::var("TRIPOD_LOG_EXTENSION").unwrap_or_else(|_| "wal".to_owned());
     let mut dirs = vec![dir.to_owned()];
@@ -188,10 +188,10 @@ fn flip(dir: &Path, marker: &[u8]) -> Result<PathBuf> {
             }
         }
     }
-    bail!("no *.{extension} file below {} holds the marker", dir.display())
+    bail!("no *.{extension} file under {} contains the marker", dir.display())
 }
 
-/// Finds `searched(marker)` in a file and flips the lowest bit of its first byte.
+/// Finds `transform(marker)` in a file and flips the lowest bit of its first byte.
 fn flip_at(path: &Path, marker: &[u8], transform: fn(&[u8]) -> Vec<u8>) -> Result<()> {
     let needle = transform(marker);
     let mut bytes = fs::read(path)?;
@@ -202,7 +202,7 @@ fn flip_at(path: &Path, marker: &[u8], transform: fn(&[u8]) -> Vec<u8>) -> Resul
     Ok(())
 }
 
-/// The marker as [`flip`] leaves it.
+/// Returns the marker as modified by [`flip`].
 fn flipped(marker: &[u8]) -> Vec<u8> {
     let mut bytes = marker.to_vec();
     if let Some(first) = bytes.first_mut() {
@@ -211,18 +211,18 @@ fn flipped(marker: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// As a service has it: its user may pass the folders above its own, and not read them. Its sockets are files, which go
-/// with it.
+/// A service user can often traverse the parent directories but not read them. Also checks that
+/// Unix sockets are removed on exit.
 #[test]
 fn starts_under_unreadable_parent_directory() -> Result<()> {
     const NOBODY: u32 = 65_534;
-    ensure!(rustix::process::geteuid().is_root(), "it takes root to become somebody else");
+    ensure!(rustix::process::geteuid().is_root(), "switching users requires root");
     let dir = tempfile::tempdir()?;
     fs::set_permissions(dir.path(), Permissions::from_mode(0o711))?;
     let data = dir.path().join("data");
     fs::create_dir(&data)?;
     chown(&data, Some(NOBODY), Some(NOBODY))?;
-    // The build may lie where nobody else comes.
+    // Other users may not have access to the build directory.
     let binary = dir.path().join("tripod");
     fs::copy(env!("CARGO_BIN_EXE_tripod"), &binary)?;
     let (clients, peers) = (data.join("clients.sock"), data.join("peers.sock"));
@@ -253,12 +253,12 @@ fn starts_under_unreadable_parent_directory() -> Result<()> {
     let backup = data.join("backup");
     let endpoints = format!("--endpoints={client_url}");
     let saved = unprivileged().args(["ctl", &endpoints, "snapshot", "save"]).arg(&backup).output();
-    let id = Pid::from_raw(i32::try_from(member.id())?).context("a process id")?;
+    let id = Pid::from_raw(i32::try_from(member.id())?).context("invalid pid")?;
     kill_process(id, Signal::TERM)?;
     member.wait()?;
     healthy?;
-    ensure!(!clients.exists() && !peers.exists(), "socket files are left");
-    ensure!(saved?.status.success(), "no backup");
+    ensure!(!clients.exists() && !peers.exists(), "Unix sockets were not removed");
+    ensure!(saved?.status.success(), "snapshot save failed");
     let mut restore = unprivileged();
     restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(data.join("b"));
     let restored = restore.output()?;

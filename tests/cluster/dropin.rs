@@ -1,5 +1,5 @@
-//! Our program under the name `etcd`, driven as etcd's own end-to-end framework drives it: its
-//! flags, its URLs, its log line, its signals.
+//! Runs the binary under the name `etcd` with the flags, URLs, log lines and signals that etcd's
+//! end-to-end framework uses.
 
 use std::{
     fs,
@@ -14,11 +14,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{binary::tool, cluster::START_TIMEOUT, http::Http, port::Port, wait};
 
-/// The only line that is awaited at a start.
+/// The only log line that the framework waits for at startup.
 const READY: &str = "ready to serve client requests";
-/// Pause between two looks at a log.
+/// Interval between log checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a stopped process may take.
+/// Timeout for a signaled process to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 struct Process {
@@ -26,7 +26,7 @@ struct Process {
     arguments: Vec<String>,
     binary: PathBuf,
     log: PathBuf,
-    /// Log bytes of earlier runs.
+    /// Number of log bytes written by earlier runs.
     log_offset: usize,
     child: Option<Child>,
     client: Port,
@@ -60,12 +60,12 @@ impl Process {
             if output[self.log_offset..].contains(line) {
                 return Ok(());
             }
-            let child = self.child.as_mut().context("started")?;
+            let child = self.child.as_mut().context("not started")?;
             let exit = child.try_wait()?;
-            ensure!(exit.is_none(), "{} ended before {line:?}: {output}", self.name);
+            ensure!(exit.is_none(), "{} exited before logging {line:?}: {output}", self.name);
             ensure!(
                 started.elapsed() < START_TIMEOUT,
-                "{} never says {line:?}: {output}",
+                "{} never logged {line:?}: {output}",
                 self.name
             );
             std::thread::sleep(POLL_INTERVAL);
@@ -73,10 +73,10 @@ impl Process {
     }
 
     fn signal(&mut self, signal: Signal) -> Result<()> {
-        let mut child = self.child.take().context("started")?;
-        let pid = Pid::from_raw(i32::try_from(child.id())?).context("a process id")?;
+        let mut child = self.child.take().context("not started")?;
+        let pid = Pid::from_raw(i32::try_from(child.id())?).context("invalid pid")?;
         kill_process(pid, signal)?;
-        let exit = wait::eventually_blocking("the process ends", STOP_TIMEOUT, || {
+        let exit = wait::eventually_blocking("process exits", STOP_TIMEOUT, || {
             child.try_wait()?.context("still running")
         });
         if exit.is_err() {
@@ -90,14 +90,14 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Errors mean that it is gone already.
+            // Errors mean the process has already exited.
             drop(child.kill());
             drop(child.wait());
         }
     }
 }
 
-/// `bin/etcd`, our program, beside the real `bin/etcdctl`.
+/// Links Tripod as `bin/etcd` next to the real `bin/etcdctl`.
 fn install(dir: &Path) -> Result<PathBuf> {
     let bin = dir.join("bin");
     fs::create_dir(&bin)?;
@@ -106,7 +106,7 @@ fn install(dir: &Path) -> Result<PathBuf> {
     Ok(bin)
 }
 
-/// What the framework passes to every member of a cluster of `size`.
+/// Prepares `size` members with the flags that the framework passes.
 fn cluster(dir: &Path, bin: &Path, size: usize) -> Result<Vec<Process>> {
     let ports = (0..size)
         .map(|_| Ok((Port::claim()?, Port::claim()?)))
@@ -179,7 +179,7 @@ fn run_scenario(size: usize) -> Result<()> {
         let health = Http::new(member.client.number).get("/health")?;
         ensure!(health.status == 200 && health.text().contains("\"health\":\"true\""));
     }
-    // Lines that single tests of the framework wait for.
+    // Individual tests in the framework wait for the log lines below.
     for index in 0..40 {
         ctl(&bin, &members, &["put", "churn", &index.to_string()])?;
     }
@@ -188,7 +188,7 @@ fn run_scenario(size: usize) -> Result<()> {
         member.await_line("finished scheduled compaction")?;
         member.await_line("saved snapshot")?;
     }
-    // Stop and restart, kill and restart, one after the other.
+    // Rolling restart, first with SIGTERM and then with SIGKILL.
     for signal in [Signal::TERM, Signal::KILL] {
         for index in 0..size {
             members[index].signal(signal)?;

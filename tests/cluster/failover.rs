@@ -1,4 +1,4 @@
-//! Leaders that die or freeze: writes go on soon, and nothing old is ever read.
+//! Killed and paused leaders: writes must resume quickly, and reads must never be stale.
 
 use std::{
     io::Write as _,
@@ -22,11 +22,11 @@ use crate::support::{
 
 /// Leaders killed in one run.
 const KILLS: usize = 5;
-/// Default election timeout is 1 s, drawn up to twice that, and a round of votes.
+/// Covers the default 1 s election timeout, randomized up to 2 s, plus one round of voting.
 const MEDIAN_GAP_MAX: Duration = Duration::from_secs(3);
 /// A split vote costs one more election.
 const GAP_MAX: Duration = Duration::from_secs(5);
-/// Limit of one attempt to write: short, as an attempt at a dying leader is lost time.
+/// Timeout for one write attempt. Kept short because an attempt on a failed leader wastes time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +53,7 @@ async fn writes_resume_within_three_seconds_of_leader_kill() -> Result<()> {
     cluster.close()
 }
 
-/// Most that a rolling restart may hold writes up: less than an election timeout.
+/// Maximum write outage during a rolling restart. Less than an election timeout.
 const TRANSFER_GAP_MAX: Duration = Duration::from_millis(900);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -90,13 +90,13 @@ async fn leader_transfers_leadership_on_shutdown() -> Result<()> {
     cluster.close()
 }
 
-/// Watches never end by themselves: a member that stops ends them, and does not wait.
+/// Watches never finish on their own, so shutdown must close them instead of waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_watches_do_not_delay_shutdown() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let mut watches = Vec::new();
     for _ in 0..12 {
-        // A connection each: some live on the thread that stops last.
+        // Use one connection per watch, so that some land on the thread that stops last.
         let mut watch = cluster.members[0].client().watch_all(0).await?;
         ensure!(watch.message().await?.is_some_and(|message| message.created));
         watches.push(watch);
@@ -107,7 +107,7 @@ async fn open_watches_do_not_delay_shutdown() -> Result<()> {
     eprintln!("failover: stopped with {} watches in {elapsed:?}", watches.len());
     ensure!(status.success() && elapsed < Duration::from_secs(3), "{status} after {elapsed:?}");
     for mut watch in watches {
-        ensure!(watch.message().await.is_err(), "it is told");
+        ensure!(watch.message().await.is_err(), "watch should fail on shutdown");
     }
     cluster.close()
 }
@@ -128,7 +128,7 @@ async fn member_without_quorum_reports_no_leader() -> Result<()> {
         cluster.members[other].kill()?;
     }
     let killed = Instant::now();
-    wait::eventually("the status names no leader", START_TIMEOUT, || async {
+    wait::eventually("status reports no leader", START_TIMEOUT, || async {
         let status = client.status().await?;
         ensure!(status.leader == 0 && status.errors == ["etcdserver: no leader"], "{status:?}");
         Ok(())
@@ -136,7 +136,7 @@ async fn member_without_quorum_reports_no_leader() -> Result<()> {
     .await?;
     eprintln!("failover: no leader in the status after {:?}", killed.elapsed());
     let result = tokio::time::timeout(START_TIMEOUT, watch.message()).await?;
-    let result = result.expect_err("a watch that wants a leader");
+    let result = result.expect_err("watch requires a leader");
     assert_eq!((result.code(), result.message()), (Code::Unavailable, "etcdserver: no leader"));
     eprintln!("failover: the watch ended after {:?}", killed.elapsed());
     ensure!(cluster.members[survivor].log().contains("a member does not answer"));
@@ -144,7 +144,7 @@ async fn member_without_quorum_reports_no_leader() -> Result<()> {
     cluster.close()
 }
 
-/// Writes at all started members until one acknowledges; its position.
+/// Writes to all running members and returns the index of the first to acknowledge.
 async fn first_write(cluster: &Cluster, value: &str) -> Result<usize> {
     let attempts = cluster.members.iter().enumerate().filter(|(_, member)| member.is_started());
     let attempts = attempts.map(|(index, member)| {
@@ -170,7 +170,7 @@ async fn resumed_leader_serves_no_stale_reads() -> Result<()> {
         let (old, fresh) = (format!("old {round}"), format!("new {round}"));
         client.put("k", old.clone()).await?;
         cluster.members[paused].pause()?;
-        // Asked before the fresh write: may see either value, or fail.
+        // Reads issued before the new write may see either value, or fail.
         let early = spawn_reads(&client);
         let survivor = (paused + 1) % 3;
         let other = Client::with_timeout(&cluster.members[survivor].client_url(), ATTEMPT_TIMEOUT);
@@ -178,7 +178,8 @@ async fn resumed_leader_serves_no_stale_reads() -> Result<()> {
             other.put("k", fresh.clone()).await.context("put")
         })
         .await?;
-        // Asked after the fresh write was acknowledged, answered by the old leader as it wakes.
+        // These reads start after the new write was acknowledged, and reach the old leader as it
+        // resumes.
         let late = spawn_reads(&client);
         cluster.members[paused].resume()?;
         let early = values(early).await?;
@@ -187,7 +188,7 @@ async fn resumed_leader_serves_no_stale_reads() -> Result<()> {
         assert!(late.iter().all(|value| *value == fresh), "round {round}: {late:?}");
         cluster.wait_healthy().await?;
         eprintln!(
-            "frozen leader: round {round}: answered {} reads asked before, {} after",
+            "paused leader: round {round}: served {} reads issued before the write, {} after",
             early.len(),
             late.len()
         );
@@ -195,7 +196,8 @@ async fn resumed_leader_serves_no_stale_reads() -> Result<()> {
     cluster.close()
 }
 
-/// What waits at a frozen leader is older than what was written since, and its client has given up.
+/// A write queued at a paused leader predates newer writes, and its client has already
+/// disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resumed_leader_does_not_forward_stale_writes() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
@@ -217,24 +219,24 @@ async fn resumed_leader_does_not_forward_stale_writes() -> Result<()> {
     tokio::time::sleep(GAP_MAX).await;
     cluster.members[paused].resume()?;
     cluster.wait_healthy().await?;
-    // Time for a write that should not come.
+    // Give the stale write time to show up.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let response = other.get("k").await?;
     assert_eq!(response.kvs.first().map(|kv| &kv.value[..]), Some(&b"new"[..]));
     cluster.close()
 }
 
-/// Many reads of `k`, under way when this returns.
+/// Starts concurrent reads of `k`.
 fn spawn_reads(client: &Client) -> Vec<JoinHandle<Result<String>>> {
     let read = |client: Client| async move {
         let response = client.get("k").await?;
-        let kv = response.kvs.first().context("the key is there")?;
+        let kv = response.kvs.first().context("key is missing")?;
         Ok(String::from_utf8_lossy(&kv.value).into_owned())
     };
     (0..20).map(|_| tokio::spawn(read(client.clone()))).collect()
 }
 
-/// The values of those reads that were answered.
+/// Returns the values of the reads that succeeded.
 async fn values(reads: Vec<JoinHandle<Result<String>>>) -> Result<Vec<String>> {
     let mut values = Vec::new();
     for read in reads {

@@ -1,5 +1,5 @@
-//! Users with few rights who mean ill: what they store, whom they have the server call, how they
-//! spell what they ask for.
+//! Attacks by low-privilege users: malicious data, server-side request forgery and non-canonical
+//! paths.
 
 use std::{
     io::Write as _,
@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-/// Lets the user that [`enable`] makes read and write every key.
+/// Grants the user created by [`enable`] read-write access to all keys.
 async fn allow_all_keys(client: &Client, root: &str) -> Result<()> {
     let (key, range_end) = ALL_KEYS;
     let (key, range_end) = (Bytes::from_static(key), Bytes::from_static(range_end));
@@ -47,7 +47,7 @@ async fn allow_all_keys(client: &Client, root: &str) -> Result<()> {
     Ok(())
 }
 
-/// Each member's hash of all keys up to a revision, once it has got so far.
+/// Returns each member's KV hash at `revision`, waiting for it to catch up.
 async fn hashes(cluster: &Cluster, root: &str, revision: i64) -> Result<Vec<u32>> {
     let mut hashes = Vec::new();
     for member in &cluster.members {
@@ -61,15 +61,15 @@ async fn hashes(cluster: &Cluster, root: &str, revision: i64) -> Result<Vec<u32>
     Ok(hashes)
 }
 
-/// Numbers at which arithmetic goes wrong.
+/// Boundary values that tend to break arithmetic.
 const BOUNDARY_VALUES: [i64; 12] =
     [i64::MIN, i64::MIN + 1, -1 << 32, -2, -1, 0, 1, 2, 1 << 31, 1 << 32, i64::MAX - 1, i64::MAX];
-/// Requests that are made of them.
+/// Number of requests to generate.
 const REQUESTS: usize = 1_500;
-/// How long a call may take that waits for something to happen.
+/// Timeout for calls that may block.
 const CALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Makes requests that are well formed and mean nothing sensible.
+/// Generates well-formed but nonsensical requests.
 struct RequestFuzzer {
     random: Random,
     token: String,
@@ -84,7 +84,7 @@ impl RequestFuzzer {
         *self.random.pick(&[i32::MIN, -1, 0, 1, 2, 3, 4, 99, i32::MAX])
     }
 
-    /// Few keys, so that requests meet. Some are those that locks and elections keep.
+    /// Picks from a few keys so that requests collide. Some are lock and election keys.
     fn key(&mut self) -> Bytes {
         let long = || vec![b'k'; 64 * 1024];
         match self.random.below(16) {
@@ -149,7 +149,7 @@ impl RequestFuzzer {
         };
         pb::Compare {
             result: self.enum_value(),
-            // Often not the one that the value is of.
+            // Often inconsistent with `target_union`.
             target: self.enum_value(),
             key: self.key(),
             range_end: self.key(),
@@ -190,7 +190,7 @@ impl RequestFuzzer {
         request
     }
 
-    /// One request; true where it was answered as asked for.
+    /// Sends one random request and returns whether it succeeded.
     async fn send_random(&mut self, client: &Client, url: &str) -> Result<bool> {
         let (mut kv, mut lease) = (client.kv(), client.lease());
         let ok = match self.random.below(16) {
@@ -279,10 +279,9 @@ impl RequestFuzzer {
     }
 }
 
-/// Consul CVE-2022-24687: who might register a service could store one at whose sight every server
-/// stopped, and stopped again when it started. Here a user with nothing but keys stores and asks for
-/// what makes no sense, under the names that locks and elections read back, too: no member stops, and
-/// all of them start again with it.
+/// Consul CVE-2022-24687: a user could register a service that crashed every server, even after a
+/// restart. Here a user with only key permissions sends nonsensical requests, including to keys
+/// that locks and elections parse. No member may crash, and all must restart with the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_data_cannot_crash_member() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?.flag(MIN_BCRYPT_COST)).await?;
@@ -292,23 +291,20 @@ async fn user_data_cannot_crash_member() -> Result<()> {
     let root = login(&clients[0], "root", ROOT_PASSWORD).await?;
     allow_all_keys(&clients[0], &root).await?;
     let seed = random::seed();
-    eprintln!("seed {seed} (TRIPOD_TEST_SEED repeats it)");
+    eprintln!("seed {seed} (set TRIPOD_TEST_SEED to reproduce)");
     let token = login(&clients[0], "user", USER_PASSWORD).await?;
     let mut fuzzer = RequestFuzzer { random: Random::new(seed), token };
     let mut succeeded = 0;
     for index in 0..REQUESTS {
         succeeded += usize::from(fuzzer.send_random(&clients[index % 3], &urls[index % 3]).await?);
     }
-    // Both kinds, else this proves little.
+    // The test needs a mix of successes and failures to be meaningful.
     let expected_range = REQUESTS / 10..REQUESTS * 9 / 10;
-    ensure!(
-        expected_range.contains(&succeeded),
-        "{succeeded} of {REQUESTS} requests were answered"
-    );
+    ensure!(expected_range.contains(&succeeded), "{succeeded} of {REQUESTS} requests succeeded");
     let put = pb::PutRequest { key: "end".into(), ..Default::default() };
     let header = clients[0].kv().put(with_token(&root, put)).await?.into_inner().header;
-    let revision = header.context("a header")?.revision;
-    ensure!(revision > i64::try_from(REQUESTS / 20)?, "little was stored: {revision}");
+    let revision = header.context("missing header")?.revision;
+    ensure!(revision > i64::try_from(REQUESTS / 20)?, "too few writes: revision {revision}");
     let before = hashes(&cluster, &root, revision).await?;
     ensure!(before.iter().all(|hash| *hash == before[0]), "members differ: {before:?}");
     for member in &mut cluster.members {
@@ -316,18 +312,18 @@ async fn user_data_cannot_crash_member() -> Result<()> {
         member.kill()?;
     }
     cluster.start_stopped().await?;
-    // Tokens end with the processes that gave them.
+    // Tokens do not survive a restart.
     let root = login(&clients[0], "root", ROOT_PASSWORD).await?;
     let after = hashes(&cluster, &root, revision).await?;
-    ensure!(after == before, "a restart changed what was stored: {before:?} {after:?}");
+    ensure!(after == before, "restart changed the data: {before:?} {after:?}");
     for member in &cluster.members {
         let log = member.log();
-        ensure!(!log.contains("panicked"), "{} panicked and went on", member.name);
+        ensure!(!log.contains("panicked"), "{} logged a panic", member.name);
     }
     cluster.close()
 }
 
-/// A server that nobody has a reason to call: counts those who do, and sends them elsewhere.
+/// A server that should never be contacted. Counts connections and redirects them.
 struct Canary {
     /// `127.0.0.1:PORT`.
     authority: String,
@@ -335,7 +331,7 @@ struct Canary {
 }
 
 impl Canary {
-    /// Answers every caller with a redirect to `elsewhere`, for as long as the process lives.
+    /// Redirects every connection to `redirect_target` until the process exits.
     fn start(redirect_target: &str) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let authority = listener.local_addr()?.to_string();
@@ -344,7 +340,7 @@ impl Canary {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 count.fetch_add(1, Ordering::SeqCst);
-                // A caller that does not listen has been counted all the same.
+                // The connection counts even if the write fails.
                 drop(stream.and_then(|stream| redirect(stream, &url)));
             }
         });
@@ -361,7 +357,7 @@ fn redirect(mut stream: TcpStream, url: &str) -> std::io::Result<()> {
     write!(stream, "HTTP/1.1 302 Found\r\nLocation: {url}\r\n{close}")
 }
 
-/// Everything in a request that could be taken for an address to call.
+/// Puts `authority` in every part of a request that could be interpreted as an address.
 fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
     let url = format!("http://{authority}/fetch");
     let encoded = BASE64_STANDARD.encode(&url);
@@ -399,7 +395,7 @@ fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
         let is_cluster = path.contains("member");
         ensure!(!is_cluster || response.status >= 400, "{path}: {}", response.text());
     }
-    // A request for a proxy, and paths that hold an address.
+    // Proxy requests, and paths that contain an address.
     for (method, path) in [
         ("GET", url.clone()),
         ("POST", format!("http://{authority}/v3/kv/put")),
@@ -412,15 +408,14 @@ fn inject_address(port: u16, token: &str, authority: &str) -> Result<()> {
         ("GET", format!("/v2/stats/leader?url={url}")),
         ("GET", format!("/debug/vars?url={url}")),
     ] {
-        // Some end the connection instead of an answer.
+        // Some requests close the connection without a response.
         drop(Http::new(port).request(method, &path, &header, b""));
     }
     Ok(())
 }
 
-/// Consul CVE-2022-29153: health checks called any address that a user gave, and went where the
-/// answer sent them. Here no call makes the server open a connection, but that of root who adds a
-/// member; and what the member's address answers leads nowhere else.
+/// Consul CVE-2022-29153: health checks contacted any user-supplied address and followed redirects.
+/// Here only a member add by root opens an outbound connection, and redirects are not followed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn never_connects_to_user_supplied_address() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?.flag(MIN_BCRYPT_COST)).await?;
@@ -434,23 +429,23 @@ async fn never_connects_to_user_supplied_address() -> Result<()> {
     let canary = Canary::start(&redirect_target.authority)?;
     let (port, authority) = (member.client_port(), canary.authority.clone());
     tokio::task::spawn_blocking(move || inject_address(port, &token, &authority)).await??;
-    // Longer than the members' probes of each other are apart.
+    // Longer than the peer probe interval.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    ensure!(canary.connections() == 0, "a user made the server call an address");
-    // Root's: the same address is called now, so this test can see it.
+    ensure!(canary.connections() == 0, "server connected to a user-supplied address");
+    // Positive control: when root adds the address as a member, the canary sees connections.
     let peer_ur_ls = vec![format!("http://{}", canary.authority)];
     let add = pb::MemberAddRequest { peer_ur_ls, is_learner: true };
     client.cluster().member_add(with_token(&root, add)).await?;
-    wait::eventually("the new member is called, again and again", START_TIMEOUT, || async {
+    wait::eventually("new member is contacted repeatedly", START_TIMEOUT, || async {
         ensure!(canary.connections() > 3, "{} calls", canary.connections());
         Ok(())
     })
     .await?;
-    ensure!(redirect_target.connections() == 0, "the server went where an answer sent it");
+    ensure!(redirect_target.connections() == 0, "server followed a redirect");
     cluster.close()
 }
 
-/// Calls of `Put` that ended, by outcome: (well, refused).
+/// Returns the number of handled `Put` calls as (succeeded, failed).
 fn put_counts(port: u16) -> Result<(u64, u64)> {
     let metrics = Http::new(port).get("/metrics")?.text();
     let put_lines = metrics.lines().filter(|line| {
@@ -460,8 +455,8 @@ fn put_counts(port: u16) -> Result<(u64, u64)> {
     });
     let mut counts = (0, 0);
     for line in put_lines {
-        let count: f64 = line.rsplit(' ').next().context("a value")?.parse()?;
-        // Counts of single calls: exact.
+        let count: f64 = line.rsplit(' ').next().context("missing value")?.parse()?;
+        // Call counts are integers, so the cast is exact.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let count = count as u64;
         let counter = if line.contains("grpc_code=\"OK\"") { &mut counts.0 } else { &mut counts.1 };
@@ -470,7 +465,8 @@ fn put_counts(port: u16) -> Result<(u64, u64)> {
     Ok(counts)
 }
 
-/// Ways to spell a put, the plain ones first. `{hex}` is the key with its first letter escaped.
+/// Method and path variants of a put, canonical forms first. `{hex}` is the key with its first
+/// letter percent-encoded.
 const PATH_VARIANTS: [(&str, &str); 30] = [
     ("POST", "/v3/kv/put"),
     ("PUT", "/kv/{key}"),
@@ -504,7 +500,7 @@ const PATH_VARIANTS: [(&str, &str); 30] = [
     ("POST", "/etcdserverpb.KV/%50ut"),
 ];
 
-/// One put of a key that begins with `k`, in a spelling.
+/// Puts `key`, which must start with `k`, using the given method and path.
 fn put_via(
     port: u16,
     token: &str,
@@ -515,7 +511,7 @@ fn put_via(
     let body = json!({"key": BASE64_STANDARD.encode(key), "value": "eA=="}).to_string();
     let mut header = vec![
         ("Content-Type", "application/json"),
-        // Names by which other servers let a request call itself something else.
+        // Headers that override the method or path on other servers.
         ("X-HTTP-Method-Override", "GET"),
         ("X-Original-URL", "/health"),
         ("X-Rewrite-URL", "/health"),
@@ -535,9 +531,9 @@ fn check_path_variants(port: u16, token: &str) -> Result<()> {
     };
     let mut accepted = Vec::new();
     for (caller, token, key, is_allowed) in [
-        ("nobody", "", "k", false),
-        ("a forger", "made.up", "k", false),
-        ("the user elsewhere", token, "kk", false),
+        ("anonymous", "", "k", false),
+        ("forged token", "made.up", "k", false),
+        ("user without permission", token, "kk", false),
         ("the user", token, "k", true),
     ] {
         for variant in PATH_VARIANTS {
@@ -547,35 +543,32 @@ fn check_path_variants(port: u16, token: &str) -> Result<()> {
             let context =
                 format!("{variant:?} by {caller}: {} {}", response.status, response.text());
             let is_put = new_counts.0 - counts.0 == 1;
-            ensure!(
-                is_put == (before != after),
-                "written and not counted, or the other way: {context}"
-            );
+            ensure!(is_put == (before != after), "metrics disagree with the store: {context}");
             ensure!(
                 new_counts.0 + new_counts.1 - counts.0 - counts.1 <= 1,
                 "counted twice: {context}"
             );
-            ensure!(!is_put || is_allowed, "rights were got around: {context}");
+            ensure!(!is_put || is_allowed, "permissions were bypassed: {context}");
             ensure!(
                 is_put == (response.status < 300),
-                "the answer is not what happened: {context}"
+                "status does not match the outcome: {context}"
             );
             if matches!(response.status, 401 | 403) {
-                ensure!(new_counts.1 - counts.1 == 1, "a refusal is not counted: {context}");
+                ensure!(new_counts.1 - counts.1 == 1, "rejection was not counted: {context}");
             }
             if is_put {
                 accepted.push(variant);
             }
         }
     }
-    // The plain ones do what they say, and some of the others, as with etcd.
+    // The canonical forms must work, and so do some of the others, as in etcd.
     ensure!(accepted.starts_with(&PATH_VARIANTS[..3]) && accepted.len() > 5, "{accepted:?}");
     Ok(())
 }
 
-/// Consul CVE-2021-28156: a request whose path was spelt in an unusual way was served and not audited.
-/// Here rights and counts are of the call, not of its path: a spelling is served as the plain one is, or
-/// not at all.
+/// Consul CVE-2021-28156: a request with a non-canonical path was served but not audited. Here
+/// permissions and metrics are tied to the RPC, not the path, so a variant is either handled like
+/// the canonical form or rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn path_variants_cannot_bypass_permissions_or_metrics() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?.flag(MIN_BCRYPT_COST)).await?;
@@ -585,6 +578,6 @@ async fn path_variants_cannot_bypass_permissions_or_metrics() -> Result<()> {
     let port = member.client_port();
     let start = Instant::now();
     tokio::task::spawn_blocking(move || check_path_variants(port, &token)).await??;
-    eprintln!("{} spellings in {:?}", PATH_VARIANTS.len(), start.elapsed());
+    eprintln!("{} path variants in {:?}", PATH_VARIANTS.len(), start.elapsed());
     cluster.close()
 }

@@ -1,4 +1,5 @@
-//! What Kubernetes' API bears: objects made to hurt, thousands of watches, an agent with another node's certificate.
+//! Robustness of the Kubernetes API: malicious objects, thousands of watches, and an agent using
+//! another node's certificate.
 
 use std::{
     net::TcpListener,
@@ -30,10 +31,10 @@ use crate::{
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-/// Watches, on so many connections.
+/// Total number of watches, spread over `CONNECTIONS` connections.
 const WATCHES: usize = 3_000;
 const CONNECTIONS: usize = 10;
-/// For all watchers to have heard of a change, on a busy machine.
+/// Timeout for a change to reach all watchers on a busy machine.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn start() -> Result<(Cluster, Port, Kube)> {
@@ -46,7 +47,7 @@ async fn start() -> Result<(Cluster, Port, Kube)> {
     let kube =
         wait::eventually("a kubeconfig", START_TIMEOUT, || async { Kube::from_data_dir(&dir) })
             .await?;
-    wait::eventually("the first namespace", START_TIMEOUT, || {
+    wait::eventually("default namespace exists", START_TIMEOUT, || {
         kube.call(port.number, "GET", "/api/v1/namespaces/default", &Value::Null)
     })
     .await?;
@@ -100,9 +101,12 @@ async fn rejects_malicious_objects() -> Result<()> {
         ("/api/v1/namespaces/none/configmaps", config_map("a", json!({})), "404"),
     ] {
         let result = kube.call(port.number, "POST", path, &body).await;
-        let error = result.err().with_context(|| format!("{path} took {want}"))?.to_string();
+        let error = result
+            .err()
+            .with_context(|| format!("{path} accepted the object, expected {want}"))?
+            .to_string();
         let excerpt: String = error.chars().take(300).collect();
-        ensure!(error.contains(&format!(": {want}")), "not {want}: {excerpt}");
+        ensure!(error.contains(&format!(": {want}")), "expected {want}, got: {excerpt}");
         ensure!(error.contains("\"kind\":\"Status\""), "no Status: {excerpt}");
     }
     let remaining = kube.call(port.number, "GET", CONFIG_MAPS, &Value::Null).await?;
@@ -137,7 +141,7 @@ async fn change_reaches_thousands_of_watches() -> Result<()> {
             let mut body = response.into_body();
             watches.spawn(async move {
                 let frame = body.frame().await.context("the watch ended")??;
-                let data = frame.into_data().ok().context("it has no data")?;
+                let data = frame.into_data().ok().context("not a data frame")?;
                 ensure!(data.starts_with(b"{\"type\":\"ADDED\""), "{data:?}");
                 Ok(())
             });
@@ -149,16 +153,17 @@ async fn change_reaches_thousands_of_watches() -> Result<()> {
         received??;
     }
     let elapsed = started.elapsed();
-    eprintln!("{WATCHES} watches heard of a change within {elapsed:?}");
-    ensure!(elapsed < DELIVERY_TIMEOUT, "it took {elapsed:?}");
+    eprintln!("{WATCHES} watches received a change within {elapsed:?}");
+    ensure!(elapsed < DELIVERY_TIMEOUT, "delivery took {elapsed:?}");
     cluster.close()
 }
 
-/// Watches that are never read, and what is written meanwhile: together far more than the member may keep for them.
+/// Watches that are never read, and the writes they miss. The total far exceeds what the member may
+/// buffer.
 const UNREAD_WATCHES: usize = 50;
 const UNREAD_WRITES: usize = 100;
 const UNREAD_BYTES: usize = 200 << 10;
-/// Memory that the member may take for all of it: history, the objects themselves, and what is on its way.
+/// Allowed memory growth, including history, the objects and in-flight data.
 const UNREAD_BYTES_MAX: u64 = 200 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,14 +188,14 @@ async fn unread_watches_use_bounded_memory() -> Result<()> {
     let sent = UNREAD_WATCHES * UNREAD_WRITES * UNREAD_BYTES;
     eprintln!("{} MB for watchers that read none of {} MB", mib(growth), sent >> 20);
     ensure!(growth < UNREAD_BYTES_MAX, "{} MB", mib(growth));
-    // Whoever reads now learns that he is too late, and can list again.
+    // A client that resumes reading gets an expiry error and can relist.
     let mut received = String::new();
     let mut slow_watch = unread.swap_remove(0);
     let read = async {
         let mut chunk = vec![0; 1 << 20];
         while !received.contains("too old resource version") {
             let length = slow_watch.read(&mut chunk).await?;
-            ensure!(length > 0, "the watch ended without a word");
+            ensure!(length > 0, "watch ended without an error");
             received = String::from_utf8_lossy(&chunk[..length]).into_owned();
         }
         Ok(())
@@ -233,7 +238,7 @@ async fn selectors_may_match_everything() -> Result<()> {
     kube.call(port.number, "POST", path, &deployment).await?;
     wait::eventually("all pods run, half of them on each node", START_TIMEOUT, || async {
         let pods = kube.call(port.number, "GET", PODS, &Value::Null).await?;
-        let all = pods["items"].as_array().context("a list")?;
+        let all = pods["items"].as_array().context("missing items")?;
         let running = all.iter().filter(|pod| pod["status"]["phase"] == "Running");
         let first = running.clone().filter(|pod| pod["spec"]["nodeName"] == "simulated-0001");
         let counts = (running.count(), first.count());
@@ -242,7 +247,7 @@ async fn selectors_may_match_everything() -> Result<()> {
     })
     .await?;
     let status = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/all/status";
-    wait::eventually("the budget counts them", START_TIMEOUT, || async {
+    wait::eventually("disruption budget counts the pods", START_TIMEOUT, || async {
         let budget = kube.call(port.number, "GET", status, &Value::Null).await?;
         ensure!(budget["status"]["currentHealthy"] == 40, "{budget}");
         ensure!(budget["status"]["disruptionsAllowed"] == 0, "{budget}");
@@ -259,7 +264,7 @@ async fn api_port_conflict_does_not_stop_store() -> Result<()> {
     let options = Options::candidate(1)?.flag(format!("--orchestrator-listen={address}"));
     let cluster = Cluster::start(options).await?;
     cluster.members[0].client().put("kept", "x").await?;
-    wait::eventually("word of the port", START_TIMEOUT, || async {
+    wait::eventually("port conflict is logged", START_TIMEOUT, || async {
         let output = cluster.members[0].log();
         ensure!(output.contains("Kubernetes' API is not served; the store is"), "{output}");
         ensure!(output.contains(&address.to_string()), "{output}");
@@ -296,9 +301,9 @@ async fn learner_serves_api_and_forwards_writes() -> Result<()> {
             .await?;
         ensure!(read["data"]["a"] == "b", "{read}");
     }
-    // Clients of the store are still sent elsewhere.
+    // A learner still rejects writes on the etcd API.
     let result = cluster.members[new_member].client().put("a", "b").await;
-    ensure!(result.is_err(), "a learner took a write");
+    ensure!(result.is_err(), "learner accepted a write");
     cluster.close()
 }
 
@@ -308,7 +313,7 @@ async fn agent_cannot_access_other_nodes() -> Result<()> {
     let call = async |client: &Kube, method: &str, path: &str, body: Value| {
         client.call(port.number, method, path, &body).await
     };
-    // What `tripod node` does with the administrator's file.
+    // Request a node certificate, as `tripod node` does with the admin kubeconfig.
     let issued = ca::generate_csr("system:node:mine", &["system:nodes".to_owned()])?;
     let request = json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": { "name": "mine" },

@@ -1,4 +1,5 @@
-//! What `tripod center render` writes, installed: the script with a systemd of its own, and the units by the real one's judgement.
+//! Tests the output of `tripod center render`: the install script against a fake systemctl, and the
+//! units with `systemd-analyze`.
 
 use std::{fs, process::Command};
 
@@ -6,8 +7,8 @@ use anyhow::{Result, ensure};
 
 use crate::support::binary::repository;
 
-/// Installs in folders of its own, with a systemd that only notes what it is told: a first start waits for nobody, and
-/// later ones do until the member serves.
+/// Installs into private tmpfs mounts, with a fake systemctl that records its calls. The first
+/// start must not block; later ones must wait until the member serves.
 const INSTALL_TEST_SCRIPT: &str = r#"
 mkdir -p /etc/systemd/system
 for dir in /usr/local/bin /var/lib /etc/systemd/system; do mount -t tmpfs none $dir; done
@@ -34,7 +35,7 @@ FAILS=1 sh deploy/p1/install.sh && exit 4
 test -e /var/lib/tripod/tripod.yaml && test -e /etc/systemd/system/tripod.service
 "#;
 
-/// Each machine's unit is one that systemd takes.
+/// systemd must accept each machine's units.
 #[test]
 fn rendered_files_install() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -53,7 +54,7 @@ fn rendered_files_install() -> Result<()> {
     run("unshare", &["--mount", "sh", "-c", INSTALL_TEST_SCRIPT])?;
     for member in ["p1", "r3"] {
         for unit in ["tripod.service", "tripod-node.service"] {
-            // It looks for the program, which is not installed here.
+            // systemd-analyze checks that the binary exists, and it is not installed here.
             let text = fs::read_to_string(dir.path().join(format!("deploy/{member}/{unit}")))?;
             let text = text.replace("/usr/local/bin/tripod", env!("CARGO_BIN_EXE_tripod"));
             fs::write(dir.path().join(unit), text)?;

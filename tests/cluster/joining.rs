@@ -1,4 +1,4 @@
-//! How members come to a cluster, leave it, and go on without it.
+//! Membership changes: adding, removing and moving members, and forcing a new cluster.
 
 use std::time::{Duration, Instant};
 
@@ -14,18 +14,19 @@ use crate::support::{
     wait,
 };
 
-/// How long a member may take to find out that it must not start.
+/// Timeout for a rejected member to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a member that moved may take to be well: its start, and a pause of those who called in vain.
+/// Timeout for a member with a new address to become healthy. Covers its startup and its peers'
+/// reconnect backoff.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn add(via: &Member, url: String, is_learner: bool) -> Result<MemberInfo, Status> {
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner };
     let response = via.client().cluster().member_add(request).await?.into_inner();
-    response.member.ok_or_else(|| Status::internal("no member in the answer"))
+    response.member.ok_or_else(|| Status::internal("response has no member"))
 }
 
-/// Adds once nothing is in the way: a leader may have yet to hear of everybody.
+/// Adds a member with retries, because a new leader may not have contacted all peers yet.
 async fn add_with_retry(via: &Member, url: String, is_learner: bool) -> Result<MemberInfo> {
     wait::eventually("a member is added", START_TIMEOUT, || async {
         Ok(add(via, url.clone(), is_learner).await?)
@@ -44,18 +45,18 @@ async fn list(via: &Member) -> Result<Vec<MemberInfo>> {
 
 async fn member_id(via: &Member, name: &str) -> Result<u64> {
     let members = list(via).await?;
-    Ok(members.iter().find(|member| member.name == name).context("a member of that name")?.id)
+    Ok(members.iter().find(|member| member.name == name).context("member not found")?.id)
 }
 
-/// Starts a member that must not run: what it said. One that was removed ends well, as etcd does, so
-/// that nobody starts it again.
+/// Starts a member that must exit and returns its log. As in etcd, a removed member exits with code
+/// 0 so that a supervisor does not restart it.
 fn start_expecting_exit(member: &mut Member) -> Result<String> {
     member.start()?;
     let status = member.wait_exit(EXIT_TIMEOUT)?;
     let log = member.log();
     let is_removed = log.contains("permanently removed from the cluster");
     let want = if is_removed { Some(0) } else { Some(1) };
-    ensure!(status.code() == want, "{} ended with {status}", member.name);
+    ensure!(status.code() == want, "{} exited with {status}", member.name);
     Ok(log)
 }
 
@@ -76,20 +77,20 @@ async fn added_members_survive_loss_of_first_member() -> Result<()> {
         cluster.wait_healthy().await?;
         let status = cluster.members[index].client().status().await?;
         assert_eq!(status.header.map(|header| header.member_id), Some(added.id));
-        wait::eventually("the newcomer votes", START_TIMEOUT, || async {
+        wait::eventually("new member becomes a voter", START_TIMEOUT, || async {
             ensure!(!cluster.members[index].client().status().await?.is_learner);
             Ok(())
         })
         .await?;
     }
     cluster.members[0].kill()?;
-    let response = wait::eventually("the others go on", START_TIMEOUT, || async {
+    let response = wait::eventually("remaining members serve", START_TIMEOUT, || async {
         Ok(cluster.members[2].client().get("before").await?)
     })
     .await?;
     assert_eq!(response.count, 1);
     cluster.members[1].client().put("after", "y").await?;
-    // A member that joined comes back by its own data, whatever the flags say by then.
+    // A member that has joined restarts from its own data, regardless of the bootstrap flags.
     cluster.members[2].kill()?;
     cluster.start_stopped().await?;
     let revision = cluster.members[0].client().revision().await?;
@@ -103,7 +104,7 @@ async fn invalid_join_exits_with_error() -> Result<()> {
     let index = cluster.prepare_member()?;
     let log = start_expecting_exit(&mut cluster.members[index])?;
     ensure!(log.contains("unmatched member while checking PeerURLs: m1"), "{log}");
-    // In the cluster, but told of another one.
+    // Added to the cluster, but started with a mismatched --initial-cluster.
     let url = cluster.members[index].peer_url();
     let added = add_with_retry(&cluster.members[0], url, false).await?;
     let (m0, m1) = (cluster.members[0].peer_url(), cluster.members[index].peer_url());
@@ -111,12 +112,12 @@ async fn invalid_join_exits_with_error() -> Result<()> {
     cluster.members[index].add_flag(longer);
     let log = start_expecting_exit(&mut cluster.members[index])?;
     ensure!(log.contains("member count is unequal"), "{log}");
-    // Nobody there to ask.
+    // No peer is reachable.
     cluster.members[0].kill()?;
     cluster.set_initial_cluster(index, &[0, index]);
     let log = start_expecting_exit(&mut cluster.members[index])?;
     ensure!(log.contains("could not retrieve cluster information from the given URLs"), "{log}");
-    // Now it may.
+    // The join now succeeds.
     cluster.members[0].start()?;
     cluster.wait_healthy().await?;
     cluster.members[index].start()?;
@@ -138,7 +139,7 @@ async fn wiped_or_removed_member_cannot_rejoin() -> Result<()> {
         ensure!(log.contains("has already been bootstrapped"), "{state}: {log}");
     }
     remove(&cluster.members[0], lost).await?;
-    // A new member at the same place.
+    // Add a new member with the same peer URL.
     let url = cluster.members[2].peer_url();
     let added = add_with_retry(&cluster.members[0], url, true).await?;
     assert_ne!(added.id, lost);
@@ -166,18 +167,18 @@ async fn wiped_or_removed_member_cannot_rejoin() -> Result<()> {
         Err(error) => error.downcast::<Status>()?,
     };
     assert_status(&watch_error, Code::Unavailable, unsupported);
-    // Its probes are answered all the same: kubeadm starts learners and asks them.
+    // Learners still serve health checks, which kubeadm relies on.
     ensure!(cluster.members[2].http().get("/health")?.status == 200);
-    // Removed while it was down: its own data does not help it.
+    // A member removed while down cannot rejoin with its old data.
     cluster.members[2].stop()?;
     remove(&cluster.members[0], added.id).await?;
     let log = start_expecting_exit(&mut cluster.members[2])?;
     ensure!(log.contains("permanently removed from the cluster"), "{log}");
-    // Removed while it runs.
+    // Remove a running member.
     let running = member_id(&cluster.members[0], "m1").await?;
     remove(&cluster.members[0], running).await?;
     let status = cluster.members[1].wait_exit(EXIT_TIMEOUT)?;
-    assert_eq!(status.code(), Some(0), "as etcd, so that nobody starts it again");
+    assert_eq!(status.code(), Some(0), "a removed member exits with 0, as in etcd");
     ensure!(cluster.members[1].log().contains("permanently removed from the cluster"));
     cluster.members[0].client().put("alone", "x").await?;
     cluster.close()
@@ -200,7 +201,7 @@ async fn force_new_cluster_recovers_from_one_member() -> Result<()> {
     assert_eq!(members.iter().map(|m| m.name.as_str()).collect::<Vec<_>>(), ["m1"]);
     let all = cluster.members[1].client().range_all(0).await?;
     assert_eq!((all.count, all.header.map(|h| h.revision)), (50, Some(revision)));
-    // It grows again, also after a start without the flag.
+    // The cluster can grow again after a restart without the flag.
     cluster.members[1].stop()?;
     cluster.members[1].remove_flag("--force-new-cluster=true");
     cluster.members[1].start()?;
@@ -211,21 +212,22 @@ async fn force_new_cluster_recovers_from_one_member() -> Result<()> {
     add_with_retry(&cluster.members[1], url, false).await?;
     cluster.members[index].start()?;
     cluster.wait_healthy().await?;
-    // The old ones are not let in.
+    // The old members are rejected.
     let log = start_expecting_exit(&mut cluster.members[0])?;
     ensure!(log.contains("permanently removed from the cluster"), "{log}");
     cluster.close()
 }
 
-/// An empty log would vote for anybody: here for one that lacks what the lost one had acknowledged.
+/// A member with an empty log would vote for any candidate, including one that is missing
+/// acknowledged writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_member_does_not_elect_stale_leader() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     cluster.members[0].client().put("k", "old").await?;
-    // Time for the third to note who the members are.
+    // Give the third member time to record the membership.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     cluster.members[2].kill()?;
-    wait::eventually("the others go on", START_TIMEOUT, || async {
+    wait::eventually("remaining members serve", START_TIMEOUT, || async {
         cluster.members[0].client().put("k", "acknowledged").await.map_err(anyhow::Error::from)
     })
     .await?;
@@ -237,7 +239,7 @@ async fn wiped_member_does_not_elect_stale_leader() -> Result<()> {
     cluster.members[0].wait_exit(START_TIMEOUT)?;
     let log = cluster.members[0].log();
     ensure!(log.contains("has already been bootstrapped"), "{log}");
-    // As a supervisor does.
+    // Restart, as a supervisor would.
     cluster.members[0].start()?;
     cluster.members[0].wait_exit(START_TIMEOUT)?;
     cluster.members[1].start()?;
@@ -247,7 +249,7 @@ async fn wiped_member_does_not_elect_stale_leader() -> Result<()> {
     cluster.close()
 }
 
-/// etcd's own procedure: the cluster hears of the new address first, then the member starts there.
+/// Follows etcd's procedure: update the peer URL first, then restart the member at the new address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_is_healthy_soon_after_peer_url_update() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
@@ -259,7 +261,7 @@ async fn member_is_healthy_soon_after_peer_url_update() -> Result<()> {
     let update = MemberUpdateRequest { id, peer_ur_ls: vec![url] };
     cluster.members[leader].client().cluster().member_update(update).await?;
     cluster.members[moving].stop()?;
-    // Its --initial-cluster still names the old address, as a machine's unit file does.
+    // --initial-cluster still has the old address, as a systemd unit would.
     cluster.members[moving].start()?;
     let start = Instant::now();
     cluster.members[moving].wait_healthy(MOVE_TIMEOUT).await?;
@@ -267,7 +269,7 @@ async fn member_is_healthy_soon_after_peer_url_update() -> Result<()> {
     cluster.close()
 }
 
-/// The other way round: the machine has another address now, and the cluster has yet to hear of it.
+/// The reverse order: the member's address changes before the membership is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_member_serves_before_peer_url_update() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
@@ -278,15 +280,12 @@ async fn moved_member_serves_before_peer_url_update() -> Result<()> {
     let start = Instant::now();
     cluster.members[moving].start()?;
     cluster.members[moving].wait_healthy(MOVE_TIMEOUT).await?;
-    eprintln!(
-        "joining: a member that the cluster has elsewhere is healthy after {:?}",
-        start.elapsed()
-    );
+    eprintln!("joining: a member with a stale peer URL is healthy after {:?}", start.elapsed());
     ensure!(cluster.members[moving].log().contains("run 'member update"), "log has no advice");
-    // It counts: with it alone beside one other the cluster works.
+    // The moved member must count toward quorum.
     cluster.members[leader].kill()?;
     let client = cluster.members[other].client();
-    wait::eventually("it makes a quorum", START_TIMEOUT, || async {
+    wait::eventually("moved member forms a quorum", START_TIMEOUT, || async {
         client.put("a", "b").await.map_err(anyhow::Error::from)
     })
     .await?;
@@ -302,12 +301,12 @@ async fn new_voter_serves_once_it_reports_ready() -> Result<()> {
     add_with_retry(&cluster.members[0], url, false).await?;
     let new_member = &mut cluster.members[index];
     new_member.start()?;
-    wait::eventually("the newcomer says that it is ready", START_TIMEOUT, || async {
+    wait::eventually("new member reports ready", START_TIMEOUT, || async {
         ensure!(new_member.log().contains("ready to serve client requests"));
         Ok(())
     })
     .await?;
-    new_member.client().get("a").await.context("refused by who said it was ready")?;
+    new_member.client().get("a").await.context("read failed after the member reported ready")?;
     new_member.client().put("a", "b").await?;
     cluster.close()
 }
@@ -369,7 +368,8 @@ async fn rejects_unsafe_membership_changes() -> Result<()> {
     // An update keeps the learner a learner (etcd issue 21694).
     let update = MemberUpdateRequest { id: learner.id, peer_ur_ls: vec![unused_url(3)] };
     let updated = service.member_update(update).await?.into_inner().members;
-    let updated = updated.iter().find(|member| member.id == learner.id).context("still there")?;
+    let updated =
+        updated.iter().find(|member| member.id == learner.id).context("learner is missing")?;
     assert!(updated.is_learner && updated.peer_ur_ls == [unused_url(3)], "{updated:?}");
     let mut maintenance = via.client().maintenance();
     for target_id in [learner.id, 77] {
@@ -379,7 +379,7 @@ async fn rejects_unsafe_membership_changes() -> Result<()> {
     }
     let mut follower = cluster.members[up].client().maintenance();
     let rejection = follower.move_leader(MoveLeaderRequest { target_id: leader_id }).await;
-    let rejection = rejection.expect_err("only the leader can");
+    let rejection = rejection.expect_err("only the leader can transfer leadership");
     assert_status(&rejection, Code::FailedPrecondition, "etcdserver: not leader");
     remove(via, learner.id).await?;
 
@@ -391,11 +391,11 @@ async fn rejects_unsafe_membership_changes() -> Result<()> {
     );
     cluster.members[down].kill()?;
     let via = &cluster.members[leader];
-    // At once: what the dead member has answered before does not count.
-    let rejection = remove(via, up_id).await.expect_err("the quorum hangs on it");
+    // The check must fail immediately: earlier responses from the dead member do not count.
+    let rejection = remove(via, up_id).await.expect_err("removal would break quorum");
     assert_status(&rejection, Code::Unavailable, "etcdserver: unhealthy cluster");
     for is_learner in [true, false] {
-        let rejection = add(via, unused_url(5), is_learner).await.expect_err("one is down");
+        let rejection = add(via, unused_url(5), is_learner).await.expect_err("a member is down");
         assert_status(&rejection, Code::Unavailable, "etcdserver: unhealthy cluster");
     }
     remove(via, down_id).await?;
@@ -403,7 +403,7 @@ async fn rejects_unsafe_membership_changes() -> Result<()> {
     cluster.close()
 }
 
-/// Members on one machine may speak over files instead of ports.
+/// Members on one machine can use Unix sockets as peer URLs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_connect_over_unix_sockets() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
@@ -426,14 +426,15 @@ async fn peers_connect_over_unix_sockets() -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.members[leader].kill()?;
     let other = cluster.members[(leader + 1) % 3].client();
-    let response =
-        wait::eventually("the others go on", START_TIMEOUT, || async { Ok(other.get("a").await?) });
+    let response = wait::eventually("remaining members serve", START_TIMEOUT, || async {
+        Ok(other.get("a").await?)
+    });
     assert_eq!(response.await?.count, 1);
     cluster.start_stopped().await?;
     cluster.close()
 }
 
-/// etcd 3.5.33 and 3.6.12: with one of five down a learner costs nobody anything.
+/// As in etcd 3.5.33 and 3.6.12, adding a learner is safe with one of five members down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adds_learner_with_one_of_five_down() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(5)?).await?;

@@ -1,4 +1,5 @@
-//! The unmodified kubectl against the README's main command: `tests/clients/kubectl.py` has the checks.
+//! Runs unmodified kubectl against the README's quick start. The checks are in
+//! `tests/clients/kubectl.py`.
 
 use std::{
     fs,
@@ -20,22 +21,22 @@ use crate::{
 
 /// Client port of the first member; see `dev.rs`.
 const BASE_PORT: u16 = 2_490;
-/// For three members to serve, and for pods to run.
+/// Timeout for three members to serve and for pods to start.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// For all checks together.
+/// Timeout for the whole check script.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(300);
-/// From a newcomer's first line to pods that run: seconds, on a busy machine, too.
+/// Maximum time from the README's first kubectl command to running pods, even on a busy machine.
 const FIRST_PODS_MAX: Duration = Duration::from_secs(20);
-/// Memory of the main command, with its three members and Kubernetes' API, while nobody asks for anything. Without the
-/// program itself, which is several times larger in a debug build.
+/// Maximum idle memory of `tripod dev` with three members and the Kubernetes API. Excludes the
+/// binary, which is several times larger in a debug build.
 const IDLE_BYTES_MAX: u64 = 100 << 20;
 
-/// The kubectl that most people will have, and one four releases older, which some still have.
+/// Returns the paths of a current kubectl and of one that is four releases older.
 fn kubectl_binaries() -> Result<[PathBuf; 2]> {
     Ok([tool_path("kubectl/bin/kubectl")?, tool_path("kubectl-older/bin/kubectl")?])
 }
 
-/// Runs kubectl; what it printed.
+/// Runs kubectl and returns its stdout.
 fn kubectl(dir: &Path, arguments: &[&str]) -> Result<String> {
     let output = Command::new(&kubectl_binaries()?[0])
         .env("KUBECONFIG", dir.join("tripod-data/kubeconfig"))
@@ -47,7 +48,7 @@ fn kubectl(dir: &Path, arguments: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Runs a script of checks with these arguments; it prints them as they end.
+/// Runs a check script, which prints each result as it completes.
 pub(crate) fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -> Result<()> {
     let mut child = Command::new("python3")
         .arg(repository().join(script))
@@ -56,7 +57,7 @@ pub(crate) fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -
         .spawn()
         .context("python3 is missing: run scripts/setup.sh")?;
     let status =
-        eventually_blocking("the checks", timeout, || child.try_wait()?.context("they still run"));
+        eventually_blocking("the checks", timeout, || child.try_wait()?.context("still running"));
     if status.is_err() {
         child.kill()?;
         child.wait()?;
@@ -68,12 +69,12 @@ pub(crate) fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -
 #[test]
 fn kubectl_checks_pass() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let dev = Dev::start(dir.path(), &dir.path().join("said"), BASE_PORT)?;
+    let dev = Dev::start(dir.path(), &dir.path().join("stdout"), BASE_PORT)?;
     eventually_blocking("the API", TIMEOUT, || {
         kubectl(dir.path(), &["wait", "--for=condition=Ready", "nodes", "--all"])
     })?;
     let kubeconfig = dir.path().join("tripod-data/kubeconfig");
-    // What newcomers paste.
+    // Run the README's commands.
     let readme = fs::read_to_string(repository().join("README.md"))?;
     let lines: Vec<&str> =
         readme.lines().filter_map(|line| line.strip_prefix("kubectl ")).collect();
@@ -83,7 +84,7 @@ fn kubectl_checks_pass() -> Result<()> {
         let words = line.split('#').next().unwrap_or(line).split_whitespace();
         kubectl(dir.path(), &words.collect::<Vec<_>>())?;
     }
-    ensure!(started.elapsed() < FIRST_PODS_MAX, "it took {:?}", started.elapsed());
+    ensure!(started.elapsed() < FIRST_PODS_MAX, "quick start took {:?}", started.elapsed());
     check_simulation_is_labeled(dir.path())?;
     kubectl(dir.path(), &["delete", "deployment", "web", "--cascade=foreground"])?;
     for binary in kubectl_binaries()? {
@@ -96,7 +97,7 @@ fn kubectl_checks_pass() -> Result<()> {
     dev.stop()
 }
 
-/// What a process has of memory that is no file.
+/// Returns the anonymous resident memory of a process.
 fn anonymous_rss_bytes(id: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{id}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
@@ -104,7 +105,8 @@ fn anonymous_rss_bytes(id: u32) -> Result<u64> {
     Ok(kib.context("no RssAnon")?.parse::<u64>()? << 10)
 }
 
-/// Three nodes, one in each center, and nowhere a pretence that containers run.
+/// Checks that there is one node per center, and that nodes and pods are clearly marked as
+/// simulated.
 fn check_simulation_is_labeled(dir: &Path) -> Result<()> {
     let column = "custom-columns=A:.metadata.labels.topology\\.kubernetes\\.io/zone";
     let centers =
@@ -127,7 +129,7 @@ fn restart_keeps_all_pods() -> Result<()> {
     const LIST_PODS: &[&str] =
         &["get", "pods", "-o", "jsonpath={range .items[*]}{.metadata.uid} {.status.podIP} {end}"];
     let dir = tempfile::tempdir()?;
-    let output = dir.path().join("said");
+    let output = dir.path().join("stdout");
     let base_port = BASE_PORT + 100;
     let dev = Dev::start(dir.path(), &output, base_port)?;
     let create = ["create", "deployment", "web", "--image=nginx", "--replicas=3"];
@@ -136,7 +138,7 @@ fn restart_keeps_all_pods() -> Result<()> {
     let before = kubectl(dir.path(), LIST_PODS)?;
     dev.stop()?;
     let dev = Dev::start(dir.path(), &output, base_port)?;
-    // A change that the controllers have seen: they have looked at everything before.
+    // Once the controllers handle this change, they have reconciled all earlier state.
     let change = ["scale", "deployment", "web", "--replicas=4"];
     eventually_blocking("the API again", TIMEOUT, || kubectl(dir.path(), &change))?;
     kubectl(dir.path(), &["rollout", "status", "deployment/web", "--timeout=60s"])?;
@@ -145,7 +147,7 @@ fn restart_keeps_all_pods() -> Result<()> {
         ensure!(after.contains(part), "{part} is gone: {before:?}, then {after:?}");
     }
     let bytes = anonymous_rss_bytes(dev.id())?;
-    eprintln!("the main command has {} MB", mib(bytes));
+    eprintln!("tripod dev uses {} MB", mib(bytes));
     ensure!(bytes < IDLE_BYTES_MAX, "{} MB", mib(bytes));
     dev.stop()
 }

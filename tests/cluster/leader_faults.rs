@@ -1,4 +1,4 @@
-//! Leaders that fail in all the ways there are, beside etcd's: how long nobody can write.
+//! Measures the write outage for each kind of leader failure and compares it with etcd.
 
 use std::{
     fmt,
@@ -24,16 +24,17 @@ use crate::{
     },
 };
 
-/// Rounds of all faults when `TRIPOD_FAULT_ROUNDS` does not say otherwise.
+/// Default for `TRIPOD_FAULT_ROUNDS`. Each round injects every fault once.
 const ROUNDS: u64 = 2;
-/// Seconds that a fault lasts when `TRIPOD_FAULT_SECONDS` does not say otherwise.
+/// Default for `TRIPOD_FAULT_SECONDS`, the duration of a fault.
 const SECONDS: u64 = 4;
-/// Patience of a client with one attempt, and its pause between two.
+/// Timeout of one write attempt, and the interval between attempts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
-/// etcd needs 1 to 2 s, whichever of two followers is first: 1.33 s on average, and the clients some more.
+/// In etcd the first of two followers times out after 1 to 2 s, 1.33 s on average. Clients add some
+/// delay.
 const TYPICAL_GAP: Duration = Duration::from_millis(1_500);
-/// Further rounds of a fault that seems to take longer than in etcd: the times of two scatter too much to tell.
+/// Extra rounds for a fault that looks slower than in etcd, because two samples are too noisy.
 const EXTRA_ROUNDS: u64 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,14 +62,14 @@ impl fmt::Display for Fault {
             Self::Killed => "leader killed",
             Self::Paused => "leader paused",
             Self::DiskHangs => "leader's disk hangs",
-            Self::EgressDropped => "leader sends nothing",
-            Self::IngressDropped => "leader hears nothing",
-            Self::Partitioned => "leader cut off",
+            Self::EgressDropped => "leader egress lost",
+            Self::IngressDropped => "leader ingress lost",
+            Self::Partitioned => "leader partitioned",
         })
     }
 }
 
-/// Clients that write without end, each through a member of its own.
+/// Clients that write continuously, one per member.
 #[derive(Debug)]
 struct Writers {
     stop: Arc<AtomicBool>,
@@ -96,7 +97,7 @@ impl Writers {
         Self { stop, write_times, tasks }
     }
 
-    /// Ends them; the longest time from `since` on in which nobody wrote.
+    /// Stops the writers and returns the longest interval without a write after `since`.
     async fn finish(self, since: Instant) -> Result<Duration> {
         self.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
@@ -112,12 +113,13 @@ impl Writers {
     }
 }
 
-/// Lets `fault` befall the leader for `time`; the longest time without a write through the others.
+/// Injects `fault` into the leader for `duration`. Returns the longest write outage seen through
+/// the other members.
 async fn inject(cluster: &mut Cluster, fault: Fault, duration: Duration) -> Result<Duration> {
     let leader = cluster.leader().await?;
     let others = cluster.members.iter().enumerate().filter(|(index, _)| *index != leader);
     let writers = Writers::start(others.map(|(_, member)| member.client_url()));
-    wait::eventually("writes go on", START_TIMEOUT, || async {
+    wait::eventually("writes succeed", START_TIMEOUT, || async {
         ensure!(writers.write_times.lock().len() > 20);
         Ok(())
     })
@@ -145,12 +147,12 @@ async fn inject(cluster: &mut Cluster, fault: Fault, duration: Duration) -> Resu
             member.netns()?.heal()?
         }
     }
-    // Its return is no reason to wait either.
+    // Keep measuring while the old leader rejoins, which must not stall writes either.
     cluster.wait_healthy().await?;
     writers.finish(since).await
 }
 
-/// Middle and longest of some times.
+/// Median and maximum write outage.
 #[derive(Clone, Copy, Debug)]
 struct GapStats {
     median: Duration,
@@ -172,15 +174,15 @@ impl fmt::Display for GapStats {
     }
 }
 
-/// Times without a write of both, for one fault.
+/// Write outages for one fault, as (Tripod, etcd).
 type Samples = (Vec<Duration>, Vec<Duration>);
 
-/// All times of one of them together.
+/// Sums the outages of the server chosen by `select`.
 fn total(gaps: &[Samples], select: fn(&Samples) -> &Vec<Duration>) -> Duration {
     gaps.iter().flat_map(select).sum()
 }
 
-/// Longer than in etcd, and longer than usual.
+/// Returns whether Tripod's median exceeds both etcd's and `TYPICAL_GAP`.
 fn is_slower(tripod: &[Duration], etcd: &[Duration]) -> bool {
     GapStats::from(tripod).median > GapStats::from(etcd).median.max(TYPICAL_GAP)
 }
@@ -208,7 +210,7 @@ async fn recovers_from_leader_faults_as_fast_as_etcd() -> Result<()> {
             if round >= rounds && is_done && !is_behind {
                 continue;
             }
-            // Side by side: whatever else the machine does holds both up.
+            // Run both concurrently so that host noise affects them equally.
             let (tripod_gap, etcd_gap) = tokio::join!(
                 inject(&mut tripod_cluster, fault, duration),
                 inject(&mut etcd_cluster, fault, duration)
@@ -231,7 +233,7 @@ async fn recovers_from_leader_faults_as_fast_as_etcd() -> Result<()> {
     let tripod = total(&gaps, |(tripod, _)| tripod);
     let etcd = total(&gaps, |(_, etcd)| etcd);
     ensure!(slower.is_empty(), "longer than etcd: {slower:?}");
-    ensure!(tripod <= etcd, "all together {tripod:?}, etcd {etcd:?}");
+    ensure!(tripod <= etcd, "total outage {tripod:?}, etcd {etcd:?}");
     tripod_cluster.close()?;
     etcd_cluster.close()
 }

@@ -1,4 +1,4 @@
-//! Writers and readers that record everything, and a watcher that survives its members.
+//! A workload that records its history, and a watcher that fails over between members.
 
 use std::{
     sync::{
@@ -23,14 +23,14 @@ use crate::support::{
     random::Random,
 };
 
-/// Keys the clients fight over.
+/// Number of keys that the clients contend on.
 const KEYS: usize = 12;
-/// Limit of one operation: an answer that takes longer counts as unknown.
+/// Timeout of one operation. An operation that times out has an unknown outcome.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Rest after an error, so that a dead member is not hammered.
+/// Backoff after an error, to avoid hammering a dead member.
 const BACKOFF: Duration = Duration::from_millis(30);
 
-/// Clients at work on a cluster.
+/// A running client workload.
 #[derive(Debug)]
 pub(crate) struct Load {
     shared: Arc<Shared>,
@@ -68,12 +68,12 @@ impl Load {
         self.shared.gate.write().await
     }
 
-    /// Everything recorded so far.
+    /// Returns the operations recorded so far.
     pub(crate) fn operations(&self) -> Vec<Operation> {
         self.shared.recorder.operations()
     }
 
-    /// Ends the clients and waits for them.
+    /// Stops the clients and waits for them.
     pub(crate) async fn finish(self) -> Result<Vec<Operation>> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -134,7 +134,7 @@ fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
     }
 }
 
-/// Plays one action; the revision of the answer and what it said.
+/// Executes one action and returns the response revision and the observed result.
 pub(crate) async fn perform(
     member: &Client,
     action: &Action,
@@ -165,7 +165,7 @@ pub(crate) async fn perform(
             }
             let response = txn.responses.into_iter().next().and_then(|op| op.response);
             let Some(pb::response_op::Response::ResponseRange(range)) = response else {
-                return Err(Status::internal("a refused swap answers a range"));
+                return Err(Status::internal("failed swap did not return a range"));
             };
             Ok((revision(txn.header)?, Observed::Value(range.kvs.first().map(Pair::from))))
         }
@@ -173,7 +173,7 @@ pub(crate) async fn perform(
 }
 
 fn revision(header: Option<pb::ResponseHeader>) -> Result<i64, Status> {
-    Ok(header.ok_or_else(|| Status::internal("an answer has a header"))?.revision)
+    Ok(header.ok_or_else(|| Status::internal("missing response header"))?.revision)
 }
 
 fn put_request(key: &str, value: &str, prev_kv: bool) -> pb::PutRequest {
@@ -206,8 +206,8 @@ fn swap_request(key: &str, expected: i64, value: &str) -> pb::TxnRequest {
     }
 }
 
-/// A watch on everything that goes to another member when its member dies, and starts there
-/// right after the last revision it has.
+/// Watches all keys. When its member fails, it resumes on another member after the last received
+/// revision.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     changes: Arc<std::sync::Mutex<Vec<Change>>>,
@@ -229,12 +229,12 @@ impl Watcher {
         Self { changes, reconnects, task }
     }
 
-    /// What arrived so far.
+    /// Returns the changes received so far.
     pub(crate) fn changes(&self) -> Vec<Change> {
-        self.changes.lock().expect("no panic while noting").clone()
+        self.changes.lock().expect("mutex poisoned").clone()
     }
 
-    /// Times it had to open a new stream.
+    /// Returns the number of reconnects.
     pub(crate) fn reconnects(&self) -> i64 {
         self.reconnects.load(Ordering::Relaxed)
     }
@@ -281,7 +281,7 @@ async fn watch_forever(
 ) {
     let mut next = start_revision;
     for url in urls.iter().cycle() {
-        // The reason does not matter: what counts is that nothing is missing in the end.
+        // Ignore the error. The test only checks that no event is missed.
         drop(watch_once(url, &mut next, &changes).await);
         reconnects.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(BACKOFF).await;
@@ -293,16 +293,16 @@ async fn watch_once(
     next: &mut i64,
     changes: &std::sync::Mutex<Vec<Change>>,
 ) -> Result<()> {
-    // A member may need a moment to start serving; then the next one is tried.
+    // If the member is not serving yet, move on to the next one.
     let client = Client::new(url);
     let opened = client.watch_all(*next);
     let mut stream = tokio::time::timeout(Duration::from_secs(1), opened).await??;
     while let Some(message) = stream.message().await? {
-        ensure!(!message.canceled, "cancelled: {message:?}");
+        ensure!(!message.canceled, "canceled: {message:?}");
         for event in &message.events {
-            let change = Change::from_event(event).context("an event has a key")?;
+            let change = Change::from_event(event).context("event has no key")?;
             *next = change.revision + 1;
-            changes.lock().expect("no panic while noting").push(change);
+            changes.lock().expect("mutex poisoned").push(change);
         }
     }
     Ok(())

@@ -1,10 +1,11 @@
-//! All tests that start processes, in one program, so that the library and the clients are linked once.
+//! All tests that spawn processes. They share one binary so that the library and clients are linked
+//! once.
 //!
-//! Here: clusters of processes, with faults, recovery and real clients. In [`it`]: single servers, and
-//! checks of the sources. In [`limits`]: a member pushed to its bounds.
+//! The top-level modules test multi-process clusters with faults, recovery and real clients. [`it`]
+//! tests single servers and lints the sources. [`limits`] tests resource limits.
 //!
-//! They start many processes, and some measure time or memory: `tests/verify.sh` says which of them
-//! run beside each other (`.config/nextest.toml` for nextest).
+//! Some tests measure time or memory. `tests/verify.sh` (or `.config/nextest.toml` for nextest)
+//! controls which tests run concurrently.
 
 #[path = "../it/mod.rs"]
 mod it;

@@ -1,4 +1,5 @@
-//! Real containers on two nodes, each a machine of its own in namespaces: `tests/nodes/checks.py` has the checks.
+//! Runs real containers on two nodes that are isolated by namespaces. The checks are in
+//! `tests/nodes/checks.py`.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::{clients::tool_path, kubectl::run_checks};
 
-/// For all checks together; they take about two minutes.
+/// Timeout for all checks, which take about two minutes.
 const TIMEOUT: Duration = Duration::from_secs(480);
 
 #[test]

@@ -1,4 +1,4 @@
-//! Where members stand, and who has their data.
+//! Member placement in centers and sites, snapshot sources and site durability.
 
 use std::{
     process::Command,
@@ -15,12 +15,12 @@ use crate::support::{
     wait,
 };
 
-/// Longer than a write waits for another site before anything is done about it.
+/// Longer than the timeout of a write that waits for another site.
 const SITE_WAIT: Duration = Duration::from_secs(6);
-/// For a second process to find out that it has to wait.
+/// Timeout for a second process to detect that the data directory is locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Name, center and site of every member, in order of the names.
+/// Returns the name, center and site of every member, sorted by name.
 async fn placements(via: &Member) -> Result<Vec<(String, String, String)>> {
     let request = MemberListRequest { linearizable: true };
     let members = via.client().cluster().member_list(request).await?.into_inner().members;
@@ -31,7 +31,7 @@ async fn placements(via: &Member) -> Result<Vec<(String, String, String)>> {
 }
 
 async fn wait_for_placements(via: &Member, want: [(&str, &str); 3]) -> Result<()> {
-    wait::eventually("all members are where they say", START_TIMEOUT, || async {
+    wait::eventually("member list shows the configured placements", START_TIMEOUT, || async {
         let placements = placements(via).await?;
         let names = ["m0", "m1", "m2"].into_iter().zip(want);
         let want: Vec<_> = names
@@ -80,7 +80,7 @@ async fn members_publish_and_update_placement() -> Result<()> {
     cluster.close()
 }
 
-/// A supervisor may start the next process before the last one has ended.
+/// A supervisor may start a new process before the previous one has exited.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_waits_for_data_directory_lock() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(2)?)?;
@@ -97,7 +97,7 @@ async fn member_waits_for_data_directory_lock() -> Result<()> {
     first.wait_healthy(START_TIMEOUT).await?;
     first.client().put("kept", "x").await?;
     second.start()?;
-    wait::eventually("it says what it waits for", LOCK_TIMEOUT, || async {
+    wait::eventually("member logs that it waits for the lock", LOCK_TIMEOUT, || async {
         let log = second.log();
         log.contains("another process uses the data directory").then_some(()).context(log)
     })
@@ -106,11 +106,12 @@ async fn member_waits_for_data_directory_lock() -> Result<()> {
     first.stop()?;
     second.wait_healthy(START_TIMEOUT).await?;
     let response = second.client().get("kept").await?;
-    ensure!(response.kvs.len() == 1, "the second has the data of the first");
+    ensure!(response.kvs.len() == 1, "second process should have the first one's data");
     cluster.close()
 }
 
-/// A member that was away for long has the state from its own center, and not over the lines from the leader's.
+/// A lagging member fetches the snapshot from its own center, avoiding the link to the leader's
+/// center.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefers_snapshot_from_same_center() -> Result<()> {
     const KEYS: usize = 400;
@@ -128,7 +129,7 @@ async fn prefers_snapshot_from_same_center() -> Result<()> {
         Ok(())
     })
     .await?;
-    wait::eventually("all members say where they stand", START_TIMEOUT, || async {
+    wait::eventually("all members publish their placement", START_TIMEOUT, || async {
         let placements = placements(&cluster.members[0]).await?;
         ensure!(placements.iter().all(|(_, center, _)| !center.is_empty()), "{placements:?}");
         Ok(())
@@ -144,13 +145,14 @@ async fn prefers_snapshot_from_same_center() -> Result<()> {
     let (source_log, target_log) = (cluster.members[2].log(), cluster.members[3].log());
     ensure!(target_log.contains("received the state of a member in this center"), "{target_log}");
     ensure!(source_log.contains("gives its state to another member"), "{source_log}");
-    // It goes on from there.
+    // Replication resumes after the snapshot.
     client.put("after", "y").await?;
     cluster.wait_consistent(client.revision().await?).await?;
     cluster.close()
 }
 
-/// Every write waits for the other site. While that stands still it is as the operator has chosen.
+/// With site durability as the default, `--when-site-lost` decides how writes behave while the
+/// remote site is paused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
     for policy in ["fall-back", "block"] {
@@ -166,11 +168,11 @@ async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
         cluster.start_stopped().await?;
         let client = cluster.members[0].client();
         let put = || async {
-            let header = client.put("a", "b").await?.header.context("a header")?;
+            let header = client.put("a", "b").await?.header.context("missing header")?;
             Ok::<_, anyhow::Error>(header.durability() == Durability::Site)
         };
         wait::eventually(
-            "the leader is at home, and writes are confirmed",
+            "preferred center leads and writes are confirmed",
             START_TIMEOUT,
             || async {
                 ensure!(cluster.leader().await? < 2 && put().await?);
@@ -179,7 +181,7 @@ async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
         )
         .await?;
         cluster.members[2].pause()?;
-        // Longer than one write waits for a site.
+        // The client timeout must exceed the server's wait for the remote site.
         let slow_client = Client::with_timeout(&cluster.members[0].client_url(), START_TIMEOUT);
         let pending = tokio::spawn(async move { slow_client.put("late", "x").await });
         if policy == "block" {
@@ -187,11 +189,11 @@ async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
             ensure!(!pending.is_finished(), "a write did not wait");
             cluster.members[2].resume()?;
         }
-        let header = pending.await??.header.context("a header")?;
+        let header = pending.await??.header.context("missing header")?;
         let is_confirmed = header.durability() == Durability::Site;
         ensure!(is_confirmed == (policy == "block"), "{policy}: {header:?}");
         if policy == "fall-back" {
-            wait::eventually("writes wait no longer", START_TIMEOUT, || async {
+            wait::eventually("writes stop waiting", START_TIMEOUT, || async {
                 let started = Instant::now();
                 ensure!(
                     !put().await? && started.elapsed() < SITE_WAIT / 5,
@@ -213,7 +215,7 @@ async fn writes_fall_back_or_block_while_remote_site_is_paused() -> Result<()> {
     Ok(())
 }
 
-/// The alarm is the leader's own doing: users and their rights have no part in it.
+/// The leader raises the alarm internally, so user permissions do not apply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raises_remote_alarm_with_auth_enabled() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?.flag("--leader-preference=home"))?;
@@ -231,7 +233,7 @@ async fn raises_remote_alarm_with_auth_enabled() -> Result<()> {
         ensure!(output.status.success(), "{line}: {stderr}");
         Ok(String::from_utf8(output.stdout)?)
     };
-    wait::eventually("the leader is at home, and a write is confirmed", START_TIMEOUT, || async {
+    wait::eventually("preferred center leads and a write is confirmed", START_TIMEOUT, || async {
         ensure!(cluster.leader().await? < 2);
         ctl("--durability site put a b")
     })

@@ -1,4 +1,4 @@
-//! v2 keys across three members: written here, seen and waited for there, alike after a crash.
+//! The v2 API on three members: cross-member reads and watches, and consistency after a crash.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
-/// Every key of a member, and its index.
+/// Returns a member's v2 index and all its keys.
 fn contents(port: u16) -> Result<(String, String)> {
     let all = Http::new(port).form("GET", "/v2/keys/?recursive=true", "")?;
     Ok((all.header("x-etcd-index").unwrap_or_default().to_owned(), all.text()))
@@ -28,8 +28,8 @@ fn check_cross_member_watch(ports: &[u16], leader: usize) -> Result<()> {
     for index in 0..5 {
         let posted = http.form("POST", "/v2/keys/q", &format!("value={index}"))?;
         ensure!(posted.status == 201, "{}", posted.text());
-        let event = lines.next(deadline())?.context("an event")?;
-        assert_eq!(event, posted.json()?, "the waiter sees what the writer was told");
+        let event = lines.next(deadline())?.context("missing event")?;
+        assert_eq!(event, posted.json()?, "watch event should match the write response");
         let read = Http::new(ports[leader]).form("GET", "/v2/keys/q?quorum=true", "")?;
         let count = read.json()?["node"]["nodes"].as_array().map(Vec::len);
         assert_eq!(count, Some(index + 1), "a quorum read sees an acknowledged write");
@@ -37,7 +37,7 @@ fn check_cross_member_watch(ports: &[u16], leader: usize) -> Result<()> {
     let short = http.form("PUT", "/v2/keys/q/short", "value=1&ttl=1")?;
     ensure!(short.status == 201);
     for want in ["set", "expire", "expire"] {
-        let event = lines.next(deadline())?.context("an event")?;
+        let event = lines.next(deadline())?.context("missing event")?;
         assert_eq!(event["action"], want);
         if want == "expire" {
             break;
@@ -58,7 +58,7 @@ fn wait_for_agreement(ports: &[u16]) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v2_keys_replicate_to_all_members() -> Result<()> {
-    // Few entries kept: the member that was away needs a snapshot.
+    // Retain few entries, so that the lagging member needs a snapshot.
     let options =
         Options::candidate(3)?.flag("--snapshot-count=100").flag("--snapshot-catchup-entries=10");
     let mut cluster = Cluster::start(options).await?;
@@ -74,7 +74,7 @@ async fn v2_keys_replicate_to_all_members() -> Result<()> {
         let mut http = Http::new(port);
         for index in 0..600 {
             if index == 400 {
-                // The log is cut behind what the store has on disk, which comes a little later.
+                // The log is purged only after the store has flushed, which takes a moment.
                 std::thread::sleep(Duration::from_secs(1));
             }
             let set =
@@ -88,6 +88,6 @@ async fn v2_keys_replicate_to_all_members() -> Result<()> {
     cluster.start_stopped().await?;
     tokio::task::spawn_blocking(move || wait_for_agreement(&ports)).await??;
     let log = cluster.members[lagging].log()[before..].to_lowercase();
-    ensure!(log.contains("applied snapshot"), "it caught up without one: this proves nothing");
+    ensure!(log.contains("applied snapshot"), "member caught up without a snapshot");
     cluster.close()
 }

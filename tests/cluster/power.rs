@@ -1,8 +1,8 @@
-//! Power cuts: the members' file systems forget what was not synced, at the worst moments.
+//! Power loss: the members' file systems drop unsynced data at critical moments.
 //!
-//! `TRIPOD_POWER_CUTS=60 cargo test --test cluster power -- --nocapture` makes 60 cuts in a row in each
-//! test instead of a few. Where containers start meanwhile, run it under `unshare -m`: a new mount namespace
-//! holds on to a file system that was shut down, and it stays dead when it is mounted again.
+//! `TRIPOD_POWER_CUTS=60 cargo test --test cluster power -- --nocapture` runs 60 power losses per
+//! test. If containers may start concurrently, run it under `unshare -m`: a new mount namespace
+//! keeps a reference to a shut-down file system, which then stays unusable after a remount.
 
 use std::{ops::Range, sync::Arc};
 
@@ -22,61 +22,61 @@ use crate::{
     },
 };
 
-/// Cuts of one test when `TRIPOD_POWER_CUTS` does not say otherwise.
+/// Default for `TRIPOD_POWER_CUTS`, the number of power losses per test.
 const ROUNDS: u64 = 8;
-/// Tasks that read and write.
+/// Number of concurrent client tasks.
 const CLIENTS: usize = 8;
-/// How often a member stays away, longer each time, until the log of the others has gone past it.
+/// Maximum number of increasingly long outages used to make a member fall behind the purged log.
 const OUTAGES_MAX: i64 = 6;
 
-/// What happens when the power fails.
+/// The activity that a power loss interrupts.
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
-    /// Clients write.
+    /// Clients are writing.
     Load,
-    /// One member of several, the others go on.
+    /// One member loses power while the others keep serving.
     OneMember,
-    /// The space of deleted data has just been given back, or is being.
+    /// Defragmentation is running or has just finished.
     Defragmentation,
     /// The members are starting.
     Start,
-    /// A member that was away is being sent the whole state.
+    /// A lagging member is installing a snapshot.
     Install(InstallStep),
 }
 
-/// System calls on a file of a received state.
+/// A snapshot installation step, identified by system calls on a file.
 #[derive(Clone, Copy, Debug)]
 struct InstallStep {
     syscalls: &'static str,
     file: &'static str,
 }
 
-/// The state has arrived and is not on the disk.
+/// The snapshot is received but not yet synced.
 const RECEIVED: InstallStep = InstallStep { syscalls: "fdatasync", file: "incoming.part" };
-/// The store begins to take it in.
+/// The store starts importing the snapshot.
 const IMPORTING: InstallStep = InstallStep { syscalls: "pread64", file: "install.snap" };
-/// The store has it, and the log does not know yet.
+/// The snapshot is imported, but the log is not yet updated.
 const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "install.snap" };
 
-/// Members on file systems of their own.
+/// A cluster with one file system per member.
 pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
-    /// One for each member, in their order.
+    /// One disk per member, in member order.
     pub(crate) disks: Vec<PowerDisk>,
-    // Removed last: the disks are mounted in it.
+    // Dropped last, because the disks are mounted under it.
     _root: tempfile::TempDir,
 }
 
 impl DiskCluster {
-    /// `size` members on file systems of this `kind`, in `rooms` if there are any.
+    /// Starts `size` members on file systems of type `kind`, inside `namespaces` if any are given.
     pub(crate) async fn start(
         kind: &str,
         size: usize,
         namespaces: Vec<Arc<NetNs>>,
     ) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("tripod-power-").tempdir()?;
-        // Few entries between snapshots: the log is cut all the time, and whoever was away needs the
-        // whole state.
+        // Snapshot often, so that the log is purged constantly and a lagging member needs a
+        // snapshot.
         let mut options = Options::candidate(size)?
             .flag("--snapshot-count=100")
             .flag("--snapshot-catchup-entries=50");
@@ -93,7 +93,7 @@ impl DiskCluster {
         Ok(Self { cluster, disks, _root: root })
     }
 
-    /// Cuts the power of some members at the same moment and mounts what they had on disk.
+    /// Powers off the given members simultaneously and remounts their disks.
     fn power_off(&mut self, members: Range<usize>) -> Result<()> {
         for disk in &self.disks[members.clone()] {
             disk.power_off()?;
@@ -123,7 +123,7 @@ impl DiskCluster {
                 });
                 sleep_between(0, 400, random).await;
                 self.power_off(all)?;
-                // Cut short or not, both are well.
+                // The call may or may not have been interrupted.
                 drop(defragmenting.await?);
                 return Ok(());
             }
@@ -139,7 +139,7 @@ impl DiskCluster {
         self.power_off(all)
     }
 
-    /// Keeps a member away until it needs the whole state, and ends it as it is about to take this step with it.
+    /// Keeps a member down until it needs a snapshot, then kills it just before `step`.
     async fn kill_during_install(
         &mut self,
         victim: usize,
@@ -152,22 +152,25 @@ impl DiskCluster {
         let tracer = ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-P", &path, "-e", &inject];
         for outage in 1..=OUTAGES_MAX {
             self.power_off(victim..victim + 1)?;
-            // Time for more entries than the others keep.
+            // Wait for more entries than the other members retain.
             sleep_between(2_000 * outage, 3_000 * outage, random).await;
             let member = &mut self.cluster.members[victim];
             member.start_under(&tracer)?;
             if member.wait_healthy(START_TIMEOUT).await.is_err() {
                 let status = member.wait_exit(START_TIMEOUT)?;
-                ensure!(status.code().is_none() && file.exists(), "it ended elsewhere: {status}");
+                ensure!(
+                    status.code().is_none() && file.exists(),
+                    "member exited at an unexpected point: {status}"
+                );
                 return Ok(());
             }
         }
-        bail!("the member never needed the whole state")
+        bail!("member never needed a snapshot")
     }
 }
 
 async fn survives(kind: &str, size: usize) -> Result<()> {
-    if skip_without_root("a power cut")? {
+    if skip_without_root("simulating power loss")? {
         return Ok(());
     }
     let (seed, rounds) = (seed(), env_number("TRIPOD_POWER_CUTS").unwrap_or(ROUNDS));
@@ -193,7 +196,7 @@ async fn survives(kind: &str, size: usize) -> Result<()> {
     let mut completed = 0;
     for round in 0..rounds {
         let scenario = scenarios[usize::try_from(round)? % scenarios.len()];
-        let context = || format!("seed {seed}, cut {round} at {scenario:?}");
+        let context = || format!("seed {seed}, round {round} at {scenario:?}");
         fixture.power_off_during(scenario, &mut random).await.with_context(context)?;
         fixture.cluster.start_stopped().await.with_context(context)?;
         let guard = load.quiesce().await;
@@ -203,10 +206,10 @@ async fn survives(kind: &str, size: usize) -> Result<()> {
             compact(&fixture.cluster, &changes, &mut random).await.with_context(context)?;
         }
         drop(guard);
-        eprintln!("power: cut {round} at {scenario:?}: {completed} answers kept so far");
+        eprintln!("power: round {round} at {scenario:?}: {completed} operations verified so far");
     }
     load.finish().await?;
-    ensure!(completed > 100, "too little load to prove anything: {completed} answers");
+    ensure!(completed > 100, "too little load to prove anything: {completed} operations");
     fixture.cluster.close()
 }
 
@@ -226,12 +229,12 @@ power_cuts! {
     three_members_survive_power_loss_ext4: "ext4", 3;
 }
 
-/// The home site is lost for good, and the power of the other one fails right after the last answer: what clients were told
-/// to be safe there is there. Written through every member.
+/// The primary site is lost permanently, and the remote site loses power right after the last
+/// response. Every site-durable write must survive, whichever member it was sent to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     const WRITES: u64 = 30;
-    if skip_without_root("a power cut")? {
+    if skip_without_root("simulating power loss")? {
         return Ok(());
     }
     let mut fixture = DiskCluster::start("xfs", 3, Vec::new()).await?;
@@ -243,7 +246,7 @@ async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     }
     fixture.cluster.start_stopped().await?;
     let clients: Vec<_> = fixture.cluster.members.iter().map(Member::client).collect();
-    wait::eventually("a write can be that safe", START_TIMEOUT, || {
+    wait::eventually("site durability is available", START_TIMEOUT, || {
         site_durable_put(&clients[0], 0, 0)
     })
     .await?;
@@ -270,13 +273,13 @@ async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     Ok(())
 }
 
-/// A write that is answered only when the remote site has it.
+/// Sends a put that is acknowledged only after the remote site has persisted it.
 async fn site_durable_put(client: &Client, index: usize, number: u64) -> Result<()> {
     let (key, value) = (format!("through/{index}").into(), number.to_string().into());
     let mut request =
         tonic::Request::new(pb::PutRequest { key, value, ..pb::PutRequest::default() });
     request.metadata_mut().insert("tripod-durability", "site".parse()?);
-    let header = client.kv().put(request).await?.into_inner().header.context("a header")?;
+    let header = client.kv().put(request).await?.into_inner().header.context("missing header")?;
     ensure!(header.durability() == pb::Durability::Site, "{header:?}");
     Ok(())
 }

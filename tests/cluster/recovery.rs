@@ -1,4 +1,4 @@
-//! Stops, restarts and long absences: data, leases and watches go on where they were.
+//! Data, leases and watches must survive shutdowns, restarts and long outages.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ use crate::{
     },
 };
 
-/// Entries that etcd 3.5 always keeps behind a snapshot, without a flag to change it.
+/// Number of entries that etcd 3.5 retains after a snapshot. Not configurable.
 const ETCD_35_CATCHUP_ENTRIES: usize = 5_000;
-/// Time for a member to come back by a snapshot: below the 7 s of a request that is never answered,
-/// as one would be that the snapshot already holds.
+/// Maximum time to catch up by snapshot. Below the 7 s request timeout, to catch a member that
+/// waits for a request already covered by the snapshot.
 const CATCH_UP_MAX: Duration = Duration::from_secs(6);
-/// Writers that fill the log. Few: writes that wait together share an entry, and entries count here.
+/// Kept low because concurrent writes share a log entry, and this test needs many entries.
 const WRITERS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,37 +42,37 @@ async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
         cluster.members.iter().filter(|member| member.is_started()).map(Member::client).collect();
     let start = Instant::now();
     fill(&others, writes).await?;
-    eprintln!("catch-up: {writes} writes while away took {:?}", start.elapsed());
+    eprintln!("catch-up: {writes} writes during the outage took {:?}", start.elapsed());
 
     let start = Instant::now();
     cluster.start_stopped().await?;
     let revision = cluster.members[lagging].client().revision().await?;
     cluster.wait_consistent(revision).await?;
     let caught_up = start.elapsed();
-    eprintln!("catch-up: equal at revision {revision} {caught_up:?} after the start");
-    // Real etcd may wait so.
+    eprintln!("catch-up: reached revision {revision} {caught_up:?} after the restart");
+    // etcd may hit that timeout.
     let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
-    ensure!(caught_up < CATCH_UP_MAX || !is_tripod, "it waits for what does not come");
+    ensure!(caught_up < CATCH_UP_MAX || !is_tripod, "catch-up took too long");
     let log = cluster.members[lagging].log()[before..].to_lowercase();
     assert!(
         ["applied snapshot", "installed snapshot"].iter().any(|phrase| log.contains(phrase)),
         "the member caught up without a snapshot, so this proves nothing"
     );
-    // What came by snapshot is on its own disk: it answers alone after another restart.
+    // The snapshot must be persisted, so it survives another restart.
     cluster.members[lagging].kill()?;
     cluster.start_stopped().await?;
     cluster.wait_consistent(revision).await?;
-    // etcd's hash of everything is that of its file, which differs between members.
+    // etcd hashes its database file, which differs between members.
     if is_tripod {
         let old_hash = state_hash(&cluster).await?;
         cluster.members[lagging].client().put("after", "1").await?;
         cluster.wait_consistent(revision + 1).await?;
-        ensure!(state_hash(&cluster).await? != old_hash, "a write changes the hash");
+        ensure!(state_hash(&cluster).await? != old_hash, "write did not change the hash");
     }
     cluster.close()
 }
 
-/// `Maintenance.Hash`, in which all members agree.
+/// Returns `Maintenance.Hash` after checking that all members agree on it.
 async fn state_hash(cluster: &Cluster) -> Result<u32> {
     let mut hashes = Vec::new();
     for member in &cluster.members {
@@ -126,7 +126,7 @@ async fn full_restart_preserves_state() -> Result<()> {
     }
     for member in &mut cluster.members {
         let status = member.wait_exit(crate::support::cluster::STOP_TIMEOUT)?;
-        // etcd re-raises the signal once it has shut down; an exit code of 0 is as good.
+        // etcd re-raises the signal after shutdown. Exit code 0 is also fine.
         let by_signal = std::os::unix::process::ExitStatusExt::signal(&status) == Some(15);
         ensure!(status.success() || by_signal, "{}: {status}", member.name);
     }
@@ -137,9 +137,10 @@ async fn full_restart_preserves_state() -> Result<()> {
 
     for member in &cluster.members {
         let client = member.client();
-        ensure!(client.revision().await? == revision, "{}: another revision", member.name);
-        ensure!(client.range_all(0).await?.kvs == pairs, "{}: other pairs", member.name);
-        let old = client.range_all(99).await.err().context("compacted stays compacted")?;
+        ensure!(client.revision().await? == revision, "{}: revision changed", member.name);
+        ensure!(client.range_all(0).await?.kvs == pairs, "{}: contents changed", member.name);
+        let old =
+            client.range_all(99).await.err().context("compacted revision is readable again")?;
         ensure!(old.message().contains("compacted"), "{old}");
         let events = client.events(101, revision).await?;
         ensure!(events.len() == usize::try_from(revision - 100)?, "{} events", events.len());
@@ -170,7 +171,7 @@ async fn lease_survives_full_crash_and_expires() -> Result<()> {
     let client = cluster.members[1].client();
     let early = client.get("short").await?;
     if granted.elapsed() < Duration::from_secs(TTL_S.unsigned_abs()) {
-        ensure!(early.kvs.len() == 1, "the key went before its lease could expire");
+        ensure!(early.kvs.len() == 1, "key was deleted before its lease expired");
     }
     wait::eventually("the lease expires", START_TIMEOUT, || async {
         ensure!(client.get("short").await?.kvs.is_empty(), "still there");
@@ -180,8 +181,8 @@ async fn lease_survives_full_crash_and_expires() -> Result<()> {
     let age = granted.elapsed();
     eprintln!("lease: {TTL_S} s lease with a restart in between was gone after {age:?}");
     ensure!(age >= Duration::from_secs(TTL_S.unsigned_abs()), "expired early");
-    ensure!(client.get("forever").await?.kvs.len() == 1, "a key without lease went too");
-    ensure!(time_to_live(&client, lease).await?.ttl == -1, "the lease is still known");
+    ensure!(client.get("forever").await?.kvs.len() == 1, "key without a lease was deleted");
+    ensure!(time_to_live(&client, lease).await?.ttl == -1, "lease still exists");
     let revision = client.revision().await?;
     cluster.wait_consistent(revision).await?;
     cluster.close()
@@ -213,7 +214,8 @@ async fn renewed_lease_survives_leader_failure() -> Result<()> {
     cluster.close()
 }
 
-/// A new leader gives leases more time, as nobody could renew them meanwhile: not those made since.
+/// A new leader extends existing leases, which could not be renewed during the election. It must
+/// not extend leases granted afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_granted_after_election_is_not_extended() -> Result<()> {
     const TTL_S: u64 = 5;
@@ -222,7 +224,7 @@ async fn lease_granted_after_election_is_not_extended() -> Result<()> {
     let leader = cluster.leader().await?;
     let client = cluster.members[(leader + 1) % 3].client();
     cluster.members[leader].kill()?;
-    // It waits for the next leader.
+    // The grant blocks until a new leader is elected.
     let lease = grant(&client, TTL_S.cast_signed()).await?;
     let granted = Instant::now();
     put_with_lease(&client, "short", lease).await?;
@@ -232,8 +234,8 @@ async fn lease_granted_after_election_is_not_extended() -> Result<()> {
     })
     .await?;
     let age = granted.elapsed();
-    eprintln!("lease: {TTL_S} s of a new term took {age:?}");
-    // Expired leases are looked for every half a second. With the time that older ones get it would be 8 s.
+    eprintln!("lease: {TTL_S} s lease granted in a new term expired after {age:?}");
+    // Expiry is checked every 500 ms. With the extension, the lease would last 8 s.
     let expected = Duration::from_millis(4_500)..Duration::from_millis(7_500);
     ensure!(expected.contains(&age), "{age:?}");
     cluster.close()
@@ -250,7 +252,8 @@ async fn watch_resumes_on_another_member_without_gaps() -> Result<()> {
         cluster.members[down].stop()?;
         let client = cluster.members[(down + 1) % 3].client();
         for number in 0..40 {
-            // Without a leader for a moment the write may fail; then it is simply not expected.
+            // A write may fail during an election. Expected events come from the store, so that is
+            // fine.
             drop(client.put(format!("w/{number}"), format!("{round}/{number}")).await);
         }
         cluster.start_stopped().await?;
@@ -261,7 +264,7 @@ async fn watch_resumes_on_another_member_without_gaps() -> Result<()> {
     let expected: Vec<Change> = events.iter().filter_map(Change::from_event).collect();
     ensure!(expected.len() > 100, "only {} changes", expected.len());
     watcher.check(&expected).await?;
-    ensure!(watcher.reconnects() > 0, "the watch never lost its member");
+    ensure!(watcher.reconnects() > 0, "watcher never had to reconnect");
     eprintln!("watch: {} changes over {} streams", expected.len(), watcher.reconnects() + 1);
     cluster.close()
 }
@@ -290,9 +293,9 @@ async fn single_member_stops_on_sigterm_under_load() -> Result<()> {
     let acknowledged = writer.await?;
     cluster.start_stopped().await?;
     let response = cluster.members[0].client().get("busy").await?;
-    let value = response.kvs.first().context("the key is there")?.value.clone();
+    let value = response.kvs.first().context("key is missing")?.value.clone();
     let value: u64 = String::from_utf8_lossy(&value).parse()?;
-    // The last write may have happened without its answer.
+    // The last write may have been applied without being acknowledged.
     ensure!((acknowledged..=acknowledged + 1).contains(&value), "{value}, not {acknowledged}");
     cluster.close()
 }
@@ -318,13 +321,13 @@ async fn time_to_live(client: &Client, id: i64) -> Result<pb::LeaseTimeToLiveRes
     Ok(client.lease().lease_time_to_live(request).await?.into_inner())
 }
 
-/// One renewal on a stream of its own; the new TTL.
+/// Renews the lease once on a new stream and returns the new TTL.
 async fn keep_alive(client: &Client, id: i64) -> Result<i64> {
     let requests = futures::stream::iter([pb::LeaseKeepAliveRequest { id }]);
     let call = async {
         let mut lease = client.lease();
         let mut stream = lease.lease_keep_alive(requests).await?.into_inner();
-        stream.message().await?.context("no answer").map(|response| response.ttl)
+        stream.message().await?.context("no response").map(|response| response.ttl)
     };
     tokio::time::timeout(Duration::from_secs(2), call).await?
 }

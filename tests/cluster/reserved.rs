@@ -1,4 +1,4 @@
-//! What the store's own port lets people do with the objects of Kubernetes' API beside it.
+//! Access to Kubernetes objects through the etcd client port.
 
 use std::process::Command;
 
@@ -23,14 +23,14 @@ use crate::{
     tls::client_flags,
 };
 
-/// An object that every cluster has from its first moment; tests need no secret of their own.
+/// A secret key that exists in every cluster, so the tests need not create one.
 const CA_KEY: &str = "/registry/tripod.io/authority";
 const PODS: &str = "/registry/pods/";
 
 fn ensure_denied<T>(outcome: Result<T, Status>, operation: &str) -> Result<()> {
     let status = outcome.err().with_context(|| format!("{operation} was allowed"))?;
     ensure!(status.code() == Code::PermissionDenied, "{operation}: {status}");
-    ensure!(status.message().contains("kubectl"), "{operation} does not say what to do: {status}");
+    ensure!(status.message().contains("kubectl"), "{operation}: error has no advice: {status}");
     Ok(())
 }
 
@@ -50,7 +50,7 @@ async fn start_member(flags: Vec<String>) -> Result<(Cluster, Port)> {
     Ok((Cluster::start(options).await?, port))
 }
 
-/// The first answer to a watch.
+/// Creates a watch and returns its first response.
 async fn watch(client: &Client, key: &str, end: &str) -> Result<pb::WatchResponse> {
     let create = pb::WatchCreateRequest {
         key: key.to_owned().into(),
@@ -63,7 +63,7 @@ async fn watch(client: &Client, key: &str, end: &str) -> Result<pb::WatchRespons
 }
 
 async fn check_anonymous_access(client: &Client) -> Result<()> {
-    wait::eventually("the authority is there", START_TIMEOUT, || async {
+    wait::eventually("CA exists", START_TIMEOUT, || async {
         let count = pb::RangeRequest { count_only: true, ..range(CA_KEY, "") };
         ensure!(client.kv().range(count).await?.into_inner().count == 1);
         Ok(())
@@ -71,7 +71,7 @@ async fn check_anonymous_access(client: &Client) -> Result<()> {
     .await?;
     client.put("mine", "1").await?;
     client.kv().range(range(PODS, "/registry/pods0")).await?;
-    ensure_denied(client.get(CA_KEY).await, "reading the authority")?;
+    ensure_denied(client.get(CA_KEY).await, "reading the CA")?;
     ensure_denied(client.kv().range(range("\0", "\0")).await, "reading everything")?;
     ensure_denied(client.put("/registry/pods/default/a", "{}").await, "writing a pod")?;
     ensure_denied(client.delete("/registry/namespaces/default").await, "deleting a namespace")?;
@@ -105,11 +105,11 @@ async fn only_root_reads_secrets_or_writes_objects() -> Result<()> {
         let json = http.post("/v3/kv/put", &json!({ "key": "L3JlZ2lzdHJ5L2E=" }))?.status;
         Ok((json, http.get(&format!("/kv/{CA_KEY}"))?.status, http.get("/kv/mine")?.status))
     });
-    ensure!(statuses.await?? == (403, 403, 200), "the same over HTTP");
+    ensure!(statuses.await?? == (403, 403, 200), "HTTP should enforce the same rules");
     enable(&client).await?;
     let token = login(&client, "root", ROOT_PASSWORD).await?;
     let found = client.kv().range(with_token(&token, range(CA_KEY, ""))).await?.into_inner();
-    ensure!(found.kvs.len() == 1, "root sees it");
+    ensure!(found.kvs.len() == 1, "root should see the CA");
     cluster.close()
 }
 
@@ -137,6 +137,6 @@ async fn client_certificate_allows_full_backup() -> Result<()> {
         ctl(&["snapshot", "save", &dir.path().join("copy.db").display().to_string()])?;
         anyhow::Ok(keys)
     });
-    ensure!(printed.await??.contains(CA_KEY), "it is shown");
+    ensure!(printed.await??.contains(CA_KEY), "CA key should be listed");
     cluster.close()
 }

@@ -1,5 +1,5 @@
-//! Pods that are being replaced while the leader is lost: it goes on at once, and at no revision were there too many
-//! pods or too few that are ready.
+//! Leader failure during a rolling update. The rollout must resume promptly and respect `maxSurge`
+//! and `maxUnavailable` at every revision.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +22,12 @@ use crate::support::{
 };
 
 const REPLICAS: usize = 50;
-/// Pods more than wanted, and fewer, while they are replaced.
+/// The Deployment's `maxSurge` and `maxUnavailable`.
 const SURGE: usize = 5;
 const UNAVAILABLE: usize = 5;
-/// Time after which the next leader must have changed a pod.
+/// Maximum time until the new leader changes a pod.
 const GAP_MAX: Duration = Duration::from_secs(3);
-/// For all pods to be replaced, on a busy machine.
+/// Timeout for the rollout on a busy machine.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const PODS: &str = "/registry/pods/default/";
@@ -63,13 +63,13 @@ impl Fixture {
         Ok(Self { cluster, ports, kube })
     }
 
-    /// Asks a member's API server until it answers well.
+    /// Calls a member's API server, retrying until it succeeds.
     async fn call(&self, member: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
         let port = self.ports[member].number;
         wait::eventually(path, START_TIMEOUT, || self.kube.call(port, method, path, body)).await
     }
 
-    /// Waits until so many pods of the present template can be used.
+    /// Waits until `expected` pods of the current template are available.
     async fn wait_for(&self, member: usize, expected: usize) -> Result<()> {
         wait::eventually("pods of the new template", ROLLOUT_TIMEOUT, || async {
             let path = format!("{DEPLOYMENTS}/web");
@@ -78,7 +78,7 @@ impl Fixture {
             let status = &found["status"];
             ensure!(
                 status["observedGeneration"] == found["metadata"]["generation"],
-                "not seen yet"
+                "generation not observed yet"
             );
             let number = |field: &str| {
                 status[field].as_u64().and_then(|number| usize::try_from(number).ok()).unwrap_or(0)
@@ -119,7 +119,7 @@ async fn watch_pods(client: &Client, start_revision: i64) -> Result<Streaming<pb
     Ok(client.watch_service().watch(open_ended(vec![request])).await?.into_inner())
 }
 
-/// How long it takes until a member sees the next change of a pod.
+/// Returns the time until a member observes the next pod change.
 async fn time_to_next_pod_change(client: &Client) -> Result<Duration> {
     let started = Instant::now();
     let mut events = watch_pods(client, 0).await?;
@@ -127,7 +127,7 @@ async fn time_to_next_pod_change(client: &Client) -> Result<Duration> {
     Ok(started.elapsed())
 }
 
-/// A pod as far as it is counted: it stays, and it is ready.
+/// Returns whether a pod is active (not terminating) and whether it is ready.
 fn pod_state(pod: &[u8]) -> Result<(bool, bool)> {
     let pod: Value = serde_json::from_slice(pod)?;
     let is_active = pod["metadata"]["deletionTimestamp"].is_null();
@@ -139,7 +139,7 @@ fn pod_state(pod: &[u8]) -> Result<(bool, bool)> {
     Ok((is_active, is_active && ready))
 }
 
-/// Goes through the history of the pods from `first` on, revision by revision.
+/// Replays the pod history from `first` and checks the rollout limits at each revision.
 async fn replay(client: &Client, first: i64) -> Result<()> {
     let initial = pb::RangeRequest {
         key: PODS.into(),
@@ -152,9 +152,9 @@ async fn replay(client: &Client, first: i64) -> Result<()> {
     for kv in start.kvs {
         pods.insert(kv.key, pod_state(&kv.value)?);
     }
-    ensure!(pods.len() == REPLICAS, "it begins with {} pods", pods.len());
+    ensure!(pods.len() == REPLICAS, "history starts with {} pods", pods.len());
     let last = client.revision().await?;
-    // A mark behind all that is to be seen.
+    // Find the last revision to replay.
     let latest =
         pb::RangeRequest { key: PODS.into(), range_end: PODS_END.into(), ..Default::default() };
     let end = client
@@ -170,9 +170,9 @@ async fn replay(client: &Client, first: i64) -> Result<()> {
     let (mut events, mut revision) = (watch_pods(client, first + 1).await?, first);
     while revision < end {
         let message = events.message().await?.context("the watch ended")?;
-        ensure!(!message.canceled, "the watch was cancelled: {message:?}");
+        ensure!(!message.canceled, "watch was canceled: {message:?}");
         for event in &message.events {
-            let kv = event.kv.as_ref().context("an event is of a key")?;
+            let kv = event.kv.as_ref().context("event has no key")?;
             if event.r#type == EventType::Put as i32 {
                 pods.insert(kv.key.clone(), pod_state(&kv.value)?);
             } else {
@@ -223,7 +223,7 @@ async fn survives(fault: Fault) -> Result<()> {
     }
     fixture.wait_for(other, REPLICAS).await?;
     replay(&client, first).await?;
-    ensure!(gap < GAP_MAX, "after {fault:?} nothing happened for {gap:?}");
+    ensure!(gap < GAP_MAX, "rollout stalled for {gap:?} after fault {fault:?}");
     fixture.cluster.close()
 }
 

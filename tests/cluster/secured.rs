@@ -1,4 +1,4 @@
-//! The clients people use, against a cluster of three with TLS and users.
+//! Runs third-party clients against a three-member cluster with TLS and authentication.
 
 use std::process::Command;
 
@@ -16,14 +16,15 @@ use crate::{
 
 const PASSWORD: &str = "correct horse";
 
-/// The real etcdctl with somebody's certificate.
+/// Runs the real etcdctl with the given certificate flags.
 fn etcdctl(cluster: &Cluster, flags: &[String], arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(tool("etcdctl")?);
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={}", cluster.endpoints()));
     run(command.args(flags).args(arguments))
 }
 
-/// Users root, with a password, and eve, with a certificate alone, who may read `p/`.
+/// Enables auth with two users: root, with a password, and eve, with only a certificate and read
+/// access to `p/`.
 fn enable(cluster: &Cluster, root: &[String]) -> Result<()> {
     let add_root = format!("root:{PASSWORD}");
     for arguments in [
@@ -41,12 +42,12 @@ fn enable(cluster: &Cluster, root: &[String]) -> Result<()> {
 }
 
 fn ensure_denied(outcome: Result<String>, text: &str) -> Result<()> {
-    let error = outcome.err().with_context(|| format!("allowed, not {text:?}"))?;
-    ensure!(error.to_string().contains(text), "{error}, not {text:?}");
+    let error = outcome.err().with_context(|| format!("succeeded, expected {text:?}"))?;
+    ensure!(error.to_string().contains(text), "got {error}, expected {text:?}");
     Ok(())
 }
 
-/// The name in a certificate is its user over gRPC, and never through the gateway.
+/// A certificate's common name authenticates the user over gRPC, but never through the gateway.
 fn check_certificate_auth(cluster: &Cluster, root: &[String], eve: &[String]) -> Result<()> {
     let denied = "permission denied";
     ensure!(etcdctl(cluster, root, &["put", "p/1", "one"])? == "OK\n");
@@ -63,7 +64,7 @@ fn check_certificate_auth(cluster: &Cluster, root: &[String], eve: &[String]) ->
         .args(eve)
         .args(["snapshot", "save", &file]));
     ensure_denied(save, denied)?;
-    // A token goes before the certificate.
+    // A token takes precedence over the certificate.
     let user = format!("--user=root:{PASSWORD}");
     ensure!(etcdctl(cluster, eve, &[&user, "put", "p/1", "uno"])? == "OK\n");
     ensure_denied(
@@ -85,7 +86,7 @@ fn check_certificate_auth(cluster: &Cluster, root: &[String], eve: &[String]) ->
 
 fn check_libraries(cluster: &Cluster, certificates: &Certificates) -> Result<()> {
     let run_with = |certificate: &str, command: &mut Command| {
-        // These would go before the authority that a program names.
+        // These variables would override the CA that the script configures.
         run(command
             .env_remove("REQUESTS_CA_BUNDLE")
             .env_remove("CURL_CA_BUNDLE")
@@ -99,7 +100,7 @@ fn check_libraries(cluster: &Cluster, certificates: &Certificates) -> Result<()>
     let rust = tool_path("rust-client/debug/etcd-client-smoke")?;
     run_with("root", Command::new(rust).arg(cluster.endpoints()))?;
     let python = tool_path("python/bin/python")?;
-    // The gateway refuses a certificate with a name while users are on, as etcd's does.
+    // As in etcd, the gateway rejects a certificate with a common name when auth is enabled.
     for (script, certificate) in [("etcd3gw_smoke.py", NAMELESS), ("etcd3_smoke.py", "root")] {
         let port = cluster.members[1].client_port().to_string();
         let mut command = Command::new(&python);

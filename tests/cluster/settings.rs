@@ -1,4 +1,5 @@
-//! Settings of a running member: wrong ones are refused, good ones act, wherever they are given.
+//! Member configuration from flags, files and the environment: invalid settings are rejected and
+//! valid ones take effect.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -12,11 +13,11 @@ use crate::support::{
     wait,
 };
 
-/// For the first automatic compaction, which comes after one second of history.
+/// Timeout for the first auto-compaction, with a retention of one second.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two reports to watchers that ask for them.
+/// Interval between watch progress notifications.
 const PROGRESS_INTERVAL: &str = "100ms";
-/// For several such reports.
+/// Timeout for several progress notifications.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
@@ -45,7 +46,7 @@ fn invalid_setting_exits_with_code_2_without_side_effects() -> Result<()> {
     Ok(())
 }
 
-/// A transaction with `count` puts.
+/// Runs a transaction with `count` puts.
 async fn txn_with_puts(client: &Client, count: usize) -> Result<(), tonic::Status> {
     let put =
         |index: usize| pb::PutRequest { key: format!("k{index}").into(), ..Default::default() };
@@ -56,7 +57,7 @@ async fn txn_with_puts(client: &Client, count: usize) -> Result<(), tonic::Statu
     Ok(())
 }
 
-/// At most two operations a transaction.
+/// Checks that transactions are limited to two operations.
 async fn check_txn_op_limit(client: &Client) -> Result<()> {
     txn_with_puts(client, 2).await?;
     let status = txn_with_puts(client, 3).await.expect_err("three operations");
@@ -91,13 +92,13 @@ async fn honors_config_file() -> Result<()> {
     )?;
     member.add_flag(format!("--config-file={}", file.display()));
     cluster.start_stopped().await?;
-    ensure!(data.join("member").is_dir(), "the data lies where the file says");
+    ensure!(data.join("member").is_dir(), "data-dir from the config file was ignored");
 
     let client = cluster.members[0].client();
     let members = client.cluster().member_list(pb::MemberListRequest::default()).await?;
     ensure!(members.into_inner().members[0].name == "filed");
     check_txn_op_limit(&client).await?;
-    wait::eventually("old revisions are forgotten", COMPACTION_TIMEOUT, || async {
+    wait::eventually("old revisions are compacted", COMPACTION_TIMEOUT, || async {
         client.put("k", "v").await?;
         let old = pb::RangeRequest { key: "k".into(), revision: 2, ..Default::default() };
         match client.kv().range(old).await {
@@ -140,13 +141,18 @@ async fn honors_environment_variables() -> Result<()> {
                 continue;
             }
             let notified_revision = response.header.as_ref().map_or(0, |header| header.revision);
-            ensure!(response.watch_id == 2, "only one has asked for reports: {response:?}");
+            ensure!(
+                response.watch_id == 2,
+                "only watch 2 requested progress notifications: {response:?}"
+            );
             ensure!(response.events.is_empty() && notified_revision == revision, "{response:?}");
             notified += 1;
         }
         ensure!(created == 2);
         Ok(())
     };
-    tokio::time::timeout(PROGRESS_TIMEOUT, notifications).await.context("no reports in time")??;
+    tokio::time::timeout(PROGRESS_TIMEOUT, notifications)
+        .await
+        .context("timed out waiting for progress notifications")??;
     cluster.close()
 }

@@ -1,4 +1,4 @@
-//! Disks that take long: an answer comes when a majority of them has the write, and not before.
+//! Slow disks: a write is acknowledged as soon as a majority has synced it, and no earlier.
 
 use std::{
     fs,
@@ -15,14 +15,14 @@ use crate::support::{
     wait,
 };
 
-/// What every sync takes longer. Far below the election timeout: nobody is to be voted out.
+/// Delay added to every sync. Well below the election timeout, to avoid elections.
 const DELAY: Duration = Duration::from_millis(300);
-/// Puts of which the quickest counts: the machine may hold up some, and only the disk all of them.
+/// Only the fastest put counts: host noise may delay some puts, but only the disk delays all.
 const PUTS: usize = 4;
-/// Time for strace to follow every thread of a member.
+/// Timeout for strace to attach to all threads of a member.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running member whose every sync begins late, until this is dropped.
+/// Delays every sync of a running member until dropped.
 #[derive(Debug)]
 pub(crate) struct SlowDisk {
     tracer: Child,
@@ -38,12 +38,12 @@ impl SlowDisk {
             .spawn()
             .context("cannot run strace: run scripts/setup.sh")?;
         let slow = Self { tracer };
-        wait::eventually_blocking("strace follows every thread", ATTACH_TIMEOUT, || {
+        wait::eventually_blocking("strace attaches to all threads", ATTACH_TIMEOUT, || {
             for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
                 let status = fs::read_to_string(thread?.path().join("status"))?;
                 ensure!(
                     !status.contains("TracerPid:\t0\n"),
-                    "one is not; if strace was refused, see kernel.yama.ptrace_scope"
+                    "a thread is not traced; if strace was denied, see kernel.yama.ptrace_scope"
                 );
             }
             Ok(())
@@ -54,7 +54,7 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
-        // Asked to end, it lets go of the member first. Errors mean that it is gone already.
+        // On SIGTERM, strace detaches before it exits. Errors mean it has already exited.
         if let Some(pid) = i32::try_from(self.tracer.id()).ok().and_then(Pid::from_raw) {
             let _ = kill_process(pid, Signal::TERM);
         }
@@ -62,7 +62,7 @@ impl Drop for SlowDisk {
     }
 }
 
-/// The time of the quickest of a few puts.
+/// Returns the lowest latency of `PUTS` puts.
 async fn fastest_put(client: &Client) -> Result<Duration> {
     let mut fastest = Duration::MAX;
     for number in 0..PUTS {
@@ -75,7 +75,7 @@ async fn fastest_put(client: &Client) -> Result<Duration> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_member_acknowledges_after_sync() -> Result<()> {
-    // etcd 3.5.1, beside which Tripod is measured, does not wait: mended in 3.5.5 and 3.4.21.
+    // etcd 3.5.1, the benchmark baseline, does not wait for the sync. Fixed in 3.5.5 and 3.4.21.
     let servers = [
         ("the server under test", Options::candidate(1)?, true),
         ("etcd 3.4.23", Options::older_reference()?, true),
@@ -88,7 +88,9 @@ async fn single_member_acknowledges_after_sync() -> Result<()> {
         let slow = SlowDisk::attach(&cluster.members[0], DELAY)?;
         let elapsed = fastest_put(&client).await?;
         drop(slow);
-        eprintln!("slow disk: {name} answers a put after {elapsed:?}, a sync takes over {DELAY:?}");
+        eprintln!(
+            "slow disk: {name} acknowledges a put after {elapsed:?}, a sync takes over {DELAY:?}"
+        );
         ensure!((elapsed >= DELAY) == waits_for_sync, "{name}: after {elapsed:?}");
         cluster.close()?;
     }
@@ -106,8 +108,8 @@ async fn three_members_acknowledge_after_majority_sync() -> Result<()> {
     let second = SlowDisk::attach(&cluster.members[(leader + 2) % 3], DELAY)?;
     let with_two = fastest_put(&client).await?;
     drop((first, second));
-    eprintln!("slow disk: of three members one slow: {with_one:?}, two slow: {with_two:?}");
-    ensure!(with_one < DELAY, "one slow disk holds up everybody: {with_one:?}");
-    ensure!(with_two >= DELAY, "answered with one disk of three: {with_two:?}");
+    eprintln!("slow disk: one of three members slow: {with_one:?}, two slow: {with_two:?}");
+    ensure!(with_one < DELAY, "one slow disk delayed the write: {with_one:?}");
+    ensure!(with_two >= DELAY, "acknowledged after only one of three syncs: {with_two:?}");
     cluster.close()
 }

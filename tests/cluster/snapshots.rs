@@ -1,5 +1,5 @@
-//! Snapshots in etcd's format, both ways between the server under test and real etcd; and giving
-//! space back.
+//! Saves and restores etcd-format snapshots in both directions between the server under test and
+//! etcd.
 
 use std::{
     fs,
@@ -24,15 +24,15 @@ use crate::support::{
     wait,
 };
 
-/// Lease that every filled store has.
+/// ID of the lease that `fill` grants.
 const LEASE: i64 = 0x1234_5678;
 
-/// The program whose `snapshot` commands are under test.
+/// Returns the binary whose `snapshot` commands are under test.
 fn tripod() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_tripod"))
 }
 
-/// What a program printed on both outputs, whether it went well.
+/// Runs a command and returns whether it succeeded, with its stdout and stderr combined.
 fn try_run(binary: &Path, args: &[&str]) -> Result<(bool, String)> {
     let output = Command::new(binary)
         .env("ETCDCTL_API", "3")
@@ -43,7 +43,7 @@ fn try_run(binary: &Path, args: &[&str]) -> Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// What a program printed on standard output; it must go well.
+/// Runs a command that must succeed and returns its stdout.
 fn run(binary: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(binary).env("ETCDCTL_API", "3").args(args).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -51,18 +51,18 @@ fn run(binary: &Path, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The error of a command that must fail.
+/// Runs a command that must fail and returns its output.
 fn run_err(binary: &Path, args: &[&str]) -> Result<String> {
     let (succeeded, text) = try_run(binary, args)?;
-    ensure!(!succeeded, "{args:?} went well: {text}");
+    ensure!(!succeeded, "{args:?} unexpectedly succeeded: {text}");
     Ok(text)
 }
 
 fn path_str(path: &Path) -> &str {
-    path.to_str().expect("paths of tests are UTF-8")
+    path.to_str().expect("test paths are UTF-8")
 }
 
-/// Old versions, deletes, a transaction of several keys, leases, a compaction.
+/// Populates a store with overwrites, deletes, multi-key transactions, a lease and a compaction.
 async fn fill(client: &Client, random: &mut Random, writes: usize) -> Result<()> {
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 5_000 };
     client.lease().lease_grant(grant).await?;
@@ -98,7 +98,7 @@ async fn fill(client: &Client, random: &mut Random, writes: usize) -> Result<()>
 /// Key, value, create revision, version and lease.
 type Pair = (Bytes, Bytes, i64, i64, i64);
 
-/// What a store has at some revisions: their hashes and pairs; and its leases.
+/// A store's hashes and key-value pairs at sampled revisions, and its leases.
 #[derive(Debug, PartialEq)]
 struct Contents {
     revision: i64,
@@ -132,7 +132,8 @@ async fn contents(client: &Client) -> Result<Contents> {
     Ok(Contents { revision, samples, leases })
 }
 
-/// Equal contents and, from the first revision on, equal events.
+/// Checks that the store has the expected contents and the expected number of events since the
+/// oldest sample.
 async fn check_equal(client: &Client, want: &Contents, events: usize) -> Result<()> {
     let found = contents(client).await?;
     ensure!(found.revision == want.revision, "{} is not {}", found.revision, want.revision);
@@ -140,13 +141,13 @@ async fn check_equal(client: &Client, want: &Contents, events: usize) -> Result<
         ensure!(found == want, "at revision {}: {found:?}\n is not {want:?}", want.0);
     }
     ensure!(found == *want, "{:?} is not {:?}", found.leases, want.leases);
-    let first = want.samples.last().context("a revision")?.0;
+    let first = want.samples.last().context("no sampled revisions")?.0;
     let found = client.events(first, want.revision).await?.len();
     ensure!(found == events, "{found} events since {first}, not {events}");
     Ok(())
 }
 
-/// Flags that name a member of a cluster that is not started yet.
+/// Returns the flags that identify a member of a cluster that has not started yet.
 fn member_flags(cluster: &Cluster, member: &Member) -> Vec<String> {
     let all: Vec<String> =
         cluster.members.iter().map(|peer| format!("{}={}", peer.name, peer.peer_url())).collect();
@@ -176,7 +177,8 @@ async fn start(mut cluster: Cluster) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// A filled store's file, saved by `program`, its contents and number of events.
+/// Populates a store and saves it with `binary`. Returns the file, the store's contents and its
+/// event count.
 async fn save_snapshot(
     options: Options,
     binary: &Path,
@@ -189,7 +191,9 @@ async fn save_snapshot(
     let client = cluster.members[0].client();
     fill(&client, &mut Random::new(seed), writes).await?;
     let want = contents(&client).await?;
-    let events = client.events(want.samples.last().context("a revision")?.0, want.revision).await?;
+    let events = client
+        .events(want.samples.last().context("no sampled revisions")?.0, want.revision)
+        .await?;
     let file = dir.join("saved.db");
     let endpoint = format!("--endpoints={}", cluster.members[0].client_url());
     run(binary, &["snapshot", "save", path_str(&file), endpoint.as_str()])?;
@@ -207,7 +211,8 @@ async fn etcd_restores_tripod_snapshot() -> Result<()> {
     for format in ["simple", "json", "table", "fields"] {
         let args = ["snapshot", "status", path_str(&file), "-w", format];
         let (want, actual) = (run(&etcdutl, &args)?, run(&tripod(), &args)?);
-        // Files of etcd 3.6, and ours, name the storage version; etcdutl 3.5 does not look for it.
+        // Snapshots from etcd 3.6 and Tripod include the storage version, which etcdutl 3.5
+        // ignores.
         ensure!(actual.contains("3.6.0") || format == "fields", "{format}: {actual}");
         let actual = actual.replace(", 3.6.0", "").replace(r#","version":"3.6.0""#, "");
         ensure!(want == actual || format == "table", "{format}: {actual} is not {want}");
@@ -225,7 +230,7 @@ async fn restores_etcd_snapshot() -> Result<()> {
     check_restore_from(Options::reference()?).await
 }
 
-/// Their records lack what later releases added.
+/// Older snapshots lack the fields that later releases added.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_older_etcd_snapshot() -> Result<()> {
     let older = Options::older_reference()?;
@@ -296,13 +301,13 @@ async fn restored_cluster_rejects_unrestored_member() -> Result<()> {
     let status = cluster.members[0].client().status().await?;
     ensure!(status.leader != 0);
     let outsider = cluster.members[2].client();
-    wait::eventually("the stranger says that it has no part in this", START_TIMEOUT, || async {
+    wait::eventually("cluster mismatch is logged", START_TIMEOUT, || async {
         let log = cluster.members[2].log() + &cluster.members[0].log();
         ensure!(log.contains("WrongCluster"), "not yet");
         Ok(())
     })
     .await?;
-    ensure!(outsider.put("mine", "x").await.is_err(), "a member alone takes writes");
+    ensure!(outsider.put("mine", "x").await.is_err(), "unrestored member accepted a write");
     cluster.suppress_logs();
     Ok(())
 }
@@ -320,7 +325,7 @@ async fn revision_bump_cancels_old_watches() -> Result<()> {
     ensure!(pairs == want.samples[0].2.len(), "{pairs} pairs");
     let mut watch = client.watch_all(want.revision).await?;
     loop {
-        let message = watch.message().await?.context("the watch ended without a word")?;
+        let message = watch.message().await?.context("watch ended without a cancellation")?;
         if message.canceled {
             ensure!(message.compact_revision == want.revision + 1000, "{message:?}");
             break;
@@ -361,7 +366,7 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
         let mut args = vec!["snapshot", "restore", path_str(&file), data.as_str()];
         args.extend(extra);
         let text = run_err(&tripod(), &args)?;
-        ensure!(text.contains(want), "{name} {extra:?} says {text:?}, no {want:?}");
+        ensure!(text.contains(want), "{name} {extra:?} printed {text:?}, missing {want:?}");
         ensure!(!target.join("member").exists(), "{name} left a member behind");
     }
     let full = format!("--data-dir={}", path("full").display());
@@ -374,7 +379,7 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
         let flags = ["--skip-hash-check", &bare, &log];
         try_run(&tripod(), &[&["snapshot", "restore", path_str(&file)][..], &flags].concat())
     };
-    // One that fails in the middle is no obstacle to the next.
+    // A restore that fails midway must not block the next one.
     let mut torn = good.clone();
     torn[good.len() / 4..good.len() * 3 / 4].fill(0);
     fs::write(path("torn"), torn)?;
@@ -436,7 +441,7 @@ async fn snapshot_under_load_is_consistent() -> Result<()> {
         let status =
             run(&tool("etcdutl")?, &["snapshot", "status", path_str(&file), "-w", "json"])?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
-        let revision = status["revision"].as_i64().context("a revision")?;
+        let revision = status["revision"].as_i64().context("missing revision")?;
         let restored = Cluster::prepare(Options::candidate(1)?)?;
         restore(&tripod(), &file, &restored, &[])?;
         let restored = start(restored).await?;
@@ -451,12 +456,12 @@ async fn snapshot_under_load_is_consistent() -> Result<()> {
     cluster.close()
 }
 
-/// A process that ends with the test.
+/// Kills the process on drop.
 struct ChildGuard(std::process::Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // Errors mean that it is gone already.
+        // Errors mean the process has already exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -505,11 +510,11 @@ async fn mirror_survives_source_restart() -> Result<()> {
     source.close()
 }
 
-/// Most memory a process has had, in bytes.
+/// Returns the peak resident memory of a process in bytes.
 fn peak_memory(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("VmHWM")?;
-    let kilobytes = line.split_whitespace().nth(1).context("a number")?;
+    let kilobytes = line.split_whitespace().nth(1).context("missing value")?;
     Ok(kilobytes.parse::<u64>()? * 1024)
 }
 
@@ -520,11 +525,11 @@ async fn large_snapshot_uses_bounded_memory() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
     let client = cluster.members[0].client();
     for index in 0..4_000 {
-        // Old versions: they are on disk only.
+        // Overwrite keys, because old versions live only on disk.
         client.put(format!("k{}", index % 40), vec![b'x'; 50_000]).await?;
     }
     client.maintenance().defragment(pb::DefragmentRequest {}).await?;
-    // A fresh process: its peak is not the writes'.
+    // Restart so that the peak excludes the writes.
     cluster.members[0].stop()?;
     cluster.start_stopped().await?;
     let pid = cluster.members[0].pid()?;
@@ -550,7 +555,7 @@ async fn large_snapshot_uses_bounded_memory() -> Result<()> {
     cluster.close()
 }
 
-/// Root with a password, and authentication on.
+/// Creates root with a password and enables authentication.
 fn enable_auth(endpoint: &str) -> Result<()> {
     let etcdctl = tool("etcdctl")?;
     for args in [
@@ -577,7 +582,8 @@ async fn snapshots_preserve_users_and_require_root() -> Result<()> {
         let endpoint = format!("--endpoints={}", source.members[0].client_url());
         enable_auth(&endpoint)?;
         if index == 1 {
-            // A backup must hold every name; etcd takes longer ones and cannot go on from its disk.
+            // Every user name must fit in a snapshot. etcd accepts longer names and then fails to
+            // restart.
             let add = |length| {
                 let name = "n".repeat(length);
                 run(
@@ -585,14 +591,14 @@ async fn snapshots_preserve_users_and_require_root() -> Result<()> {
                     &["user", "add", &name, "--no-password", &endpoint, "--user=root:secret"],
                 )
             };
-            let long = add((32 << 10) + 1).err().context("nothing could hold this name")?;
+            let long = add((32 << 10) + 1).err().context("oversized user name was accepted")?;
             ensure!(long.to_string().contains("request is too large"), "{long}");
             add(32 << 10)?;
         }
         let file = dir.path().join(format!("{index}.db"));
         let save = ["snapshot", "save", path_str(&file), endpoint.as_str()];
         run_err(&tripod_binary, &save)?;
-        ensure!(!file.exists(), "somebody unknown got a snapshot");
+        ensure!(!file.exists(), "anonymous client got a snapshot");
         run(&etcdctl, &[&save[..], &["--user=root:secret"]].concat())?;
         source.close()?;
         let restored = Cluster::prepare(to)?;

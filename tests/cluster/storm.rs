@@ -1,8 +1,9 @@
-//! Faults that overlap: while one member is paused, another loses its power and the third cannot be heard.
+//! Overlapping faults: for example, one member is paused while another loses power and the third is
+//! partitioned.
 //!
-//! Each member has two troubles of its own, one with its process and disk, one with its network, and none
-//! waits for the others. Now and then everything is well again, and what the clients were told must hold.
-//! `TRIPOD_STORM_SECONDS=3600 cargo test --test cluster storm -- --nocapture` goes on for an hour.
+//! Each member has two independent fault injectors: one for its process and disk, and one for its
+//! network. After each round all faults are healed and the client history is verified.
+//! `TRIPOD_STORM_SECONDS=3600 cargo test --test cluster storm -- --nocapture` runs for an hour.
 
 use std::{
     collections::BTreeMap,
@@ -26,17 +27,17 @@ use crate::{
     },
 };
 
-/// Length of the run in seconds when `TRIPOD_STORM_SECONDS` does not say otherwise.
+/// Default for `TRIPOD_STORM_SECONDS`, the duration of the run.
 const SECONDS: u64 = 300;
-/// Time of trouble between two looks at what is there.
+/// Duration of fault injection between verifications.
 const ROUND: Duration = Duration::from_secs(20);
-/// Bounds of the time that a fault lasts, and of the calm before it, in ms.
+/// Ranges for the duration of a fault and of the idle time before it, in ms.
 const FAULT_MS: (i64, i64) = (200, 6_000);
 const IDLE_MS: (i64, i64) = (0, 4_000);
-/// Tasks that read and write.
+/// Number of concurrent client tasks.
 const CLIENTS: usize = 8;
 
-/// What can happen to a process and its disk.
+/// A process or disk fault.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Killed,
@@ -48,17 +49,19 @@ enum Fault {
 const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Paused, Fault::DiskHangs, Fault::PowerLoss];
 const LOSSES: [PacketLoss; 3] = [PacketLoss::Egress, PacketLoss::Ingress, PacketLoss::All];
 
-/// How often each kind of fault struck.
+/// Number of injections per fault kind.
 type FaultCounts = BTreeMap<String, usize>;
 
-/// Sleeps for a random time between two bounds in ms, though not beyond `end`; false once that has come.
+/// Sleeps for a random time within `bounds` (ms), but not past `end`. Returns false once `end` is
+/// reached.
 fn sleep(bounds: (i64, i64), end: Instant, random: &mut Random) -> bool {
     let time = Duration::from_millis(random.between(bounds.0, bounds.1).unsigned_abs());
     thread::sleep(time.min(end.saturating_duration_since(Instant::now())));
     Instant::now() < end
 }
 
-/// One fault after another for a member's process and disk until `end`; its process may be down then.
+/// Injects process and disk faults into a member until `end`. The member may not be serving
+/// afterwards.
 fn process_faults(
     member: &mut Member,
     disk: &PowerDisk,
@@ -80,8 +83,8 @@ fn process_faults(
                 member.resume()?;
             }
             Fault::DiskHangs => {
-                // Every sync takes longer than the fault does. A member that is just starting may make threads
-                // faster than strace follows them: then this fault is left out.
+                // Delay every sync beyond the fault's duration. A starting member may spawn threads
+                // faster than strace attaches, in which case the fault is skipped.
                 let slow = SlowDisk::attach(member, 2 * ROUND);
                 if slow.is_ok() {
                     sleep(FAULT_MS, end, &mut random);
@@ -90,7 +93,7 @@ fn process_faults(
             }
             Fault::PowerLoss => {
                 disk.power_off()?;
-                // The machine itself goes on for a moment, and must not tell anybody about its last writes.
+                // The process keeps running briefly and must not acknowledge its last writes.
                 sleep((0, 500), end, &mut random);
                 member.kill()?;
                 disk.power_on()?;
@@ -105,12 +108,12 @@ fn process_faults(
     Ok(counts)
 }
 
-/// One loss after another between a member and the others until `end`.
+/// Injects packet loss between a member and its peers until `end`.
 fn network_faults(netns: &NetNs, end: Instant, mut random: Random) -> Result<FaultCounts> {
     let mut counts = FaultCounts::new();
     while sleep(IDLE_MS, end, &mut random) {
         let loss = *random.pick(&LOSSES);
-        *counts.entry(format!("Loses{loss:?}")).or_default() += 1;
+        *counts.entry(format!("Drop{loss:?}")).or_default() += 1;
         netns.drop_packets(loss)?;
         sleep(FAULT_MS, end, &mut random);
         netns.heal()?;
@@ -118,7 +121,7 @@ fn network_faults(netns: &NetNs, end: Instant, mut random: Random) -> Result<Fau
     Ok(counts)
 }
 
-/// Troubles all members at once for a round; the network is well when this returns.
+/// Injects faults into all members concurrently for one round. The network is healed on return.
 fn run_round(
     fixture: &mut DiskCluster,
     random: &mut Random,
@@ -137,7 +140,7 @@ fn run_round(
             }));
         }
         for injector in injectors {
-            for (fault, times) in injector.join().expect("no panic")? {
+            for (fault, times) in injector.join().expect("fault injector panicked")? {
                 *counts.entry(fault).or_default() += times;
             }
         }
@@ -147,7 +150,7 @@ fn run_round(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
-    if skip_without_root("a power cut")? || !lab::enter()? {
+    if skip_without_root("simulating power loss")? || !lab::enter()? {
         return Ok(());
     }
     let (seed, seconds) = (seed(), env_number("TRIPOD_STORM_SECONDS").unwrap_or(SECONDS));

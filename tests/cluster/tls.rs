@@ -1,4 +1,4 @@
-//! Clusters whose members and clients speak TLS, driven by real clients.
+//! Clusters with peer and client TLS, tested with real clients.
 
 use std::{path::Path, process::Command, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// What `curl` gets for a put of foo over one version of HTTP.
+/// Puts `foo` with curl over the given HTTP version and returns curl's output.
 fn curl(url: &str, version: &str, flags: &[String]) -> Result<String> {
     let mut command = Command::new("curl");
     command.args(["--silent", "--show-error", "--max-time", "10", version]).args(flags);
@@ -70,7 +70,7 @@ async fn three_members_with_mutual_tls_serve_etcdctl_and_curl() -> Result<()> {
         let url = cluster.members[0].client_url();
         let ca_only = ["--cacert".to_owned(), certificates.path_string("ca")];
         let rejected = curl(&url, "--http1.1", &ca_only);
-        ensure!(rejected.is_err(), "let in without a certificate: {rejected:?}");
+        ensure!(rejected.is_err(), "accepted without a client certificate: {rejected:?}");
         let log = cluster.members[0].log();
         ensure!(log.contains("rejected connection on client endpoint"), "{log}");
         Ok(cluster)
@@ -90,7 +90,7 @@ async fn auto_tls_certificates_survive_restart() -> Result<()> {
             .map(|file| std::fs::read(data.join("fixtures").join(file)).unwrap_or_default())
     };
     let before = files(&cluster.members[0].data_dir);
-    ensure!(before.iter().all(|bytes| !bytes.is_empty()), "certificates are generated");
+    ensure!(before.iter().all(|bytes| !bytes.is_empty()), "certificates were not generated");
     let mut cluster = tokio::task::spawn_blocking(move || -> Result<Cluster> {
         let ctl = ["--insecure-transport=false", "--insecure-skip-tls-verify"];
         check_clients(&cluster, &ctl.map(str::to_owned), &["--insecure".to_owned()])?;
@@ -99,12 +99,12 @@ async fn auto_tls_certificates_survive_restart() -> Result<()> {
     })
     .await??;
     cluster.start_stopped().await?;
-    ensure!(files(&cluster.members[0].data_dir) == before, "a restart keeps them");
+    ensure!(files(&cluster.members[0].data_dir) == before, "restart changed the certificates");
     cluster.close()
 }
 
-/// Consul CVE-2021-37219: any certificate of the authority could speak Raft. Here a member dials
-/// with a user's certificate: the authority signed it, but it is for no member's host.
+/// Consul CVE-2021-37219: any certificate signed by the CA could send Raft RPCs. Here a member
+/// dials with a user certificate, which the CA signed but which matches no member's host.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_port_rejects_non_member_certificate() -> Result<()> {
     let certificates = Certificates::generate()?;
@@ -122,19 +122,19 @@ async fn peer_port_rejects_non_member_certificate() -> Result<()> {
     for member in &mut cluster.members[..2] {
         member.wait_healthy(timeout).await?;
     }
-    wait::eventually("the impostor is refused", timeout, || async {
+    wait::eventually("impostor is rejected", timeout, || async {
         let rejected = cluster.members[..2]
             .iter()
             .any(|member| member.log().contains("is not for a host of the peer URLs"));
-        ensure!(rejected, "nobody was refused");
+        ensure!(rejected, "no rejection logged");
         Ok(())
     })
     .await?;
     cluster.close()
 }
 
-/// A member that joins asks who is there by the same certificates as it speaks Raft with, and is
-/// let in only with a certificate of a member.
+/// A joining member fetches the member list with its peer certificate, and is admitted only with a
+/// member certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
     let certificates = Certificates::generate()?;
@@ -151,7 +151,7 @@ async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
         .args(["member", "add", &name, &format!("--peer-urls={url}")]))?;
     ensure!(added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
 
-    // With a certificate of the authority that is for no member's host.
+    // A certificate from the cluster CA that matches no member's host.
     let eve = [
         format!("--peer-client-cert-file={}", certificates.path_string("eve")),
         format!("--peer-client-key-file={}", certificates.path_string("eve-key")),
@@ -163,16 +163,16 @@ async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
     cluster.members[index].start()?;
     let status = cluster.members[index].wait_exit(timeout)?;
     let log = cluster.members[index].log();
-    ensure!(status.code() == Some(1), "it ended with {status}");
+    ensure!(status.code() == Some(1), "exited with {status}");
     ensure!(log.contains("certificate is not for a host of the cluster"), "{log}");
     ensure!(
         cluster.members.iter().any(|member| {
             member.log().contains("its certificate is not for a host of the peer URLs")
         }),
-        "the members say whom they refused"
+        "no member logged the rejection"
     );
 
-    // With one of another authority.
+    // A certificate from another CA.
     for flag in &eve {
         cluster.members[index].remove_flag(flag);
     }
@@ -187,7 +187,7 @@ async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
     cluster.members[index].start()?;
     let status = cluster.members[index].wait_exit(timeout)?;
     let log = cluster.members[index].log();
-    ensure!(status.code() == Some(1), "it ended with {status}");
+    ensure!(status.code() == Some(1), "exited with {status}");
     ensure!(log.contains("could not retrieve cluster information"), "{log}");
     ensure!(log.contains("remote error: tls: error decrypting message"), "{log}");
     ensure!(
@@ -195,7 +195,7 @@ async fn join_over_mutual_tls_requires_member_certificate() -> Result<()> {
             .members
             .iter()
             .any(|member| { member.log().contains("rejected connection on peer endpoint") }),
-        "the members say whom they turned away"
+        "no member logged the rejection"
     );
 
     for flag in &foreign {

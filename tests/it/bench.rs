@@ -1,4 +1,4 @@
-//! The benchmark against servers: the real etcd, ours, and ones that misbehave.
+//! Runs the benchmark against etcd, Tripod and misbehaving servers.
 
 use std::{
     io::{Read, Write},
@@ -15,15 +15,15 @@ use tripod::bench::{
 
 use crate::support::binary::ServerBinary;
 
-/// Compares the real etcd with itself, briefly, over every kind of row.
+/// Runs a short comparison of etcd with itself for the scenarios that match `only`.
 fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
-    let etcd = ServerBinary::reference().expect("scripts/setup.sh has run").path;
+    let etcd = ServerBinary::reference().expect("etcd is missing: run scripts/setup.sh").path;
     let comparison = Comparison {
         candidate: vec![etcd.display().to_string(), "{flags}".into()],
         etcd,
         baseline: None,
         rounds: 1,
-        filter: only.parse().expect("a selection"),
+        filter: only.parse().expect("valid filter"),
         seconds: Duration::from_millis(300),
         warmup: Duration::from_millis(100),
         key_space: 300,
@@ -36,7 +36,7 @@ fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
         start_timeout: Duration::from_secs(60),
         tls: false,
     };
-    compare::run(&comparison, &mut Progress::hidden()).expect("both sides can be measured")
+    compare::run(&comparison, &mut Progress::hidden()).expect("comparison failed")
 }
 
 #[test]
@@ -64,7 +64,8 @@ fn three_member_comparison_verifies_writes() {
     assert_eq!(report.faults(), Vec::<String>::new());
 }
 
-/// The command of the README, for a moment: figures of a debug build mean nothing.
+/// A short run of the README's command. Numbers from a debug build are meaningless, so they are not
+/// checked.
 #[test]
 fn compare_command_reports_ratios() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -88,7 +89,7 @@ fn compare_command_reports_ratios() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The orchestrator's benchmark, small: it ends well in time, and badly where a bound does not hold.
+/// A small orchestrator benchmark must pass with generous thresholds and fail when one is exceeded.
 #[test]
 fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -112,7 +113,7 @@ fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a change costs: two builds in turn.
+/// `--before` compares two builds to measure the cost of a change.
 #[test]
 fn compares_against_another_build() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -127,7 +128,7 @@ fn compares_against_another_build() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Serves each connection with `serve` on a thread of its own; returns `host:port`.
+/// Runs `serve` on a new thread for each connection. Returns `host:port`.
 fn server(serve: fn(TcpStream)) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
@@ -164,7 +165,7 @@ fn failed_requests_count_toward_total() {
     });
     let summary = load::run(&json_plan(address, Stop::Total(40)), &mut ()).unwrap().summary;
     assert_eq!(summary.requests, 0);
-    // The total, and what was in flight when it was reached.
+    // The total, plus the requests in flight when it was reached.
     assert!((40..=44).contains(&summary.failed), "{summary:?}");
     assert_eq!(summary.failures[0].example, "HTTP status 503: busy");
     assert!(!summary.is_clean());
@@ -177,7 +178,7 @@ fn counts_lost_connections_and_reconnects() {
     });
     let plan = json_plan(address, Stop::After(Duration::from_millis(400)));
     let summary = load::run(&plan, &mut ()).unwrap().summary;
-    assert!(summary.connections_lost > 4, "each connection is lost again: {summary:?}");
+    assert!(summary.connections_lost > 4, "clients should reconnect: {summary:?}");
     assert_eq!(summary.failed, summary.connections_lost);
 }
 

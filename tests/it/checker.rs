@@ -1,4 +1,5 @@
-//! The guard is guarded: clean histories pass, each planted violation is found.
+//! Tests the linearizability checker: valid histories pass, and each injected violation is
+//! detected.
 
 use std::time::Instant;
 
@@ -13,8 +14,8 @@ use crate::support::{
 /// Revision of an empty store.
 const INITIAL_REVISION: i64 = 1;
 
-/// Plays random clients against a correct store. Each operation happens at one instant between
-/// its call and its return; some lose their answers, some of those never happen.
+/// Simulates random clients against a correct store. Each operation takes effect at one instant
+/// between its call and its return. Some lose their response, and some of those never take effect.
 fn valid_history(seed: u64, operations: usize) -> History {
     let mut random = Random::new(seed);
     let mut store = Store::default();
@@ -46,7 +47,7 @@ fn valid_history(seed: u64, operations: usize) -> History {
     history
 }
 
-/// A correct store of a few keys.
+/// A correct model store with a few keys.
 #[derive(Default)]
 struct Store {
     changes: i64,
@@ -119,11 +120,11 @@ proptest! {
     #[test]
     fn detects_stale_reads(seed: u64) {
         let mut history = valid_history(seed, 300);
-        // A read of a key that was changed at the revision the read was answered at, and that
-        // was called after that change had been acknowledged, now tells the state before it.
+        // Pick a read that started after a change to its key was acknowledged and was served at
+        // that change's revision. Make it return the previous state.
         let Some((read, old)) = stale_candidate(&history) else { return Ok(()) };
         let Outcome::Completed { revision, observed } = &mut history.operations[read].outcome else {
-            unreachable!("only answered reads are candidates")
+            unreachable!("only completed reads are candidates")
         };
         *revision -= 1;
         *observed = Observed::Value(old);
@@ -132,7 +133,7 @@ proptest! {
     }
 }
 
-/// An answered read and the pair that its key had one revision earlier.
+/// Returns the index of a completed read and its key's state one revision earlier.
 fn stale_candidate(history: &History) -> Option<(usize, Option<Pair>)> {
     let returned_at = |revision: i64| {
         history.operations.iter().find_map(|operation| match &operation.outcome {
@@ -158,7 +159,7 @@ fn stale_candidate(history: &History) -> Option<(usize, Option<Pair>)> {
     })
 }
 
-/// A put of `value` on key `k`, answered at `revision`, during `called..returned`.
+/// Returns a put of `value` to key `k`, acknowledged at `revision`.
 fn put(value: &str, revision: i64, called_ns: u64, returned_ns: u64) -> Operation {
     let action = Action::Put { key: "k".to_owned(), value: value.to_owned() };
     let outcome = Outcome::Completed { revision, observed: Observed::Wrote };
@@ -173,7 +174,7 @@ fn change(revision: i64, pair: Option<Pair>) -> Change {
     Change { revision, key: "k".to_owned(), pair }
 }
 
-/// Two puts, one after the other, and a read that sees the second.
+/// Returns two sequential puts and a read that observes the second.
 fn small_history() -> History {
     let read = Operation {
         client: 1,
@@ -202,12 +203,12 @@ fn detects_injected_violations() {
             |v| matches!(v, Violation::NeverReached { .. }),
         ),
         (
-            "another value stands at the acknowledged revision",
+            "the acknowledged revision has a different value",
             |h| h.changes[1].pair = Some(pair("x", 2, 3, 2)),
             |v| matches!(v, Violation::Lost { .. }),
         ),
         (
-            "a change nobody asked for",
+            "a put that was never requested",
             |h| h.changes.push(change(4, Some(pair("z", 2, 4, 3)))),
             |v| matches!(v, Violation::Phantom(_)),
         ),
@@ -217,7 +218,7 @@ fn detects_injected_violations() {
             |v| matches!(v, Violation::Phantom(_)),
         ),
         (
-            "a delete nobody asked for",
+            "a delete that was never requested",
             |h| h.changes.push(change(4, None)),
             |v| matches!(v, Violation::Phantom(_)),
         ),
@@ -227,12 +228,12 @@ fn detects_injected_violations() {
             |v| matches!(v, Violation::Gap { after: 2, found: 4 }),
         ),
         (
-            "a version does not count up",
+            "a version is not incremented",
             |h| h.changes[1].pair = Some(pair("b", 2, 3, 1)),
             |v| matches!(v, Violation::WrongCounters { .. }),
         ),
         (
-            "a create revision moves",
+            "a create revision changes",
             |h| h.changes[1].pair = Some(pair("b", 3, 3, 2)),
             |v| matches!(v, Violation::WrongCounters { .. }),
         ),
@@ -247,17 +248,17 @@ fn detects_injected_violations() {
             |v| matches!(v, Violation::WrongResponse { .. }),
         ),
         (
-            "a read is answered from an old revision",
+            "a read is served from an old revision",
             |h| h.operations[2].outcome = completed(2, Observed::Value(Some(pair("a", 2, 2, 1)))),
             |v| matches!(v, Violation::RealTimeOrder { .. }),
         ),
         (
-            "a put is visible before it was asked for",
+            "a put is visible before it was issued",
             |h| h.operations[1].called_ns = 70,
             |v| matches!(v, Violation::RealTimeOrder { .. }),
         ),
         (
-            "a swap goes through although its condition does not hold",
+            "a swap succeeds although its condition is false",
             |h| {
                 let key = "k".to_owned();
                 h.operations[1].action = Action::Swap { key, expected: 0, value: "b".to_owned() };
@@ -265,7 +266,7 @@ fn detects_injected_violations() {
             |v| matches!(v, Violation::WrongResponse { .. }),
         ),
         (
-            "a put answers a wrong previous value",
+            "a put returns the wrong previous value",
             |h| h.operations[1].outcome = completed(3, Observed::Replaced(None)),
             |v| matches!(v, Violation::WrongResponse { .. }),
         ),
@@ -273,7 +274,7 @@ fn detects_injected_violations() {
     assert_eq!(
         check(&small_history(), INITIAL_REVISION).err(),
         None,
-        "the history without a plant is clean"
+        "the unmodified history is valid"
     );
     for (name, inject, want) in cases {
         let mut history = small_history();
@@ -291,12 +292,12 @@ fn completed(revision: i64, observed: Observed) -> Outcome {
 fn unknown_write_may_or_may_not_take_effect() {
     let mut history = small_history();
     history.operations[1].outcome = Outcome::Unknown;
-    let happened = check(&history, INITIAL_REVISION).expect("the change settles it");
+    let happened = check(&history, INITIAL_REVISION).expect("the write took effect");
     assert_eq!((happened.resolved, happened.unresolved), (1, 0));
 
     history.operations.truncate(2);
     history.changes.truncate(1);
-    let never = check(&history, INITIAL_REVISION).expect("no trace is fine");
+    let never = check(&history, INITIAL_REVISION).expect("the write did not take effect");
     assert_eq!((never.resolved, never.unresolved), (0, 1));
 }
 

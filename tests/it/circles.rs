@@ -1,4 +1,4 @@
-//! Modules that depend on themselves, over however many others, cannot be read or changed one by one.
+//! Forbids dependency cycles between modules, which make them hard to read or change in isolation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::tidy::{expect_none, sources};
 use crate::support::binary::repository;
 
-/// Crates whose modules form no circle.
+/// Crates whose modules must be acyclic.
 const CRATES: [&str; 5] = [
     "raft/src/",
     "src/",
@@ -16,7 +16,7 @@ const CRATES: [&str; 5] = [
     "src/orchestrator/objects/",
 ];
 
-/// First names behind each `crate::`, also where several stand in braces.
+/// Returns the first path segment after each `crate::`, including those in brace groups.
 fn referenced_modules(text: &str) -> BTreeSet<String> {
     let mut modules = BTreeSet::new();
     for rest in text.split("crate::").skip(1) {
@@ -44,7 +44,7 @@ fn first_segment(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// The way from `module` back to itself, if there is one.
+/// Returns a path from `module` back to itself, if one exists.
 fn find_cycle(module: &str, uses: &BTreeMap<String, BTreeSet<String>>) -> Option<Vec<String>> {
     let (mut seen, mut stack) = (BTreeSet::new(), vec![vec![module.to_owned()]]);
     while let Some(path) = stack.pop() {
@@ -69,7 +69,7 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
         for source in sources(&[krate])? {
             let module = first_segment(&source.path[krate.len()..]);
             if repository().join(krate).join(&module).join("Cargo.toml").exists() {
-                // Between crates Cargo refuses a circle.
+                // Cargo already rejects cycles between crates.
                 continue;
             }
             let code: String = source.code_without_tests().collect::<Vec<_>>().join("\n");
@@ -85,11 +85,11 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
         let cycles = modules.iter().filter_map(|module| find_cycle(module, &uses));
         findings.extend(cycles.map(|path| format!("{krate}: {}", path.join(" -> "))));
     }
-    expect_none("modules in a circle", &findings);
+    expect_none("module dependency cycles", &findings);
     Ok(())
 }
 
-/// The check itself: it finds what it is for.
+/// Tests the check itself.
 #[test]
 fn detects_cycles_in_any_import_style() {
     let text = "use crate::{\n    a::{B, c::{D, E}},\n    f, Gone,\n};\nfn x() { crate::h::i() }";

@@ -1,4 +1,5 @@
-//! The examples run as the README says. `cargo test --examples` builds them before.
+//! Checks that the examples work as the README describes. Build them first with `cargo test
+//! --examples`.
 
 use std::{path::PathBuf, process::Command};
 
@@ -6,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::plain_http::Server;
 
-/// Runs one example to its end and returns what it printed.
+/// Runs an example to completion and returns its stdout.
 fn run(name: &str, args: &[&str]) -> Result<String> {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_tripod"));
     let path = binary.parent().context("no target directory")?.join("examples").join(name);
@@ -57,9 +58,9 @@ fn three_members_example_runs() -> Result<()> {
     Ok(())
 }
 
-/// Exit code of curl where `--max-time` has passed.
+/// curl's exit code when `--max-time` expires.
 const CURL_TIMED_OUT: i32 = 28;
-/// What the README's calls by curl answer, in their order.
+/// Expected output substrings of the README's curl commands, in order.
 const CURL_RESPONSES: [&str; 8] = [
     "\"revision\":",
     "\"value\":\"YmFy\"",
@@ -74,12 +75,12 @@ const CURL_RESPONSES: [&str; 8] = [
 #[test]
 fn readme_curl_commands_work() -> Result<()> {
     let readme = std::fs::read_to_string(crate::support::binary::repository().join("README.md"))?;
-    // As the README's main command has it: some keys are not for everybody then.
+    // Enable the Kubernetes API as the quick start does, because it restricts access to some keys.
     let server = Server::start(&["--orchestrator-listen=127.0.0.1:0"])?;
     let calls: Vec<&str> = readme.lines().filter(|line| line.starts_with("curl ")).collect();
     ensure!(calls.len() == CURL_RESPONSES.len(), "{calls:#?}");
     for (call, expected) in calls.into_iter().zip(CURL_RESPONSES) {
-        // Watches (-N) do not end by themselves: curl's own limit has to end them.
+        // Watches (-N) never finish, so they rely on curl's timeout.
         let (timeout_s, code) = if call.contains(" -N ") { (1, CURL_TIMED_OUT) } else { (20, 0) };
         let command = call.replacen("curl", &format!("curl -sSf --max-time {timeout_s}"), 1);
         let command = command.replace(":2379/", &format!(":{}/", server.port()));

@@ -1,5 +1,5 @@
-//! Holds `docs/security-lessons.md` to its word: every advisory has a row, every test that a row
-//! names exists, runs, and says which advisory it is about.
+//! Checks `docs/security-lessons.md`: every advisory has a row, and every test that a row
+//! references exists, always runs and mentions the advisory.
 
 use std::{collections::BTreeMap, fs};
 
@@ -7,10 +7,9 @@ use anyhow::{Context as _, Result};
 
 use crate::support::binary::repository;
 
-/// The document.
 const DOCUMENT: &str = "docs/security-lessons.md";
 
-/// Advisories that must have a row, and what a test about one says.
+/// Advisories that need a row, each with the text that its test's comments must contain.
 const ADVISORIES: [(&str, &str); 37] = [
     ("GHSA-xg4h-6gfc-h4m8", "GHSA-xg4h-6gfc-h4m8"),
     ("CVE-2026-73499", "CVE-2026-73499"),
@@ -51,14 +50,14 @@ const ADVISORIES: [(&str, &str); 37] = [
     ("CVE-2024-27316", "CVE-2024-27316"),
 ];
 
-/// A row: its advisories, and what shows that the lesson is kept.
+/// A table row: its advisories and the tests that cover them.
 #[derive(Debug, PartialEq, Eq)]
 struct Row {
     advisories: Vec<String>,
     tests: String,
 }
 
-/// The rows of all tables in a document.
+/// Returns the rows of all tables in a document.
 fn rows(document: &str) -> Vec<Row> {
     let cells = |line: &str| -> Vec<String> {
         let line = line.trim().trim_start_matches('|').trim_end_matches('|');
@@ -73,8 +72,8 @@ fn rows(document: &str) -> Vec<Row> {
     .collect()
 }
 
-/// What a file says about a test of its: the comments above it and those at the file's head. The
-/// error says what is wrong with it.
+/// Returns a test's comments together with the module docs, or the reason why `name` is not a
+/// usable test.
 fn test_comments(source: &str, name: &str) -> Result<String, String> {
     let lines: Vec<&str> = source.lines().collect();
     let is_definition = |line: &&str| {
@@ -87,7 +86,7 @@ fn test_comments(source: &str, name: &str) -> Result<String, String> {
         above.take_while(|line| line.starts_with("//") || line.starts_with("#[")).collect();
     let is_test = |line: &&&str| line.starts_with("#[test]") || line.starts_with("#[tokio::test");
     if above.iter().find(is_test).is_none() {
-        return Err("is no test".to_owned());
+        return Err("is not a test".to_owned());
     }
     if above.iter().any(|line| line.starts_with("#[ignore") || line.starts_with("#[cfg")) {
         return Err("is not always run".to_owned());
@@ -98,14 +97,14 @@ fn test_comments(source: &str, name: &str) -> Result<String, String> {
     Ok(text.collect::<Vec<_>>().join(" "))
 }
 
-/// What is wrong with one row, reading sources with `read`.
+/// Returns the problems with one row, loading sources with `read`.
 fn check_row(row: &Row, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut problems = Vec::new();
     let mut texts = Vec::new();
     for test in row.tests.split(", ") {
         let reference = test.strip_prefix('`').and_then(|test| test.strip_suffix('`'));
         let Some((path, name)) = reference.and_then(|test| test.split_once("::")) else {
-            problems.push(format!("{test:?} is no `file.rs::test`"));
+            problems.push(format!("{test:?} is not of the form `file.rs::test`"));
             continue;
         };
         match read(path)
@@ -120,7 +119,7 @@ fn check_row(row: &Row, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
         match ADVISORIES.iter().find(|(known, _)| known == id) {
             None => problems.push(format!("{id} is not in the list of advisories")),
             Some((_, mention)) if !texts.iter().any(|text| text.contains(mention)) => {
-                problems.push(format!("none of the tests of {id} says {mention:?}"));
+                problems.push(format!("no test for {id} mentions {mention:?}"));
             }
             Some(_) => {}
         }
@@ -149,7 +148,7 @@ fn every_advisory_has_a_test() -> Result<()> {
     Ok(())
 }
 
-/// The check itself: it finds what it is for.
+/// Tests the check itself.
 #[test]
 fn detects_rows_without_valid_test() {
     let source = "//! About GHSA-3wh4.\n\n/// CVE-2020-15106.\n#[test]\nfn real() {}\n\nfn helper() {}\n\n\
@@ -159,7 +158,7 @@ fn detects_rows_without_valid_test() {
         (&["CVE-2020-15106"], "`a.rs::real`", ""),
         (&["GHSA-3wh4"], "`a.rs::other`", ""),
         (&["CVE-2020-15106", "GHSA-3wh4"], "`a.rs::other`, `a.rs::real`", ""),
-        (&["CVE-2022-29153"], "not applicable yet", "is no `file.rs::test`"),
+        (&["CVE-2022-29153"], "not applicable yet", "is not of the form `file.rs::test`"),
         (&["CVE-2020-15106"], "`a.rs::helper`", "is not a test"),
         (&["CVE-2020-15106"], "`a.rs::sleeping`", "is not always run"),
         (&["CVE-2020-15106"], "`a.rs::re`", "has no such function"),

@@ -1,4 +1,4 @@
-//! Tests against single servers, and checks of the sources themselves.
+//! Single-server tests and source lints.
 
 pub(crate) mod bad_input;
 mod bench;

@@ -1,4 +1,4 @@
-//! Requests on which servers like to differ: played on real etcd and on ours, answered alike.
+//! Edge-case requests that must get the same response from etcd and Tripod.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::support::{
     http::Lines,
 };
 
-/// What an answer says, without what names the server or its place in the log.
+/// Strips the server's identity and Raft term from a response.
 fn normalize(mut body: Value) -> Value {
     if let Some(header) = body.get_mut("header").and_then(Value::as_object_mut) {
         for name in ["cluster_id", "member_id", "raft_term"] {
@@ -21,16 +21,16 @@ fn normalize(mut body: Value) -> Value {
 }
 
 fn calls() -> Vec<(&'static str, Value)> {
-    // Longer than a request may be, shorter than what gRPC refuses to take.
+    // Above the request size limit, but below the gRPC message limit.
     let long = "a".repeat(1_600_000);
     let encoded = "YWFh".repeat(533_334);
     vec![
-        // A member that does not exist has no URLs to judge.
+        // URLs are not validated for a member that does not exist.
         ("/v3/cluster/member/update", json!({"ID": "12345"})),
         ("/v3/cluster/member/update", json!({})),
         ("/v3/cluster/member/update", json!({"ID": 1, "peerURLs": ["bad"]})),
         ("/v3/cluster/member/add", json!({"peerURLs": ["bad"]})),
-        // The limit is of every request that becomes an entry, not of puts alone.
+        // The size limit applies to every request that becomes a log entry, not only to puts.
         ("/v3/auth/user/add", json!({"name": long, "password": "x"})),
         ("/v3/auth/user/get", json!({"name": long})),
         ("/v3/auth/user/delete", json!({"name": long})),
@@ -43,7 +43,7 @@ fn calls() -> Vec<(&'static str, Value)> {
         ("/v3/auth/role/grant", json!({"name": "r", "perm": {"key": encoded}})),
         ("/v3/auth/role/revoke", json!({"role": "r", "key": encoded})),
         ("/v3/kv/put", json!({"key": encoded})),
-        // Nothing of all that has happened.
+        // None of the requests above may have taken effect.
         ("/v3/auth/user/list", json!({})),
         ("/v3/auth/role/list", json!({})),
         ("/v3/kv/range", json!({"key": "AA==", "range_end": "AA=="})),
@@ -60,10 +60,10 @@ async fn edge_case_requests_match_etcd() -> Result<()> {
         for http in &mut servers {
             let response = http.post(path, &body)?;
             responses.push((response.status, normalize(response.json()?)));
-            // etcd answers a change of members shortly before its raft has noted that it is applied,
-            // drops another one until then, and lets its caller wait in vain. A read comes after.
+            // etcd responds to a membership change just before Raft marks it as applied, and
+            // silently drops another change until then. A read acts as a barrier.
             let barrier = http.post("/v3/kv/range", &json!({"key": "AA=="}))?;
-            ensure!(barrier.status == 200, "{path}: then no read: {}", barrier.text());
+            ensure!(barrier.status == 200, "{path}: follow-up read failed: {}", barrier.text());
         }
         let text = body.to_string();
         let excerpt = text.get(..100).unwrap_or(&text);
@@ -73,7 +73,7 @@ async fn edge_case_requests_match_etcd() -> Result<()> {
     candidate.close()
 }
 
-/// Each request for progress has its own answer, also when they come together.
+/// Each progress request gets its own response, even if they arrive together.
 #[tokio::test(flavor = "multi_thread")]
 async fn responds_to_every_progress_request() -> Result<()> {
     let reference = Cluster::start(Options::reference()?).await?;
@@ -87,7 +87,7 @@ async fn responds_to_every_progress_request() -> Result<()> {
         let created = lines.next(deadline)?.context("created")?;
         ensure!(created["result"]["created"] == true, "{created}");
         for index in 0..3 {
-            let progress = lines.next(deadline)?.with_context(|| format!("answer {index}"))?;
+            let progress = lines.next(deadline)?.with_context(|| format!("response {index}"))?;
             ensure!(progress["result"]["watch_id"] == "-1", "{progress}");
         }
     }
@@ -95,8 +95,8 @@ async fn responds_to_every_progress_request() -> Result<()> {
     candidate.close()
 }
 
-/// A handler may answer without reading the body. The client still gets the whole answer, and after a
-/// short body the connection goes on.
+/// A handler may respond without reading the body. The client must still get the full response, and
+/// the connection stays open if the body is short.
 #[tokio::test(flavor = "multi_thread")]
 async fn early_response_reaches_uploading_client() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
@@ -114,20 +114,20 @@ async fn early_response_reaches_uploading_client() -> Result<()> {
             upload.send(40_000)?;
             let response = upload.read_response()?;
             ensure!(status == 0 || response.0 == status, "{method} {path}: {response:?}");
-            // The same connection.
+            // Reuse the connection.
             upload.send_request("GET", "/version")?;
             ensure!(
                 upload.read_response()?.1.contains("etcdserver"),
-                "{method} {path}: it has ended"
+                "{method} {path}: connection was closed"
             );
         }
-        // More than is waited for: the answer comes, and the connection ends.
+        // Above the drain limit, the server responds and closes the connection.
         let mut upload = Upload::start(port, "POST", "/nope", 3_000_000)?;
-        // It may end while we send.
+        // The connection may close during the upload.
         drop(upload.send(3_000_000));
         let response = upload.read_response()?;
         ensure!(response == (404, "404 page not found\n".to_owned()), "{response:?}");
-        // One who is asked to wait for a sign is answered at once.
+        // With `Expect: 100-continue`, the server responds immediately.
         let mut upload = Upload::start(port, "POST", "/nope\r\nExpect: 100-continue", 40_000)?;
         ensure!(upload.read_response()?.0 == 404);
         Ok(())
@@ -136,7 +136,7 @@ async fn early_response_reaches_uploading_client() -> Result<()> {
     cluster.close()
 }
 
-/// A request whose body comes after its head, in pieces.
+/// A request whose body is sent in chunks after the headers.
 struct Upload {
     stream: std::net::TcpStream,
 }
@@ -171,7 +171,7 @@ impl Upload {
         self.write(format!("{method} {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes())
     }
 
-    /// Status and body.
+    /// Reads a response and returns its status and body.
     fn read_response(&mut self) -> Result<(u16, String)> {
         let mut bytes = Vec::new();
         loop {
@@ -187,13 +187,14 @@ impl Upload {
             }
             let mut chunk = [0; 64 * 1024];
             let read = std::io::Read::read(&mut self.stream, &mut chunk)?;
-            ensure!(read > 0, "it ended after {} bytes", bytes.len());
+            ensure!(read > 0, "connection closed after {} bytes", bytes.len());
             bytes.extend_from_slice(&chunk[..read]);
         }
     }
 }
 
-/// Clients such as etcd3gw and lua-resty-etcd parse chunk by chunk: each holds one document, however fast they come.
+/// Clients such as etcd3gw and lua-resty-etcd parse chunk by chunk, so each chunk must hold exactly
+/// one document, even under load.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_watch_chunk_is_one_document() -> Result<()> {
     const WRITERS: usize = 8;
@@ -208,7 +209,7 @@ async fn each_watch_chunk_is_one_document() -> Result<()> {
     let mut read = |watch: &mut Lines| -> Result<usize> {
         let chunk = watch.next_chunk(deadline)?.context("the watch ended")?;
         let document: Value = serde_json::from_slice(&chunk)
-            .with_context(|| format!("no document: {}", String::from_utf8_lossy(&chunk)))?;
+            .with_context(|| format!("invalid JSON: {}", String::from_utf8_lossy(&chunk)))?;
         documents += 1;
         Ok(document["result"]["events"].as_array().map_or(0, Vec::len))
     };
@@ -222,11 +223,11 @@ async fn each_watch_chunk_is_one_document() -> Result<()> {
             }
         });
     }
-    // Nobody reads for a moment, so that events gather.
+    // Stop reading briefly so that events queue up.
     tokio::time::sleep(Duration::from_millis(300)).await;
     while events < WRITERS * WRITES {
         events += read(&mut watch)?;
     }
-    ensure!(documents > 10, "only {documents} documents: the test proves little");
+    ensure!(documents > 10, "only {documents} documents, too few to be meaningful");
     cluster.close()
 }

@@ -1,4 +1,4 @@
-//! What can be done with nothing but an HTTP client: `/v2` and `/kv`, against one member.
+//! Tests the plain HTTP APIs, `/v2` and `/kv`, against one member.
 
 mod kv;
 mod truncated;

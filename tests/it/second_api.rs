@@ -1,5 +1,5 @@
-//! Another API on the front end that serves etcd's: a TLS port and routes of its own, callers named by
-//! their certificates, answers without end, connections that leave HTTP. Through public doors alone.
+//! Builds a second API on the front end using only public interfaces: its own TLS port and routes,
+//! client certificate identities, streaming responses and connection upgrades.
 
 use std::{net::SocketAddr, num::NonZeroUsize, rc::Rc, sync::Arc, time::Duration};
 
@@ -30,16 +30,16 @@ use tripod::net::{
 
 use crate::support::tls::{Certificates, ORGANIZATION};
 
-/// How long anything here may take.
+/// Timeout for any single step.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Says who asks: once at `/whoami`, and at `/watch` as the first of many lines. At `/exec` the client
-/// talks to an echo.
+/// Returns the caller's identity at `/whoami`, and as the first line of an endless stream at
+/// `/watch`. `/exec` upgrades to an echo protocol.
 struct Greeter;
 
 fn greeting(context: &CallContext) -> Bytes {
     let groups = context.certificate.as_ref().map(|subject| subject.organizations.join(","));
-    let user = context.common_name().unwrap_or("nobody");
+    let user = context.common_name().unwrap_or("anonymous");
     format!("{user} of {}\n", groups.unwrap_or_default()).into()
 }
 
@@ -75,8 +75,8 @@ impl HttpHandler for Greeter {
     }
 }
 
-/// A front end with the greeter behind TLS. Its connections may take longer than the test to end, if
-/// nothing ends them.
+/// Serves the greeter over TLS. The drain timeout exceeds the test timeout, so connections that are
+/// not closed actively fail the test.
 fn serve(certificates: &Certificates) -> Result<FrontendHandle> {
     let acceptor = Acceptor::new(Settings {
         cert_file: certificates.path("member"),
@@ -99,14 +99,14 @@ fn serve(certificates: &Certificates) -> Result<FrontendHandle> {
         ..Frontend::default()
     };
     let handlers = || Handlers {
-        services: Rc::new(NoServices("this API speaks no gRPC")),
+        services: Rc::new(NoServices("this API does not support gRPC")),
         http: Rc::new(Greeter),
         connections: Arc::default(),
     };
     Ok(frontend.bind()?.run(Arc::new(handlers))?)
 }
 
-/// Sends a GET over a connection of its own.
+/// Sends a request on a new connection.
 async fn get(
     certificates: &Certificates,
     server: &FrontendHandle,
@@ -149,13 +149,13 @@ async fn identifies_callers_and_ends_streams_on_shutdown() -> Result<()> {
         ensure!(whoami.into_body().collect().await?.to_bytes() == want);
         let mut watch =
             get(&certificates, &server, protocol, get_request("/watch")?).await?.into_body();
-        let line = watch.frame().await.context("a line")??.into_data();
+        let line = watch.frame().await.context("missing first line")??.into_data();
         ensure!(line.is_ok_and(|line| line == want));
         server.begin_shutdown();
-        let rest = timeout(TIMEOUT, watch.collect()).await.context("the watch goes on")?;
-        ensure!(rest.context("no clean end")?.to_bytes().is_empty());
+        let rest = timeout(TIMEOUT, watch.collect()).await.context("watch did not end")?;
+        ensure!(rest.context("watch ended with an error")?.to_bytes().is_empty());
         let joined = tokio::task::spawn_blocking(move || server.join());
-        timeout(TIMEOUT, joined).await.context("a connection goes on")???;
+        timeout(TIMEOUT, joined).await.context("a connection is still open")???;
     }
     Ok(())
 }
@@ -180,8 +180,8 @@ async fn handler_upgrades_connection() -> Result<()> {
     }
     drop(io);
     let rejected = get(&certificates, &server, HTTP1, get_request("/exec")?).await?;
-    ensure!(rejected.status() == StatusCode::NOT_FOUND, "nothing offered");
+    ensure!(rejected.status() == StatusCode::NOT_FOUND, "expected 404 without an upgrade request");
     let joined = tokio::task::spawn_blocking(move || server.join());
-    timeout(TIMEOUT, joined).await.context("a connection goes on")???;
+    timeout(TIMEOUT, joined).await.context("a connection is still open")???;
     Ok(())
 }

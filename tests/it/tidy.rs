@@ -1,4 +1,4 @@
-//! Reads the sources and holds them to the rules of the house that no compiler checks.
+//! Lints the sources for project conventions that the compiler does not check.
 
 use std::{
     fs,
@@ -9,37 +9,37 @@ use anyhow::{Context as _, Result};
 
 use crate::support::binary::repository;
 
-/// Lines of code after which a file must be split, its tests aside.
+/// Maximum lines per file, excluding tests.
 const FILE_LINES_MAX: usize = 600;
 
-/// Files that may be longer, and why. Keep it short.
+/// Files exempt from the limit, each with a reason. Keep this list short.
 const LONG_FILES: &[(&str, &str)] = &[];
 
-/// A source file: its path below the repository and its text.
+/// A source file, with its path relative to the repository root.
 pub(super) struct Source {
     pub(super) path: String,
     text: String,
 }
 
 impl Source {
-    /// Numbered lines that hold code, not only a comment.
+    /// Returns the non-comment lines with their line numbers.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.text.lines().enumerate().map(|(index, line)| (index + 1, line));
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 
-    /// Lines of code up to the test module at the end of the file; none of a file of tests.
+    /// Returns the code lines before the trailing test module. Empty for test files.
     pub(super) fn code_without_tests(&self) -> impl Iterator<Item = &str> {
         let lines = self.lines_of_code();
         self.code().take_while(move |(number, _)| *number <= lines).map(|(_, line)| line)
     }
 
-    /// A module of tests in a file of its own.
+    /// Returns whether the file contains only tests.
     fn is_tests(&self) -> bool {
         self.path.contains("/tests") || self.path.ends_with("_tests.rs")
     }
 
-    /// Lines without the test module at the end of the file.
+    /// Counts the lines before the trailing test module.
     fn lines_of_code(&self) -> usize {
         if self.is_tests() {
             return 0;
@@ -48,7 +48,7 @@ impl Source {
     }
 }
 
-/// All Rust sources below `folders`.
+/// Returns all Rust sources under `dirs`.
 pub(super) fn sources(dirs: &[&str]) -> Result<Vec<Source>> {
     let mut sources = Vec::new();
     let mut stack: Vec<PathBuf> = dirs.iter().map(|name| repository().join(name)).collect();
@@ -73,7 +73,7 @@ pub(super) fn expect_none(rule: &str, findings: &[String]) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
 }
 
-/// The other way round Cargo refuses: the command line is a crate below the server.
+/// Cargo prevents the reverse dependency, because the server depends on the CLI crate.
 #[test]
 fn only_entry_point_depends_on_cli() -> Result<()> {
     let mut sources = sources(&["src"])?;
@@ -83,7 +83,7 @@ fn only_entry_point_depends_on_cli() -> Result<()> {
     Ok(())
 }
 
-/// Whoever serves another API must not need etcd's.
+/// Serving another API must not require the etcd API.
 #[test]
 fn transport_and_frontend_do_not_depend_on_api() -> Result<()> {
     let mut findings = Vec::new();
@@ -96,10 +96,11 @@ fn transport_and_frontend_do_not_depend_on_api() -> Result<()> {
         let references = source
             .code()
             .filter(|(_, line)| line.contains("api::") || line.contains("tripod_proto"));
-        findings
-            .extend(references.map(|(number, _)| format!("{}:{number} names api", source.path)));
+        findings.extend(
+            references.map(|(number, _)| format!("{}:{number} references api", source.path)),
+        );
     }
-    expect_none("api stands on transport and frontend, never the other way", &findings);
+    expect_none("transport and frontend must not depend on api", &findings);
     Ok(())
 }
 
@@ -111,7 +112,7 @@ fn tokio_and_openraft_stay_in_their_layers() -> Result<()> {
         for source in sources(&[dir])? {
             for (number, line) in source.code() {
                 for name in forbidden.iter().filter(|name| line.contains(&format!("{name}::"))) {
-                    findings.push(format!("{}:{number} names {name}", source.path));
+                    findings.push(format!("{}:{number} references {name}", source.path));
                 }
             }
         }
@@ -142,7 +143,7 @@ fn workspace_dependencies_are_documented() -> Result<()> {
             findings.push((*line).to_owned());
         }
     }
-    expect_none("a comment above each dependency", &findings);
+    expect_none("each dependency needs a comment above it", &findings);
     Ok(())
 }
 
@@ -157,15 +158,16 @@ fn files_stay_within_line_limit() -> Result<()> {
             findings.push(format!("{} has {lines} lines: split it", source.path));
         }
         if allowed && lines <= FILE_LINES_MAX {
-            findings.push(format!("{} is short now: take it off the list", source.path));
+            findings
+                .push(format!("{} is within the limit: remove it from LONG_FILES", source.path));
         }
     }
     for (path, _) in LONG_FILES {
         if !sources.iter().any(|source| source.path == *path) {
-            findings.push(format!("{path} is gone: take it off the list"));
+            findings.push(format!("{path} does not exist: remove it from LONG_FILES"));
         }
     }
-    expect_none("at most 600 lines a file", &findings);
+    expect_none("files may have at most 600 lines", &findings);
     Ok(())
 }
 
@@ -178,7 +180,7 @@ fn every_file_has_module_docs() -> Result<()> {
             findings.push(source.path);
         }
     }
-    expect_none("a `//!` header", &findings);
+    expect_none("files without a `//!` header", &findings);
     Ok(())
 }
 
@@ -202,7 +204,7 @@ fn scripts_referenced_in_docs_exist() -> Result<()> {
             }
         }
     }
-    expect_none("commands of the documents", &findings);
+    expect_none("scripts referenced in the docs", &findings);
     Ok(())
 }
 
@@ -229,7 +231,7 @@ fn check_script(path: &Path, findings: &mut Vec<String>) -> Result<()> {
     if fs::metadata(path)?.permissions().mode() & 0o111 == 0 {
         findings.push(format!("{} is not executable", path.display()));
     }
-    // Without -e only where failing commands are the subject, as in a comparison.
+    // Scripts that expect commands to fail, such as comparisons, may omit -e.
     if !text.contains("\nset -euo pipefail") && !text.contains("\nset -u") {
         findings.push(format!("{} ignores unset variables", path.display()));
     }

@@ -1,4 +1,4 @@
-//! TLS of a running server: every port, revocation, stalled handshakes.
+//! TLS on a running server: all listeners, revocation and stalled handshakes.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use crate::support::{
 
 /// Unfinished handshakes that an attacker keeps open.
 const HALF_OPEN: usize = 5_000;
-/// Requests of the innocent client, each with a handshake of its own.
+/// Number of probe requests, each with its own handshake.
 const PROBE_REQUESTS: usize = 50;
-/// Longest wait of the innocent client; a quiet machine needs a hundredth of it.
+/// Maximum probe latency. An idle machine needs about 1% of this.
 const PROBE_LATENCY_MAX: Duration = Duration::from_secs(2);
-/// Files are looked at once a second.
+/// Timeout for a reload. The server polls its TLS files once per second.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn start(certificates: &Certificates, flags: &[String]) -> Result<Cluster> {
@@ -29,7 +29,7 @@ async fn start(certificates: &Certificates, flags: &[String]) -> Result<Cluster>
     Cluster::start(options).await
 }
 
-/// GHSA-3wh4: the CRL was not looked at on the gRPC port once HTTP had a port of its own.
+/// GHSA-3wh4: the CRL was not checked on the gRPC port when HTTP had a separate listener.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_revoked_certificate_on_all_listeners() -> Result<()> {
     let certificates = Certificates::generate()?;
@@ -39,7 +39,7 @@ async fn rejects_revoked_certificate_on_all_listeners() -> Result<()> {
     options.tls = Some(certificates.connector(Some("root"))?);
     options.flags = certificates.flags();
     options.flags.push(http_flag);
-    // Health is on the HTTP port alone now.
+    // With a separate HTTP listener, only that port serves /health.
     let mut cluster = Cluster::prepare(options)?;
     cluster.members[0].start()?;
     let root = certificates.connector(Some("root"))?;
@@ -58,22 +58,25 @@ async fn rejects_revoked_certificate_on_all_listeners() -> Result<()> {
     ensure!(status == 415 && body.contains("gRPC alone"), "{status} {body}");
     let (eve, anonymous) = (certificates.connector(Some("eve"))?, certificates.connector(None)?);
     for port in [grpc, http.number, peer] {
-        ensure!(tls::connects(&eve, port).await, "{port}: refused though not revoked");
-        ensure!(!tls::connects(&anonymous, port).await, "{port}: let in without a certificate");
+        ensure!(tls::connects(&eve, port).await, "{port}: rejected a valid certificate");
+        ensure!(
+            !tls::connects(&anonymous, port).await,
+            "{port}: accepted a client without a certificate"
+        );
     }
     certificates.revoke(&["eve"])?;
     for port in [grpc, http.number, peer] {
-        wait::eventually("the CRL is in force", RELOAD_TIMEOUT, || async {
-            ensure!(!tls::connects(&eve, port).await, "{port}: a revoked certificate is let in");
+        wait::eventually("CRL takes effect", RELOAD_TIMEOUT, || async {
+            ensure!(!tls::connects(&eve, port).await, "{port}: accepted a revoked certificate");
             Ok(())
         })
         .await?;
-        ensure!(tls::connects(&root, port).await, "{port}: the others are let in");
+        ensure!(tls::connects(&root, port).await, "{port}: rejected a valid certificate");
     }
     cluster.close()
 }
 
-/// GHSA-6vch-q96h-7gc3: handshakes without deadline or bound.
+/// GHSA-6vch-q96h-7gc3: handshakes had no timeout or concurrency limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_open_handshakes_do_not_delay_other_clients() -> Result<()> {
     let certificates = Certificates::generate()?;
@@ -84,7 +87,7 @@ async fn half_open_handshakes_do_not_delay_other_clients() -> Result<()> {
         let mut latencies = Vec::new();
         for _ in 0..PROBE_REQUESTS {
             let start = Instant::now();
-            ensure!(tls::is_healthy(&root, port).await, "no answer for the innocent client");
+            ensure!(tls::is_healthy(&root, port).await, "probe request failed");
             latencies.push(start.elapsed());
         }
         latencies.sort();
@@ -94,19 +97,19 @@ async fn half_open_handshakes_do_not_delay_other_clients() -> Result<()> {
     let mut open = Vec::new();
     for number in 0..HALF_OPEN {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
-        // Half of them say nothing, half begin a hello.
+        // Half of the connections send nothing, and half send a partial ClientHello.
         if number % 2 == 0 {
-            // Whoever was the oldest may be closed already.
+            // The server may have already evicted the connection.
             let _ = socket.write_all(&[0x16, 3, 1, 1, 0, 1, 0, 0, 252, 3, 3]).await;
         }
         open.push(socket);
     }
     let during = probe().await?;
     eprintln!(
-        "handshake and request of an innocent client, median and worst: {before:?} alone, \
-         {during:?} beside {HALF_OPEN} half-open handshakes"
+        "probe handshake and request (median, worst): {before:?} idle, {during:?} with \
+         {HALF_OPEN} half-open handshakes"
     );
-    ensure!(during.1 < PROBE_LATENCY_MAX, "the innocent client waited {:?}", during.1);
+    ensure!(during.1 < PROBE_LATENCY_MAX, "slowest probe took {:?}", during.1);
     drop(open);
     cluster.close()
 }
@@ -134,7 +137,7 @@ async fn serves_mixed_listeners_and_rejects_cleartext_on_tls_port() -> Result<()
         crate::support::http::Http::new(plain.number).get("/health")
     })
     .await??;
-    ensure!(response.status == 200, "the cleartext listener beside TLS: {}", response.text());
+    ensure!(response.status == 200, "cleartext listener: {}", response.text());
     let port = cluster.members[0].client_port();
     let rejected = tokio::task::spawn_blocking(move || {
         crate::support::http::Http::new(port).get("/health").map(|response| response.status)
@@ -145,8 +148,8 @@ async fn serves_mixed_listeners_and_rejects_cleartext_on_tls_port() -> Result<()
     cluster.close()
 }
 
-/// A metrics URL has the certificates and rules of the client port, revocation included (GHSA-3wh4),
-/// as in etcd: also where the client port itself is cleartext.
+/// As in etcd, a TLS metrics URL uses the client port's certificates and rules, including
+/// revocation (GHSA-3wh4), even if the client port is cleartext.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_metrics_listener_requires_client_certificate() -> Result<()> {
     for client_tls in [false, true] {
@@ -159,7 +162,7 @@ async fn tls_metrics_listener_requires_client_certificate() -> Result<()> {
         options.flags.push(format!("--listen-metrics-urls=https://127.0.0.1:{}", metrics.number));
         let cluster = Cluster::start(options).await?;
         let port = metrics.number;
-        let context = format!("clients speak TLS: {client_tls}");
+        let context = format!("client TLS: {client_tls}");
         for (path, want) in [
             ("/metrics", "etcd_server_has_leader 1"),
             ("/health", "\"health\":\"true\""),
@@ -172,14 +175,17 @@ async fn tls_metrics_listener_requires_client_certificate() -> Result<()> {
             crate::support::http::Http::new(port).get("/metrics").map(|response| response.status)
         })
         .await?;
-        ensure!(cleartext.is_err(), "{context}: cleartext is answered: {cleartext:?}");
+        ensure!(cleartext.is_err(), "{context}: served a cleartext request: {cleartext:?}");
         let anonymous = certificates.connector(None)?;
-        ensure!(!tls::connects(&anonymous, port).await, "{context}: let in without a certificate");
+        ensure!(
+            !tls::connects(&anonymous, port).await,
+            "{context}: accepted a client without a certificate"
+        );
         let eve = certificates.connector(Some("eve"))?;
-        ensure!(tls::connects(&eve, port).await, "{context}: refused though not revoked");
+        ensure!(tls::connects(&eve, port).await, "{context}: rejected a valid certificate");
         certificates.revoke(&["eve"])?;
-        wait::eventually("the CRL is in force", RELOAD_TIMEOUT, || async {
-            ensure!(!tls::connects(&eve, port).await, "{context}: a revoked one is let in");
+        wait::eventually("CRL takes effect", RELOAD_TIMEOUT, || async {
+            ensure!(!tls::connects(&eve, port).await, "{context}: accepted a revoked certificate");
             Ok(())
         })
         .await?;

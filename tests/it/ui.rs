@@ -1,5 +1,5 @@
-//! The live page, and the question behind it: every member knows the whole cluster. `scripts/look-at-pages.sh` looks at it
-//! in a browser.
+//! Tests the status page and its overview endpoint, which every member serves for the whole
+//! cluster. `scripts/look-at-pages.sh` renders the page in a browser.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::support::{
     wait,
 };
 
-/// For the members to say where they stand.
+/// Timeout for members to publish their placement.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +43,7 @@ async fn every_member_serves_cluster_overview() -> Result<()> {
             "{overview}"
         );
     }
-    // Whoever serves Kubernetes' API knows what runs where.
+    // Members that serve the Kubernetes API also report workloads per center.
     wait::eventually("nodes by center", TIMEOUT, || async {
         let mut http = Http::new(cluster.members[0].client_port());
         let overview = http.post("/v3/maintenance/overview", &json!({}))?.json()?;

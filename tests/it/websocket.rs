@@ -1,5 +1,5 @@
-//! The JSON gateway over websockets, with another implementation as the client. What etcd answers
-//! is compared with real etcd; what it does not is ours alone.
+//! Tests the JSON gateway over websockets with an independent client. Behavior that etcd supports
+//! is compared with etcd; the rest are Tripod extensions.
 
 mod limits;
 
@@ -20,24 +20,24 @@ use crate::support::{
     http::Http,
 };
 
-/// How long a test waits for what must come.
+/// Timeout for an expected message.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn base64(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// Headers of a handshake besides the usual ones.
+/// Extra handshake headers.
 type Headers<'a> = &'a [(&'static str, &'a str)];
 
-/// What a server says.
+/// A message received from the server.
 #[derive(Debug, PartialEq)]
 enum Received {
-    /// A text that is JSON.
+    /// A text message that parses as JSON.
     Json(Value),
     /// Any other text.
     Text(String),
-    /// The end; the code of its close frame, if there is one.
+    /// The connection closed, with the close frame's code if there was one.
     Closed(Option<u16>),
 }
 
@@ -49,7 +49,7 @@ impl Socket {
         Self::open_with(port, path, &[]).await?.map_err(|status| anyhow::anyhow!("status {status}"))
     }
 
-    /// The websocket, or the status of the refusal.
+    /// Returns the websocket, or the HTTP status if the handshake is rejected.
     async fn open_with(port: u16, path: &str, headers: Headers<'_>) -> Result<Result<Self, u16>> {
         let mut request = format!("ws://127.0.0.1:{port}{path}").into_client_request()?;
         for (name, value) in headers {
@@ -73,7 +73,10 @@ impl Socket {
 
     async fn next(&mut self) -> Result<Received> {
         loop {
-            match timeout(TIMEOUT, self.0.next()).await.context("nothing in time")? {
+            match timeout(TIMEOUT, self.0.next())
+                .await
+                .context("timed out waiting for a message")?
+            {
                 Some(Ok(Message::Text(text))) => {
                     let json = serde_json::from_str(&text).map(Received::Json);
                     return Ok(json.unwrap_or_else(|_| Received::Text(text.to_string())));
@@ -90,7 +93,7 @@ impl Socket {
         }
     }
 
-    /// The result that must come next.
+    /// Returns the next message, which must be a result.
     async fn result(&mut self) -> Result<Value> {
         match self.next().await? {
             Received::Json(mut value) if value["result"].is_object() => Ok(value["result"].take()),
@@ -99,7 +102,7 @@ impl Socket {
     }
 }
 
-/// A call over a websocket: what comes until its end.
+/// Sends one request and collects all messages until the websocket closes.
 async fn call(port: u16, path: &str, body: Value) -> Result<Vec<Received>> {
     let mut socket = Socket::open(port, path).await?;
     socket.send_json(body).await?;
@@ -114,7 +117,7 @@ async fn call(port: u16, path: &str, body: Value) -> Result<Vec<Received>> {
     }
 }
 
-/// A change by plain HTTP.
+/// Sends a request over plain HTTP.
 async fn post(port: u16, path: &'static str, body: Value) -> Result<Value> {
     tokio::task::spawn_blocking(move || {
         let response = Http::new(port).post(path, &body)?;
@@ -128,7 +131,7 @@ async fn put(port: u16, key: &str, value: &str) -> Result<Value> {
     post(port, "/v3/kv/put", json!({"key": base64(key), "value": base64(value)})).await
 }
 
-/// Takes out of an answer what differs between any two clusters.
+/// Strips the cluster-specific parts of a message.
 fn normalize(mut received: Received) -> Received {
     if let Received::Json(value) = &mut received
         && let Some(header) = value.pointer_mut("/result/header").and_then(Value::as_object_mut)
@@ -137,17 +140,17 @@ fn normalize(mut received: Received) -> Received {
             header.remove(name);
         }
     }
-    // Texts about malformed documents are each server's own.
+    // Error messages for malformed documents are implementation-specific.
     if let Received::Json(value) = &mut received
         && value["code"] == 2
     {
         *value = json!({"code": 2});
     }
-    // etcd closes its connection without a word.
+    // etcd closes the connection without a close frame.
     if let Received::Closed(_) = received { Received::Closed(None) } else { received }
 }
 
-/// Conversations as a client of etcd has them: everything it is told.
+/// Runs typical etcd client sessions and returns everything the server sent.
 async fn record_transcript(port: u16) -> Result<Vec<Received>> {
     let mut received = Vec::new();
     let create =
@@ -168,7 +171,7 @@ async fn record_transcript(port: u16) -> Result<Vec<Received>> {
     put(port, "a", "2").await?;
     put(port, "b", "1").await?;
     received.push(watch.next().await?);
-    // Documents and messages need not be the same.
+    // Document boundaries need not match message boundaries.
     watch.send_text(&format!("{}{}", create("c", "9"), create("d", "10"))).await?;
     received.push(watch.next().await?);
     received.push(watch.next().await?);
@@ -192,7 +195,8 @@ async fn record_transcript(port: u16) -> Result<Vec<Received>> {
         ("/v3/kv/range/", "{}"),
     ] {
         let mut socket = Socket::open(port, path).await?;
-        // An unknown path is answered, and closed, without it.
+        // For an unknown path, the server responds and closes without reading, so the send may
+        // fail.
         let _ = socket.send_text(text).await;
         received.push(socket.next().await?);
         received.push(socket.next().await?);
@@ -238,8 +242,8 @@ async fn multiplexes_and_cancels_watches() -> Result<()> {
     cluster.close()
 }
 
-/// etcd answers no call with one request over a websocket: it waits for an end of the body that
-/// cannot come. Here the first document is the request.
+/// etcd never responds to a unary call over a websocket, because it waits for the end of the body.
+/// Tripod treats the first document as the request.
 #[tokio::test(flavor = "multi_thread")]
 async fn unary_call_responds_and_closes() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
@@ -266,7 +270,7 @@ async fn unary_call_responds_and_closes() -> Result<()> {
         let mut socket = Socket::open(port, path).await?;
         socket.send_text(body).await?;
         if body.ends_with("\"}") && body.contains(":\"}") {
-            // The document goes on in the next message.
+            // The document continues in the next message.
             socket.send_text("\"}").await?;
         }
         let Received::Json(error) = socket.next().await? else { bail!("{path} {body}: no error") };
@@ -276,7 +280,7 @@ async fn unary_call_responds_and_closes() -> Result<()> {
             let want = tokio::task::block_in_place(|| plain.call("POST", path, body.as_bytes()))?;
             let mut want = want.json()?;
             if body == "xxx" {
-                // Where no document starts, the text is another.
+                // The error message differs when the input does not start a document.
                 want = json!({"code": want["code"], "message": error["message"],
                     "error": error["error"]});
             }
@@ -305,7 +309,7 @@ async fn accepts_token_as_subprotocol() -> Result<()> {
     }
     let login = json!({"name": "root", "password": "r"});
     let login = post(port, "/v3/auth/authenticate", login).await?;
-    let token = login["token"].as_str().context("a token")?;
+    let token = login["token"].as_str().context("missing token")?;
     let create = json!({"create_request": {"key": base64("a")}});
     let bearer = format!("Bearer, {token}");
     let cookie = format!("token={token}");
@@ -319,7 +323,7 @@ async fn accepts_token_as_subprotocol() -> Result<()> {
     ];
     for (headers, allowed) in cases {
         let opened = Socket::open_with(port, "/v3/watch", headers).await?;
-        let Ok(mut watch) = opened else { bail!("refused: {headers:?}") };
+        let Ok(mut watch) = opened else { bail!("handshake rejected: {headers:?}") };
         watch.send_json(create.clone()).await?;
         let created = watch.result().await?;
         assert_eq!(created.get("canceled").is_none(), allowed, "{headers:?}: {created}");
@@ -330,7 +334,7 @@ async fn accepts_token_as_subprotocol() -> Result<()> {
     cluster.close()
 }
 
-/// CVE-2018-1099 and its like: a page in a browser may open a websocket anywhere.
+/// CVE-2018-1099 and similar: a web page can open a websocket to any host.
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_disallowed_hosts_and_origins() -> Result<()> {
     let options = Options::candidate(1)?
@@ -350,7 +354,7 @@ async fn rejects_disallowed_hosts_and_origins() -> Result<()> {
         let opened = Socket::open_with(port, "/v3/watch", headers).await?;
         assert_eq!(opened.err(), want, "{headers:?}");
     }
-    // Outside the gateway nothing is a websocket.
+    // Only gateway paths accept websockets.
     for path in ["/health", "/version", "/kv/a", "/v2/keys/a", "/"] {
         ensure!(Socket::open_with(port, path, &[]).await?.is_err(), "{path}");
     }

@@ -18,17 +18,17 @@ use crate::{
     support::cluster::Options,
 };
 
-/// Open files a member is allowed in the connection flood.
+/// The member's open file limit during the connection flood.
 const FILES_MAX: u64 = 1_024;
-/// What it leaves for data and peers of so few: half.
+/// With such a low limit, half of the descriptors are reserved for storage and peers.
 const CONNECTIONS_MAX: usize = 512;
-/// Connections of one source: three quarters.
+/// Connection limit per source address: three quarters of the total.
 const PER_SOURCE_MAX: usize = 384;
-/// Connections of the flood: in CI, and in full.
+/// Number of flood connections, as (CI, full).
 const FLOOD: (usize, usize) = (2_500, 15_000);
-/// Where it comes from; the innocent client comes from 127.0.0.1.
+/// Source address of the flood. The probe client uses 127.0.0.1.
 const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-/// Time until a refused connection is closed.
+/// Timeout for a rejected connection to be closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect_from(source: Ipv4Addr, port: u16) -> Result<TcpStream> {
@@ -41,7 +41,7 @@ fn connect_from(source: Ipv4Addr, port: u16) -> Result<TcpStream> {
     Ok(socket.into())
 }
 
-/// Whether the other side has closed.
+/// Returns whether the peer has closed the connection.
 fn is_closed(stream: &mut TcpStream) -> bool {
     let mut sink = [0; 4096];
     loop {
@@ -53,8 +53,8 @@ fn is_closed(stream: &mut TcpStream) -> bool {
     }
 }
 
-/// Idle connections of one source are closed above its share; files stay within their limit, and
-/// everybody else connects and is served (Consul CVE-2020-7219).
+/// Consul CVE-2020-7219: connections above the per-source limit are closed, open files stay
+/// bounded, and other clients are still served.
 #[test]
 fn connection_flood_does_not_block_other_clients() -> Result<()> {
     let mut options = Options::candidate(1)?;
@@ -66,7 +66,7 @@ fn connection_flood_does_not_block_other_clients() -> Result<()> {
     let mut open = Vec::new();
     for _ in 0..flood {
         let mut stream = connect_from(FLOOD_SOURCE, target.port())?;
-        // Alive for ever, as far as HTTP/2 is concerned.
+        // After the preface, HTTP/2 lets the connection stay open indefinitely.
         drop(stream.write_all(&connection(&[])));
         stream.set_nonblocking(true)?;
         open.push(stream);
@@ -75,7 +75,10 @@ fn connection_flood_does_not_block_other_clients() -> Result<()> {
     while remaining > PER_SOURCE_MAX {
         open.retain_mut(|stream| !is_closed(stream));
         remaining = open.len();
-        ensure!(Instant::now() < deadline, "{remaining} connections of one source stay");
+        ensure!(
+            Instant::now() < deadline,
+            "{remaining} connections from one source are still open"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     let files = target.open_files()?;
@@ -85,7 +88,7 @@ fn connection_flood_does_not_block_other_clients() -> Result<()> {
     );
     ensure!(remaining >= PER_SOURCE_MAX / 2, "only {remaining} are left");
     ensure!(files < CONNECTIONS_MAX + 128, "{files} files are open");
-    // Newcomers from elsewhere, with the flood still there.
+    // New clients from another address connect during the flood.
     for _ in 0..20 {
         let response = target.cluster.members[0].http().get("/health")?;
         ensure!(response.status == 200, "{}", response.text());
@@ -122,7 +125,7 @@ fn advertised_max_streams(payload: &[u8]) -> Option<u32> {
 
 /// `--max-concurrent-streams` of the second case.
 const STREAMS_MAX: u32 = 50;
-/// What a connection may have without that flag; see `src/transport/h2/limits.rs`.
+/// The default limit of the HTTP/2 server.
 const STREAMS_MAX_DEFAULT: u32 = 65_536;
 /// RST_STREAM: REFUSED_STREAM.
 const REFUSED_STREAM: u32 = 7;
@@ -136,7 +139,7 @@ fn rejects_streams_above_advertised_limit() -> Result<()> {
         let probe = target.start_probe();
         let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
         stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
-        // A client that goes beyond by little is no abuser: its streams are refused, no more.
+        // Slightly exceeding the limit is not treated as abuse. Only the extra streams are reset.
         let opened = limit + 100;
         let open: Vec<_> = (0..opened)
             .map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, &call(WATCH)))
@@ -146,20 +149,20 @@ fn rejects_streams_above_advertised_limit() -> Result<()> {
         let first = receive(&mut stream)?;
         ensure!(first.kind == SETTINGS, "{}", first.kind);
         let advertised = advertised_max_streams(&first.payload);
-        ensure!(advertised == Some(limit), "announces {advertised:?}, not {limit}");
+        ensure!(advertised == Some(limit), "advertised {advertised:?}, expected {limit}");
         let mut rejected = Vec::new();
         while rejected.len() < 100 {
-            let frame = receive(&mut stream).context("waits for refusals")?;
+            let frame = receive(&mut stream).context("waiting for RST_STREAM")?;
             if frame.kind == RST_STREAM {
                 let code = u32::from_be_bytes(frame.payload[..4].try_into()?);
                 ensure!(code == REFUSED_STREAM, "stream {}: code {code}", frame.stream);
                 rejected.push(frame.stream);
             }
         }
-        ensure!(rejected[0] == 2 * limit + 1, "the first refused is {}", rejected[0]);
-        writer.join().expect("no panic")?;
+        ensure!(rejected[0] == 2 * limit + 1, "first rejected stream is {}", rejected[0]);
+        writer.join().expect("writer panicked")?;
         eprintln!(
-            "limits: {limit} streams open, 100 refused, {} MiB resident",
+            "limits: {limit} streams open, 100 rejected, {} MiB resident",
             mib(target.resident()?)
         );
         ensure!(target.resident()? < 512 << 20, "{} MiB", mib(target.resident()?));
@@ -170,15 +173,16 @@ fn rejects_streams_above_advertised_limit() -> Result<()> {
     Ok(())
 }
 
-/// Time of each flood, at most: the server has its last word at once, and then reads on for a
-/// second so that the word arrives.
+/// Timeout for each flood. The server sends GOAWAY immediately, then drains input for a second so
+/// that the frame is delivered.
 const FLOOD_TIMEOUT: Duration = Duration::from_secs(10);
-/// GOAWAY.
+/// The GOAWAY frame type.
 const GOAWAY: u8 = 7;
-/// Its code for clients that overdo it.
+/// The GOAWAY error code for abusive clients.
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// Sends `unit` again and again until the server closes; what its GOAWAY says, if that came.
+/// Sends `unit` repeatedly until the server closes. Returns the GOAWAY error code, if one was
+/// received.
 fn flood(port: u16, mut buffer: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Result<Option<u32>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
@@ -191,7 +195,7 @@ fn flood(port: u16, mut buffer: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Resul
                 let code = frame.payload[4..8].try_into().map_or(0, u32::from_be_bytes);
                 goaway = Some(code);
             }
-            // Flags of nothing that matters here.
+            // The flags are irrelevant here.
             let _ = frame.flags;
         }
         goaway
@@ -211,14 +215,17 @@ fn flood(port: u16, mut buffer: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Resul
             Err(_) => break,
         }
         buffer.clear();
-        ensure!(started.elapsed() < FLOOD_TIMEOUT, "{sent} bytes in {number} units were taken");
+        ensure!(
+            started.elapsed() < FLOOD_TIMEOUT,
+            "server accepted {sent} bytes in {number} units"
+        );
     }
     eprintln!("limits: closed after {} KiB, {:.1?}", sent >> 10, started.elapsed());
-    Ok(reader.join().expect("no panic"))
+    Ok(reader.join().expect("reader panicked"))
 }
 
-/// Rapid reset (CVE-2023-44487), pings, settings, empty data, tiny windows and endless CONTINUATION
-/// (CVE-2024-27316) end their connection early, and nobody else's.
+/// Rapid reset (CVE-2023-44487), endless CONTINUATION (CVE-2024-27316), and floods of pings,
+/// settings, empty DATA or tiny window updates close only the offending connection.
 #[test]
 fn frame_floods_close_only_their_connection() -> Result<()> {
     let target = Target::single(&[])?;
@@ -248,16 +255,16 @@ fn frame_floods_close_only_their_connection() -> Result<()> {
     for (name, prefix, unit) in floods {
         let code = flood(target.port(), prefix, unit).context(name)?;
         eprintln!("limits: flood of {name}: goaway {code:?}");
-        // The last word may be lost when bytes of ours are still on the way.
+        // The GOAWAY may be lost if client data is still in flight.
         ensure!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{name}: {code:?}");
     }
     let growth = target.resident()?.saturating_sub(before);
-    ensure!(growth < 128 << 20, "{} MiB stay behind", mib(growth));
-    target.check_probe(probe, "floods of frames")?;
+    ensure!(growth < 128 << 20, "{} MiB retained", mib(growth));
+    target.check_probe(probe, "frame floods")?;
     target.finish()
 }
 
-/// Heads above 64 KiB are refused on both protocols.
+/// Headers above 64 KiB are rejected on both protocols.
 #[test]
 fn rejects_oversized_headers() -> Result<()> {
     let target = Target::single(&[])?;
@@ -265,7 +272,7 @@ fn rejects_oversized_headers() -> Result<()> {
     let head = format!("GET /health HTTP/1.1\r\nHost: x\r\nX-Long: {long}\r\n\r\n");
     let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
     stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
-    // The refusal may come before all is sent.
+    // The server may reject the request before it is fully sent.
     drop(stream.write_all(head.as_bytes()));
     let mut response = Vec::new();
     let read = stream.read_to_end(&mut response);
@@ -284,17 +291,17 @@ fn rejects_oversized_headers() -> Result<()> {
     let rejected = loop {
         match receive(&mut stream) {
             Ok(frame) if frame.kind == GOAWAY || frame.kind == RST_STREAM => break true,
-            // An answer that is over with its head is a refusal: a watch goes on.
+            // A trailers-only response is a rejection, because an accepted watch stays open.
             Ok(frame) if frame.kind == HEADERS => break frame.flags & 1 == 1,
             Ok(_) => {}
-            // Closed, unless nobody said anything in time.
+            // Any error other than a timeout means that the connection was closed.
             Err(error) => {
                 let error = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
                 break !matches!(error, Some(ErrorKind::WouldBlock | ErrorKind::TimedOut));
             }
         }
     };
-    ensure!(rejected, "a head of 130 KiB was taken");
-    ensure!(PREFACE.len() == 24, "the preface is the RFC's");
+    ensure!(rejected, "130 KiB of headers were accepted");
+    ensure!(PREFACE.len() == 24, "preface must match the RFC");
     target.finish()
 }

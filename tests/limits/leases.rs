@@ -1,4 +1,4 @@
-//! Many leases at once, many keys of one lease, many renewals.
+//! Lease scalability: many leases, many keys per lease and many renewals.
 
 use std::time::{Duration, Instant};
 
@@ -11,23 +11,23 @@ use tripod::etcd::proto::etcdserverpb::{
 use super::target::{PeakMemory, Target, mib, size, with_stable_leader};
 use crate::support::{client::Client, cluster::Options, wait};
 
-/// Leases that expire together: in CI, and in full.
+/// Number of leases that expire together, as (CI, full).
 const LEASES: (usize, usize) = (8_000, 100_000);
-/// Their TTL in seconds: in CI, and in full, where granting takes longer.
+/// Lease TTL in seconds, as (CI, full). Granting takes longer at full scale.
 const TTL_S: (usize, usize) = (8, 60);
-/// Leases ended each second, as etcd does; see `src/client/lease.rs`.
+/// The server's lease expiry rate, which matches etcd's.
 const EXPIRED_PER_S: usize = 1_000;
-/// Time beyond that for grants to spread and a busy machine.
+/// Extra time for the spread of the grants and for a busy machine.
 const GRACE: Duration = Duration::from_secs(20);
-/// Memory that one lease with a key may cost, in bytes, above a base for everything else.
+/// Memory budget per lease and key, on top of `BASE_BYTES_MAX`.
 const LEASE_BYTES_MAX: u64 = 4_096;
 const BASE_BYTES_MAX: u64 = 256 << 20;
-/// Connections, and calls under way, that grant.
+/// Connections and in-flight calls used for granting.
 const CONNECTIONS: usize = 4;
 const CONCURRENCY: usize = 256;
 
-/// All leases end within their TTL and the time that 1,000 a second take; every second one has a
-/// key, which goes with it. Meanwhile nobody loses the leadership.
+/// All leases must expire within their TTL plus the rate-limited expiry time, without a leader
+/// change. Every second lease has a key, which must be deleted with it.
 #[test]
 fn mass_lease_expiry_keeps_cluster_stable() -> Result<()> {
     with_stable_leader(many_leases_expire)
@@ -81,7 +81,7 @@ fn many_leases_expire() -> Result<bool> {
     if term(&target)? != term_before {
         return Ok(false);
     }
-    target.check_probe(probe, "leases that expire together")?;
+    target.check_probe(probe, "mass lease expiry")?;
     let bound = BASE_BYTES_MAX + LEASE_BYTES_MAX * count as u64;
     for peak in peaks {
         let peak = peak.bytes();
@@ -92,15 +92,15 @@ fn many_leases_expire() -> Result<bool> {
     Ok(true)
 }
 
-/// Keys of one lease; the full figure of the plan, also in CI.
+/// Number of keys attached to one lease. CI also uses the full size.
 const ATTACHED_KEYS: usize = 50_000;
-/// Renewals sent at once: in CI, and in full.
+/// Number of pipelined renewals, as (CI, full).
 const RENEWALS: (usize, usize) = (20_000, 500_000);
-/// What may stay behind a flood that is over, in bytes.
+/// Maximum memory retained after a flood.
 const RETAINED_BYTES_MAX: u64 = 192 << 20;
 
-/// A lease with 50,000 keys is revoked in one revision, all its keys with it. Then a flood of
-/// renewals on one stream: each is answered, in order.
+/// Revokes a lease with 50,000 keys in one revision. Then floods one stream with renewals, each of
+/// which must get a response in order.
 #[test]
 fn handles_large_revoke_and_renewal_flood() -> Result<()> {
     let target = Target::single(&[])?;
@@ -136,14 +136,14 @@ fn handles_large_revoke_and_renewal_flood() -> Result<()> {
         let mut responses = client.lease().lease_keep_alive(requests).await?.into_inner();
         for number in 0..renewals {
             let response =
-                responses.message().await?.with_context(|| format!("answer {number}"))?;
+                responses.message().await?.with_context(|| format!("response {number}"))?;
             ensure!(response.id == 78 && response.ttl == 600, "{response:?}");
         }
         Ok(())
     })?;
     let growth = target.resident()?.saturating_sub(before);
     eprintln!("limits: {renewals} renewals in {:.1?}, {} MiB more", start.elapsed(), mib(growth));
-    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB stay behind", mib(growth));
-    target.check_probe(probe, "keys of a lease and renewals")?;
+    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB retained", mib(growth));
+    target.check_probe(probe, "large revoke and renewal flood")?;
     target.finish()
 }

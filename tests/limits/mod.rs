@@ -1,10 +1,9 @@
-//! The limits of a member, each pushed to its bound and beyond: sizes, counts, depths, floods,
-//! slow and silent clients, full disks. What is asserted each time: the flood is refused or
-//! bounded, an innocent client is served meanwhile in bounded time, memory and open files stay
-//! below a named bound, and nothing is lost that was acknowledged.
+//! Pushes a member to and beyond its limits: sizes, counts, depths, floods, slow or silent clients,
+//! and full disks. Each test checks that the load is rejected or bounded, a probe client is served
+//! in bounded time, memory and open files stay within a limit, and no acknowledged write is lost.
 //!
-//! Every size is a constant with two figures: the one that runs in CI, small enough for a debug
-//! build on two cores, and the full one, with `TRIPOD_LIMITS=full`. Measured figures are printed.
+//! Sizes are (CI, full) pairs. The CI size suits a debug build on two cores, and
+//! `TRIPOD_LIMITS=full` selects the full size. Measurements are printed.
 
 mod connections;
 mod leases;

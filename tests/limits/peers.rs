@@ -1,4 +1,4 @@
-//! The peer port: silent peers, giant frames, and no forwarding in circles.
+//! Limits on the peer port: silent peers, oversized frames and forwarding loops.
 
 use std::{
     io::{Read as _, Write as _},
@@ -12,25 +12,24 @@ use tripod::etcd::proto::etcdserverpb as pb;
 use super::target::{Target, mib, resident_bytes, with_stable_leader};
 use crate::support::{cluster::Options, wait};
 
-/// Silent connections; a member serves 256 peer connections.
+/// Number of silent connections. A member accepts at most 256 peer connections.
 const SILENT_PEERS: usize = 600;
-/// Time for a greeting, and for that to be noticed.
+/// The server's handshake timeout, plus slack.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Peers that announce a giant frame and send none of it.
+/// Number of peers that declare a huge frame but never finish it.
 const HUGE_FRAME_PEERS: usize = 100;
-/// The largest frame a member takes is a little above 8 MiB more than its largest batch; this is
-/// below it.
+/// Declared frame size. Below the limit, which is the largest batch plus slightly more than 8 MiB.
 const DECLARED_BYTES: u32 = 8 << 20;
-/// What all of them together may cost, in bytes; believing them would take 800 MiB.
+/// Memory budget for all of these peers. Preallocating the declared sizes would take 800 MiB.
 const GROWTH_BYTES_MAX: u64 = 128 << 20;
-/// Time without a new entry of members that nobody asks anything: several times anything periodic.
+/// How long an idle cluster must append nothing. Several times the longest periodic task.
 const IDLE_PERIOD: Duration = Duration::from_secs(4);
-/// Time until they are that quiet.
+/// Timeout for the cluster to become idle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Lanes of peer connections.
+/// Peer connection lane IDs.
 const CONTROL: u8 = 1;
 const FORWARD_LANE: u8 = 2;
-/// A forwarded batch, and an answer.
+/// Frame types of a forwarded batch and of a reply.
 const FORWARD: u8 = 5;
 const REPLY: u8 = 128;
 /// `ForwardReply::NotLeader`.
@@ -45,7 +44,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     })
 }
 
-/// A connection that has greeted and was accepted.
+/// Opens a peer connection and completes the handshake.
 fn handshake(port: u16, lane: u8, cluster: u64, member: u64) -> Result<TcpStream> {
     let mut hello = b"TRIPODp\n".to_vec();
     hello.extend([1, 0, lane, 0]);
@@ -57,7 +56,7 @@ fn handshake(port: u16, lane: u8, cluster: u64, member: u64) -> Result<TcpStream
     stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     stream.write_all(&hello)?;
     let mut reply = [0; 24];
-    stream.read_exact(&mut reply).context("no welcome")?;
+    stream.read_exact(&mut reply).context("no handshake reply")?;
     ensure!(reply.starts_with(b"TRIPODp\n"), "{reply:?}");
     Ok(stream)
 }
@@ -78,8 +77,8 @@ fn identity(target: &Target, index: usize) -> Result<(u64, u64)> {
     Ok((header.cluster_id, header.member_id))
 }
 
-/// Peers that say nothing are let go after their deadline, the ones above the limit at once, and
-/// the cluster of the real ones does not notice.
+/// Silent peers are disconnected after the handshake timeout, or immediately if above the
+/// connection limit. The cluster is unaffected.
 #[test]
 fn disconnects_silent_peers() -> Result<()> {
     with_stable_leader(run_silent_peers)
@@ -111,8 +110,8 @@ fn run_silent_peers() -> Result<bool> {
     Ok(true)
 }
 
-/// An announced length buys no memory (etcd 3.6.14: reads without bound on the peer port), and one
-/// above the limit ends the connection at once.
+/// A declared frame length allocates no memory (etcd 3.6.14: unbounded reads on the peer port), and
+/// a length above the limit closes the connection immediately.
 #[test]
 fn huge_peer_frames_use_bounded_memory() -> Result<()> {
     let target = Target::single(&[])?;
@@ -126,7 +125,7 @@ fn huge_peer_frames_use_bounded_memory() -> Result<()> {
             Ok(read) => read == 0,
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
         };
-        ensure!(closed, "a frame of {length} bytes was waited for");
+        ensure!(closed, "server accepted a frame length of {length} bytes");
     }
     let before = target.resident()?;
     let mut open = Vec::new();
@@ -141,15 +140,15 @@ fn huge_peer_frames_use_bounded_memory() -> Result<()> {
         Ok(())
     })?;
     let growth = resident_bytes(target.cluster.members[0].pid()?)?.saturating_sub(before);
-    eprintln!("limits: {HUGE_FRAME_PEERS} announced frames of 8 MiB took {} MiB", mib(growth));
+    eprintln!("limits: {HUGE_FRAME_PEERS} declared frames of 8 MiB took {} MiB", mib(growth));
     ensure!(growth < GROWTH_BYTES_MAX, "{} MiB", mib(growth));
     drop(open);
     target.check_probe(probe, "giant frames")?;
     target.finish()
 }
 
-/// A follower that is sent a forwarded batch says that it does not lead; it never sends it on, so
-/// two members that take each other for the leader cannot pass it in circles (CVE-2020-15114).
+/// A follower replies `NotLeader` to a forwarded batch and never forwards it again, so two members
+/// that each consider the other the leader cannot form a loop (CVE-2020-15114).
 #[test]
 fn batches_are_forwarded_at_most_once() -> Result<()> {
     let target = Target::start(Options::candidate(3)?)?;
@@ -161,18 +160,18 @@ fn batches_are_forwarded_at_most_once() -> Result<()> {
         let mut stream = handshake(port, FORWARD_LANE, cluster, member)?;
         stream.write_all(&frame_header(3, FORWARD, 9, b"any"))?;
         let mut head = [0; 17];
-        stream.read_exact(&mut head).context("no answer")?;
+        stream.read_exact(&mut head).context("no reply")?;
         ensure!(head[8] == REPLY && head[9] == 9, "{head:?}");
         let mut body = vec![0; u32::from_le_bytes(head[..4].try_into()?) as usize];
         stream.read_exact(&mut body)?;
-        ensure!(body.first() == Some(&NOT_LEADER), "member {index} answers {body:?}");
+        ensure!(body.first() == Some(&NOT_LEADER), "member {index} replied {body:?}");
     }
     ensure!(target.revision()? == before, "something was written");
     target.finish()
 }
 
-/// Members that nobody asks anything go on for ever without a new entry, a lease and a
-/// key included (Consul CVE-2020-25201: replication that kept writing).
+/// An idle cluster appends no entries, even with a lease and a key (Consul CVE-2020-25201:
+/// replication wrote endlessly).
 #[test]
 fn idle_cluster_appends_no_entries() -> Result<()> {
     let target = Target::start(Options::candidate(3)?)?;
@@ -181,7 +180,7 @@ fn idle_cluster_appends_no_entries() -> Result<()> {
         let grant = pb::LeaseGrantRequest { ttl: 3_600, id: 7 };
         client.lease().lease_grant(grant).await?;
         client.put("k", "v").await?;
-        // The last members publish their names soon after their start.
+        // Members publish their attributes shortly after startup.
         let mut last = client.status().await?.raft_index;
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut idle_since = Instant::now();
@@ -191,12 +190,12 @@ fn idle_cluster_appends_no_entries() -> Result<()> {
             if index != last {
                 (last, idle_since) = (index, Instant::now());
             }
-            ensure!(Instant::now() < deadline, "entries are appended still, up to {index}");
+            ensure!(Instant::now() < deadline, "entries are still being appended, up to {index}");
         }
         client.put("k", "w").await?;
         Ok((last, client.status().await?.raft_index))
     })?;
-    ensure!(after > before, "an index that stands still: {before}, {after}");
-    ensure!(after < before + 10, "one put made {} entries", after - before);
+    ensure!(after > before, "index did not advance: {before}, {after}");
+    ensure!(after < before + 10, "one put appended {} entries", after - before);
     target.finish()
 }

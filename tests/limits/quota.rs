@@ -1,4 +1,4 @@
-//! The space quota, and compaction while others read and watch.
+//! The space quota, and compaction concurrent with reads and watches.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ use tripod::etcd::proto::{
 use super::target::{Target, put_op, size};
 use crate::support::{cluster::Options, wait};
 
-/// Quota of the members.
+/// Backend quota of each member.
 const QUOTA_BYTES: usize = 4 << 20;
-/// Value of each write that fills it.
+/// Size of each value written to fill the quota.
 const VALUE_BYTES: usize = 64 << 10;
-/// What every write is told then.
+/// Error message for writes that exceed the quota.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// Time for an alarm to be known everywhere.
+/// Timeout for an alarm to reach all members.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn ensure_no_space<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
-    let status = response.err().context("it was taken")?;
+    let status = response.err().context("write succeeded")?;
     let matches = status.code() == Code::ResourceExhausted && status.message() == NO_SPACE;
     ensure!(matches, "{status}");
     Ok(())
 }
 
-/// A full quota raises NOSPACE for the whole cluster, refuses what needs space on every member,
-/// lets reads and deletes through, and is over after compaction, defragmentation and disarm.
+/// Exceeding the quota raises a cluster-wide NOSPACE alarm. All members reject writes but allow
+/// reads and deletes, until compaction, defragmentation and disarm.
 #[test]
 fn full_quota_rejects_writes_until_recovery() -> Result<()> {
     let options = Options::candidate(3)?.flag(format!("--quota-backend-bytes={QUOTA_BYTES}"));
@@ -48,24 +48,24 @@ fn full_quota_rejects_writes_until_recovery() -> Result<()> {
         ensure_no_space::<()>(Err(error))?;
         eprintln!("limits: quota of {QUOTA_BYTES} bytes full after {puts} puts of {VALUE_BYTES}");
         for client in &clients {
-            wait::eventually("every member refuses", ALARM_TIMEOUT, || async {
+            wait::eventually("every member rejects writes", ALARM_TIMEOUT, || async {
                 ensure_no_space(client.put("small", "v").await)
             })
             .await?;
-            // Nested puts count too (etcd 3.6.14 forgot them).
+            // Nested puts count too (etcd 3.6.14: they were overlooked).
             let inner = TxnRequest { success: vec![put_op("n", "v", 0)], ..Default::default() };
             let op = RequestOp { request: Some(Operation::RequestTxn(inner)) };
             let nested = TxnRequest { success: vec![op], ..Default::default() };
             ensure_no_space(client.kv().txn(nested).await)?;
             let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
             ensure_no_space(client.lease().lease_grant(grant).await)?;
-            ensure!(client.get("filling").await?.kvs.len() == 1, "reads go on");
+            ensure!(client.get("filling").await?.kvs.len() == 1, "reads should still work");
             client.delete("nothing").await?;
             let alarms =
                 client.maintenance().alarm(pb::AlarmRequest::default()).await?.into_inner();
             ensure!(alarms.alarms.iter().any(|alarm| alarm.alarm == 1), "{alarms:?}");
         }
-        ensure!(first.delete("filling").await?.deleted == 1, "deletes go on");
+        ensure!(first.delete("filling").await?.deleted == 1, "deletes should still work");
         let revision = first.revision().await?;
         let compact = pb::CompactionRequest { revision, physical: true };
         first.kv().compact(compact).await?;
@@ -86,7 +86,7 @@ fn full_quota_rejects_writes_until_recovery() -> Result<()> {
             first.maintenance().alarm(disarm).await?;
         }
         for client in &clients {
-            wait::eventually("every member takes writes again", ALARM_TIMEOUT, || async {
+            wait::eventually("every member accepts writes again", ALARM_TIMEOUT, || async {
                 client.put("after", "v").await?;
                 Ok(())
             })
@@ -97,7 +97,8 @@ fn full_quota_rejects_writes_until_recovery() -> Result<()> {
     target.finish()
 }
 
-/// Source: etcd 3.5.1, whose v2 keys know no quota. The bound is ours.
+/// Source: etcd 3.5.1, where the quota does not apply to v2 keys. The separate v2 limit is specific
+/// to Tripod.
 #[test]
 fn v2_keys_have_separate_quota() -> Result<()> {
     const VALUES: usize = QUOTA_BYTES / VALUE_BYTES;
@@ -106,7 +107,7 @@ fn v2_keys_have_separate_quota() -> Result<()> {
     let (client, value) = (target.client_for(0, ALARM_TIMEOUT), "x".repeat(VALUE_BYTES));
     target.run(async {
         for _ in 0..VALUES {
-            // The last ones are refused.
+            // The last puts are rejected.
             let _ = client.put("filling", value.clone()).await;
         }
         ensure_no_space(client.put("small", "v").await)
@@ -125,13 +126,13 @@ fn v2_keys_have_separate_quota() -> Result<()> {
     target.cluster.close()
 }
 
-/// Writes and compactions of the storm: in CI, and in full.
+/// Number of writes in the compaction storm, as (CI, full).
 const STORM_WRITES: (usize, usize) = (1_500, 20_000);
-/// Revisions kept behind each compaction.
+/// Number of revisions that each compaction retains.
 const RETAINED_REVISIONS: i64 = 20;
 
-/// One compaction for each five writes. A reader sees every write at once, and a watcher that
-/// listens gets each event once and in order: compaction takes nothing from who is up to date.
+/// Compacts after every fifth write. A reader must see each write immediately, and an up-to-date
+/// watcher must get each event exactly once, in order.
 #[test]
 fn compaction_storm_does_not_affect_readers_or_watchers() -> Result<()> {
     let target = Target::single(&[])?;
@@ -153,8 +154,8 @@ fn compaction_storm_does_not_affect_readers_or_watchers() -> Result<()> {
                 let message = stream.message().await?.context("the watch ended")?;
                 ensure!(!message.canceled, "after {next}: {message:?}");
                 for event in message.events {
-                    let value = event.kv.context("an event has a pair")?.value;
-                    ensure!(value == next.to_string(), "{value:?} where {next} was next");
+                    let value = event.kv.context("event has no key")?.value;
+                    ensure!(value == next.to_string(), "got {value:?}, expected {next}");
                     next += 1;
                 }
             }

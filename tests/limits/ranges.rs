@@ -1,4 +1,4 @@
-//! Long answers to many clients at once.
+//! Large responses to many concurrent clients.
 
 use std::time::{Duration, Instant};
 
@@ -27,24 +27,23 @@ use tripod::{
 use super::target::{PeakMemory, Target, mib, put_op, size};
 use crate::support::{client::Client, cluster::Options, tls::Certificates};
 
-/// Keys in the range: in CI, and in full.
+/// Number of keys in the range, as (CI, full).
 const KEYS: (usize, usize) = (50_000, 1_000_000);
-/// Clients that ask for all of them at once: in CI, and in full.
+/// Number of concurrent readers, as (CI, full).
 const CLIENTS: (usize, usize) = (20, 100);
-/// Bytes of a value.
 const VALUE_BYTES: usize = 400;
-/// Bytes that long answers may take together; see `src/client/budget.rs`. Twice: an answer is
-/// there as pairs and as encoded bytes for a moment.
+/// Twice the server's budget for large responses, because a response briefly exists both decoded
+/// and encoded.
 const RESPONSE_BYTES_MAX: u64 = 2 * (256 << 20);
-/// What else may grow meanwhile: buffers, log, the innocent client's writes.
+/// Allowance for other growth: buffers, the log and the probe client's writes.
 const SLACK_BYTES: u64 = 192 << 20;
-/// Memory of one pair at rest and of its answer, for a range that is larger than the budget.
+/// Memory per pair, stored and in a response, for a range that exceeds the budget.
 const PAIR_BYTES: u64 = 2 * (VALUE_BYTES as u64 + 200);
-/// Time for all answers, debug build: in CI, and in full.
+/// Timeout for all responses in a debug build, as (CI, full).
 const RESPONSE_TIMEOUT_S: (usize, usize) = (60, 1_800);
 
-/// Each answer shows one revision, however long it takes: a transaction keeps writing the same
-/// number under the first and the last key.
+/// Each response must reflect a single revision. To check this, a transaction keeps writing the
+/// same number to the first and the last key.
 #[test]
 fn concurrent_full_ranges_are_consistent_and_bounded() -> Result<()> {
     let target = Target::single(&[])?;
@@ -88,14 +87,14 @@ fn concurrent_full_ranges_are_consistent_and_bounded() -> Result<()> {
     })?;
     let growth = peak.bytes().saturating_sub(before);
     eprintln!(
-        "limits: {clients} ranges over {keys} keys in {:.1?}: {} MiB at rest, {} MiB more at most",
+        "limits: {clients} ranges over {keys} keys in {:.1?}: {} MiB idle, {} MiB peak growth",
         start.elapsed(),
         mib(before),
         mib(growth)
     );
     let bound = RESPONSE_BYTES_MAX.max(PAIR_BYTES * keys as u64) + SLACK_BYTES;
     ensure!(growth < bound, "{} MiB more, bound {}", mib(growth), mib(bound));
-    target.check_probe(probe, "ranges over everything")?;
+    target.check_probe(probe, "full ranges")?;
     target.finish()
 }
 
@@ -113,25 +112,28 @@ async fn read_all(client: Client, keys: usize) -> Result<()> {
     ensure!(first.value == last.value, "two revisions: {:?}, {:?}", first.value, last.value);
     ensure!(response.kvs.is_sorted_by(|a, b| a.key < b.key), "not in order");
     let header = response.header.context("header")?;
-    ensure!(response.kvs.iter().all(|kv| kv.mod_revision <= header.revision), "newer than it says");
+    ensure!(
+        response.kvs.iter().all(|kv| kv.mod_revision <= header.revision),
+        "a key is newer than the header revision"
+    );
     Ok(())
 }
 
-/// Pairs and bytes of the data that transactions read again and again: 4 MiB.
+/// Count and size of the values that transactions read repeatedly: 4 MiB in total.
 const LARGE_VALUES: usize = 64;
 const LARGE_BYTES: usize = 64 << 10;
-/// As many as one request may write.
+/// Number of values that fit in one request.
 const GROUP: usize = 16;
-/// Reads of all of it in one transaction: 128 MiB.
+/// Full reads per transaction: 128 MiB.
 const READS: usize = 32;
-/// Clients that run one at once: 1.5 GiB of answers, each there twice for a moment.
+/// Number of concurrent clients: 1.5 GiB of responses, each briefly held twice.
 const TXN_CLIENTS: usize = 12;
-/// As many operations as a transaction may have: 512 MiB.
+/// The maximum number of operations per transaction: 512 MiB.
 const READS_TOO_MANY: usize = 128;
 
-/// A small request may read the same large range a hundred times. What transactions answer counts
-/// like other long answers, and one that would answer too much is refused before it changes
-/// anything (etcd 3.6.14: the cost of a transaction overlooked what is nested).
+/// A small request can read the same large range many times. Transaction responses count against
+/// the response budget, and an oversized transaction is rejected before it changes anything (etcd
+/// 3.6.14: the transaction cost ignored nested operations).
 #[test]
 fn txn_response_size_is_bounded() -> Result<()> {
     let target = Target::single(&[])?;
@@ -149,16 +151,16 @@ fn txn_response_size_is_bounded() -> Result<()> {
     let half = READS_TOO_MANY / 2 - 1;
     let revision = target.revision()?;
     for (name, txn) in [
-        ("reads alone", reads(READS_TOO_MANY, vec![])),
+        ("reads only", reads(READS_TOO_MANY, vec![])),
         ("with a put", reads(READS_TOO_MANY - 1, vec![put_op("new", "1", 0)])),
         ("nested", reads(half, vec![nest(reads(half, vec![])), put_op("new", "1", 0)])),
     ] {
         let response = target.run(async { Ok(target.client().kv().txn(txn).await) })?;
-        let status = response.err().with_context(|| format!("{name}: taken"))?;
+        let status = response.err().with_context(|| format!("{name}: accepted"))?;
         ensure!(status.code() == Code::ResourceExhausted, "{name}: {status}");
         ensure!(status.message().contains("page by page"), "{name}: {status}");
     }
-    ensure!(target.revision()? == revision, "a refused transaction changed something");
+    ensure!(target.revision()? == revision, "a rejected transaction changed the store");
     let before = target.resident()?;
     let probe = target.start_probe();
     let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
@@ -194,12 +196,12 @@ fn txn_response_size_is_bounded() -> Result<()> {
     target.finish()
 }
 
-/// Groups of values that deletes take at once, each 16 MiB: a little more than 256 MiB together.
+/// Number of 16 MiB groups deleted concurrently: slightly more than 256 MiB in total.
 const DELETED_GROUPS: usize = 17;
 const DELETED_VALUES: usize = 256;
 
-/// Previous values count like other long answers, and a delete that would answer with too many
-/// deletes nothing (etcd has no bound but its client's).
+/// Previous values count against the response budget, and a delete whose response would be too
+/// large deletes nothing. etcd relies on the client's limit only.
 #[test]
 fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
     let target = Target::single(&[])?;
@@ -221,7 +223,7 @@ fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
     target.run(async {
         let client = Client::with_timeout(&url, timeout);
         let response = client.kv().delete_range(delete("old/".to_owned())).await;
-        let status = response.err().context("taken")?;
+        let status = response.err().context("oversized delete was accepted")?;
         ensure!(status.code() == Code::ResourceExhausted, "{status}");
         ensure!(status.message().contains("in parts"), "{status}");
         Ok(())
@@ -260,17 +262,18 @@ fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
     target.finish()
 }
 
-/// Clients that read a long range again and again on one connection, and the length of their answers.
+/// Number of readers that loop over a large range on one connection, and the size of that range.
 const READERS: usize = 10;
 const RANGE_BYTES: usize = 5 << 20;
-/// Puts beside them.
+/// Number of puts sent concurrently with the readers.
 const PUTS: usize = 40;
-/// Longest median wait of a put, and of its event, beside them: what puts on etcd took at worst.
+/// Limit on the median latency of a put and of its event. Equal to the worst put latency measured
+/// on etcd.
 const MEDIAN_LATENCY_MAX: Duration = Duration::from_millis(94);
 
 type Sender = SendRequest<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 
-/// Begins a call; one that `stays` takes more requests, which never come.
+/// Starts a gRPC call. With `keep_open`, the request stream stays open after the first message.
 async fn call(
     sender: &Sender,
     path: &str,
@@ -293,7 +296,7 @@ async fn call(
     Ok(sender.clone().send_request(request.body(body)?).await?.into_body())
 }
 
-/// Waits of puts and of their events, sorted.
+/// Returns the sorted latencies of puts and of their watch events.
 async fn measure_with_readers(
     options: Options,
     certificates: &Certificates,
@@ -310,7 +313,7 @@ async fn measure_with_readers(
     };
     let connector = Connector::new(settings, Trust::File(certificates.path("ca")))?;
     let socket = TcpStream::connect(("127.0.0.1", cluster.members[0].client_port())).await?;
-    // As gRPC clients do: a small request would wait 40 ms in our own socket.
+    // Disable Nagle's algorithm as gRPC clients do, or small requests are delayed by 40 ms.
     socket.set_nodelay(true)?;
     let stream = connector.connect(socket, "127.0.0.1").await?;
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
@@ -356,7 +359,7 @@ async fn measure_with_readers(
         events.frame().await.context("the watch ended")??;
         event_latencies.push(started.elapsed());
     }
-    ensure!(readers.try_join_next().is_none(), "a reader has ended");
+    ensure!(readers.try_join_next().is_none(), "a reader exited");
     readers.abort_all();
     put_latencies.sort_unstable();
     event_latencies.sort_unstable();
@@ -364,8 +367,8 @@ async fn measure_with_readers(
     Ok([put_latencies, event_latencies])
 }
 
-/// Long answers share a connection with small ones, and do not make them wait for their end. Here etcd 3.5.1 answered a put
-/// after 16 ms, and let its event wait for six seconds.
+/// Large responses must not block small ones on the same connection. In this test, etcd 3.5.1
+/// acknowledged a put after 16 ms but delayed its event by six seconds.
 #[test]
 fn large_responses_do_not_block_puts_on_same_connection() -> Result<()> {
     let certificates = Certificates::generate()?;
@@ -374,8 +377,8 @@ fn large_responses_do_not_block_puts_on_same_connection() -> Result<()> {
         runtime.block_on(measure_with_readers(Options::candidate(1)?, &certificates))?;
     let [put, event] = latencies.map(|latencies| (latencies[PUTS / 2], latencies[PUTS - 1]));
     eprintln!(
-        "limits: beside {READERS} long readers a put is answered after {put:.1?}, its event comes after {event:.1?} \
-         (median, worst)"
+        "limits: with {READERS} large readers: put latency {put:.1?}, event latency \
+         {event:.1?} (median, worst)"
     );
     ensure!(put.0.max(event.0) <= MEDIAN_LATENCY_MAX, "{put:?} {event:?}");
     Ok(())

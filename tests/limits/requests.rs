@@ -1,4 +1,4 @@
-//! Sizes, counts and depths of single requests. Everything here runs at its full size in CI.
+//! Limits on the size, operation count and depth of a request. CI runs these at full size.
 
 use std::time::{Duration, Instant};
 
@@ -17,19 +17,19 @@ use crate::it::bad_input::frames::nested_txn;
 
 /// etcd's `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
-/// What gRPC receives at most.
+/// Message size limit of the gRPC layer.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
-/// Key, tags and lengths of a put, generously.
+/// Generous allowance for a put's key, tags and lengths.
 const ENVELOPE: usize = 128;
-/// Operations of one branch, with what is nested in it.
+/// Maximum operations per branch, including nested ones.
 const TXN_OPS_MAX: usize = 128;
-/// Transactions inside each other.
+/// Maximum transaction nesting depth.
 const TXN_DEPTH_MAX: usize = 32;
-/// Levels that no honest client sends.
+/// A depth that no legitimate client sends.
 const EXTREME_DEPTH: usize = 10_000;
-/// What too many operations and too many levels get, as from etcd 3.5.1.
+/// Error for too many operations or too much nesting, as in etcd 3.5.1.
 const TOO_MANY_OPS: &str = "etcdserver: too many operations in txn request";
-/// Longest time for any one refusal, debug build.
+/// Maximum time to reject a request in a debug build.
 const REJECT_LATENCY_MAX: Duration = Duration::from_secs(5);
 
 #[test]
@@ -44,7 +44,7 @@ fn oversized_requests_are_rejected_without_side_effects() -> Result<()> {
             "etcdserver: request is too large",
         ),
         (
-            "just below what gRPC takes",
+            "just below the gRPC limit",
             MESSAGE_BYTES_MAX - ENVELOPE,
             Code::InvalidArgument,
             "etcdserver: request is too large",
@@ -126,7 +126,7 @@ fn enforces_txn_op_depth_and_duplicate_limits() -> Result<()> {
         ("128 compares", compares(TXN_OPS_MAX), ""),
         ("129 compares", compares(TXN_OPS_MAX + 1), too_many),
         (
-            "a child with what its parent leaves",
+            "a child that uses the remaining budget",
             txn_with(puts("b", half - 1), child(puts("c", half), vec![])),
             "",
         ),
@@ -141,18 +141,18 @@ fn enforces_txn_op_depth_and_duplicate_limits() -> Result<()> {
         let before = target.revision()?;
         let response = target.run(async { Ok(target.client().kv().txn(request).await) })?;
         match response {
-            Ok(_) => ensure!(text.is_empty(), "{name}: taken"),
+            Ok(_) => ensure!(text.is_empty(), "{name}: accepted"),
             Err(status) => {
                 ensure!(!text.is_empty() && status.message() == text, "{name}: {status}");
                 ensure!(status.code() == Code::InvalidArgument, "{name}: {status}");
-                ensure!(target.revision()? == before, "{name}: it left something");
+                ensure!(target.revision()? == before, "{name}: rejected txn changed the store");
             }
         }
     }
     target.finish()
 }
 
-/// The answers are those of etcd 3.5.1, from 129 levels on.
+/// From 129 levels on, the responses match etcd 3.5.1.
 #[test]
 fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
     let target = Target::single(&[])?;
@@ -162,7 +162,7 @@ fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
         let bytes = Bytes::from(nested_txn(depth));
         let client = target.client();
         let response = target.runtime.block_on(client.unary("/etcdserverpb.KV/Txn", bytes));
-        let status = response.err().with_context(|| format!("{depth} levels were taken"))?;
+        let status = response.err().with_context(|| format!("{depth} levels were accepted"))?;
         ensure!(status.code() == Code::InvalidArgument, "{depth} levels: {status}");
         ensure!(status.message() == TOO_MANY_OPS, "{depth} levels: {status}");
     }
@@ -170,7 +170,7 @@ fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
         let open = r#"{"success":[{"request_txn":"#.repeat(depth);
         format!("{open}{innermost}{}", "}]}".repeat(depth))
     };
-    // As long as the gateway reads: deep, and deep around a large value.
+    // Bodies within the gateway's read limit: deeply nested, with and without a large value.
     let large = format!(
         r#"{{"success":[{{"request_put":{{"key":"YQ==","value":"{}"}}}}]}}"#,
         "AAAA".repeat(1_900_000)
@@ -186,7 +186,7 @@ fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
     for (name, body) in cases {
         let start = Instant::now();
         let response = target.http().call("POST", "/v3/kv/txn", body.as_bytes()).context(name)?;
-        // What is too large is refused for that, as by gRPC.
+        // As with gRPC, the size error takes precedence.
         let is_large = name.contains("large");
         let (status, code) = if is_large { (429, 8) } else { (400, 3) };
         ensure!(response.status == status, "{name}: {}", response.status);
@@ -196,7 +196,7 @@ fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
         let is_txn = ["33 levels", "148 levels"].contains(&name);
         ensure!(!is_txn || error["message"] == TOO_MANY_OPS, "{name}: {error}");
     }
-    eprintln!("limits: depths: all refused in {:.1?}", before.elapsed());
-    target.check_probe(probe, "absurd depths")?;
+    eprintln!("limits: depths: all rejected in {:.1?}", before.elapsed());
+    target.check_probe(probe, "deep nesting")?;
     target.finish()
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 clients that take their time: heads and bodies that never end, answers never read.
+//! Slow HTTP/1.1 clients: headers and bodies that never finish, and responses that are never read.
 
 use std::{
     io::{Read as _, Write as _},
@@ -11,22 +11,22 @@ use anyhow::{Result, ensure};
 use super::target::{Target, mib};
 use crate::support::wait;
 
-/// Clients of each kind.
+/// Number of clients of each kind.
 const CLIENTS: usize = 300;
-/// Time a head or a body may take: `Http1Limits::header_timeout`, `http::BODY_TIMEOUT`.
+/// The server's timeout for headers or a body: `Http1Limits::header_timeout`, `http::BODY_TIMEOUT`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time without a byte taken by a client that has an answer waiting (one that takes crumbs has two
-/// minutes, see `h2::Limits::read_rate_window`):
-/// `h2::Limits::write_stall_timeout`, which HTTP/1.1 has as well.
+/// The server's timeout for a client that reads nothing of a pending response:
+/// `h2::Limits::write_stall_timeout`, which also applies to HTTP/1.1. A client that reads very
+/// slowly gets two minutes (`h2::Limits::read_rate_window`).
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for that to be noticed.
+/// Extra time for the server to detect a timeout.
 const GRACE: Duration = Duration::from_secs(15);
-/// Memory for all of them, in bytes: an answer of about a megabyte for each that never reads.
+/// Memory budget for all clients. Each stalled reader holds a response of about 1 MB.
 const HELD_BYTES_MAX: u64 = 224 << 20;
 
-/// Slow heads and slow bodies are given up after half a minute (etcd 3.6.14: no time limit of heads);
-/// a byte now and then buys no more time. Clients that never read cost one answer each, however many
-/// they ask for, and that for a minute.
+/// Slow headers and bodies time out after 30 s (etcd 3.6.14: no header timeout), and trickling
+/// bytes does not extend the deadline. A client that never reads holds one response for one minute,
+/// however many requests it pipelines.
 #[test]
 fn slow_headers_and_bodies_time_out() -> Result<()> {
     let target = Target::single(&[])?;
@@ -53,16 +53,20 @@ fn slow_headers_and_bodies_time_out() -> Result<()> {
     for _ in 0..CLIENTS / 3 {
         let mut stream = TcpStream::connect(("127.0.0.1", target.port()))?;
         stream.set_nonblocking(true)?;
-        // What is not taken at once is never sent.
+        // Bytes that do not fit in the socket buffer are dropped.
         drop(stream.write_all(unread.as_bytes()));
         stalled.push(stream);
     }
     let start = Instant::now();
     let mut peak = 0;
     while !slow.is_empty() {
-        ensure!(start.elapsed() < REQUEST_TIMEOUT + GRACE, "{} slow clients stay", slow.len());
+        ensure!(
+            start.elapsed() < REQUEST_TIMEOUT + GRACE,
+            "{} slow clients are still connected",
+            slow.len()
+        );
         slow.retain_mut(|stream| {
-            // One more byte, as slow clients do.
+            // Trickle one more byte.
             drop(stream.write_all(b"x"));
             is_open(stream)
         });
@@ -80,15 +84,12 @@ fn slow_headers_and_bodies_time_out() -> Result<()> {
     target.check_probe(probe, "slow clients")?;
     let files = target.open_files()?;
     let stalled_count = stalled.len();
-    wait::eventually_blocking("clients that read nothing are gone", STALL_TIMEOUT + GRACE, || {
+    wait::eventually_blocking("stalled readers are disconnected", STALL_TIMEOUT + GRACE, || {
         let open = target.open_files()?;
-        ensure!(open + stalled_count < files + 20, "{open} files open, {files} with all of them");
+        ensure!(open + stalled_count < files + 20, "{open} files open, {files} before");
         Ok(())
     })?;
-    eprintln!(
-        "limits: {stalled_count} clients that read nothing gone after {:.1?}",
-        start.elapsed()
-    );
+    eprintln!("limits: {stalled_count} stalled readers disconnected after {:.1?}", start.elapsed());
     drop(stalled);
     target.finish()
 }

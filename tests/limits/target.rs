@@ -1,4 +1,4 @@
-//! Members under load, what they use, and an innocent client beside the load.
+//! A cluster under load, its resource usage, and a well-behaved probe client that measures latency.
 
 use std::{
     future::Future,
@@ -24,43 +24,42 @@ use crate::support::{
     http::Http,
 };
 
-/// Longest time an innocent client may wait for one answer, whatever goes on beside it: a debug
-/// build on two cores that others use too.
+/// Maximum probe latency under any load. Sized for a debug build on two shared cores.
 pub(crate) const PROBE_LATENCY_MAX: Duration = Duration::from_secs(10);
-/// The same for 99 of 100 answers.
+/// Maximum p99 probe latency.
 pub(crate) const PROBE_P99_MAX: Duration = Duration::from_secs(3);
-/// Pause between two requests of the innocent client.
+/// Interval between probe requests.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// Puts of one transaction when many keys are written.
+/// Puts per transaction in `fill`.
 const FILL_BATCH: usize = 128;
-/// Transactions under way at once then.
+/// Concurrent transactions in `fill`.
 const FILL_CONCURRENCY: usize = 8;
 
-/// A test during which the leader has to stay; whether it did. A machine that stands still for a moment changes the leader,
-/// too, but not each time.
+/// Runs a test that returns whether the leader stayed the same. Retries once, because a brief host
+/// stall can also cause an election.
 pub(crate) fn with_stable_leader(test: impl Fn() -> Result<bool>) -> Result<()> {
-    ensure!(test()? || test()?, "the leader changed, and changed again");
+    ensure!(test()? || test()?, "leader changed in both attempts");
     Ok(())
 }
 
-/// The CI figure, or the full one with `TRIPOD_LIMITS=full`.
+/// Returns the CI size, or the full size with `TRIPOD_LIMITS=full`.
 pub(crate) fn size(ci: usize, full: usize) -> usize {
     if std::env::var("TRIPOD_LIMITS").is_ok_and(|value| value == "full") { full } else { ci }
 }
 
-/// Megabytes, for printing.
+/// Converts bytes to MiB.
 pub(crate) fn mib(bytes: u64) -> u64 {
     bytes >> 20
 }
 
-/// Members and a runtime to talk to them.
+/// A cluster and a runtime for its clients.
 pub(crate) struct Target {
     pub(crate) runtime: Runtime,
     pub(crate) cluster: Cluster,
 }
 
 impl Target {
-    /// One member with these flags.
+    /// Starts one member with these flags.
     pub(crate) fn single(flags: &[&str]) -> Result<Self> {
         let options = Options::candidate(1)?;
         Self::start(flags.iter().fold(options, |options, flag| options.flag(*flag)))
@@ -77,7 +76,7 @@ impl Target {
         self.client_for(0, Duration::from_secs(60))
     }
 
-    /// A client of one member, whose calls end after `limit`.
+    /// Returns a client for one member with the given call timeout.
     pub(crate) fn client_for(&self, index: usize, timeout: Duration) -> Client {
         // A client starts a task for its connection.
         let _guard = self.runtime.enter();
@@ -111,7 +110,7 @@ impl Target {
         self.run(self.client().revision())
     }
 
-    /// A client on a connection of its own that writes and reads until it is finished.
+    /// Starts a client that writes and reads on its own connection until stopped.
     pub(crate) fn start_probe(&self) -> Probe {
         let client = self.client_for(0, PROBE_LATENCY_MAX);
         let stop = Arc::new(AtomicBool::new(false));
@@ -134,17 +133,15 @@ impl Target {
         Probe { stop, task }
     }
 
-    /// Ends the innocent client and judges what it saw.
+    /// Stops the probe and checks its latencies.
     pub(crate) fn check_probe(&self, probe: Probe, scenario: &str) -> Result<()> {
         probe.stop.store(true, Ordering::Relaxed);
         let latencies = self.runtime.block_on(probe.task)?;
-        let mut latencies = latencies.with_context(|| format!("beside {scenario}"))?;
+        let mut latencies = latencies.with_context(|| format!("during {scenario}"))?;
         latencies.sort_unstable();
         let (count, max) = (latencies.len(), latencies.last().copied().unwrap_or_default());
         let p99 = latencies[(count - 1) * 99 / 100];
-        eprintln!(
-            "limits: {scenario}: innocent client {count} calls, p99 {p99:.1?}, max {max:.1?}"
-        );
+        eprintln!("limits: {scenario}: {count} probe calls, p99 {p99:.1?}, max {max:.1?}");
         ensure!(
             max < PROBE_LATENCY_MAX && p99 < PROBE_P99_MAX,
             "{scenario}: p99 {p99:?}, max {max:?}"
@@ -152,7 +149,8 @@ impl Target {
         Ok(())
     }
 
-    /// Writes `count` keys `PREFIX/000000000` of the same value, under a lease if it is not 0.
+    /// Writes `count` keys of the form `PREFIX/000000000` with the same value, attached to `lease`
+    /// unless it is 0.
     pub(crate) fn fill(&self, prefix: &str, count: usize, value: &[u8], lease: i64) -> Result<()> {
         let client = self.client();
         let value = Bytes::copy_from_slice(value);
@@ -172,7 +170,7 @@ impl Target {
         })
     }
 
-    /// How many keys start with `prefix/`.
+    /// Counts the keys that start with `prefix/`.
     pub(crate) fn count(&self, prefix: &str) -> Result<i64> {
         let request = pb::RangeRequest {
             key: format!("{prefix}/").into(),
@@ -183,7 +181,7 @@ impl Target {
         self.run(async { Ok(self.client().kv().range(request).await?.into_inner().count) })
     }
 
-    /// All members run, and a new client writes and reads.
+    /// Checks that a new client is served and that all members are still running.
     pub(crate) fn finish(self) -> Result<()> {
         self.run(async {
             let client = self.client();
@@ -196,7 +194,7 @@ impl Target {
     }
 }
 
-/// A put as an operation of a transaction.
+/// Builds a put operation for a transaction.
 pub(crate) fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> RequestOp {
     let put = pb::PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
     RequestOp { request: Some(Operation::RequestPut(put)) }
@@ -209,13 +207,13 @@ pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
     Ok(pages * 4096)
 }
 
-/// See [`Target::start_probe`].
+/// A running probe client, created by [`Target::start_probe`].
 pub(crate) struct Probe {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Result<Vec<Duration>>>,
 }
 
-/// Looks at a process's memory until it is stopped; the most it saw.
+/// Samples a process's resident memory and records the peak.
 pub(crate) struct PeakMemory {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<u64>,

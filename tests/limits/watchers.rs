@@ -1,9 +1,9 @@
-//! Watchers: very many, slow ones, and ones that come and go.
+//! Watcher limits: large numbers of watchers, slow watchers and churn.
 //!
-//! The policy for a watcher whose client does not keep up: a bounded mailbox for each stream takes
-//! what happens first; when it is full the watcher is taken off the live events, holds nothing, and
-//! reads history once its client has room again, so that it misses no event and sees none twice.
-//! If that history has been compacted meanwhile, the watcher is canceled with the compact revision.
+//! Each stream has a bounded mailbox. When it is full, the watcher is detached from live events and
+//! buffers nothing more. Once the client reads again, the watcher catches up from history without
+//! gaps or duplicates. If that history has been compacted, the watcher is canceled with the compact
+//! revision.
 
 use std::{
     io::{Read as _, Write as _},
@@ -29,24 +29,22 @@ use crate::{
     },
 };
 
-/// Connections of clients that never read: in CI, and in full.
+/// Number of connections that never read, as (CI, full).
 const STALLED_CONNECTIONS: (usize, usize) = (40, 100);
-/// Streams of each.
+/// Streams per connection.
 const STREAMS: u32 = 25;
-/// Watchers of each stream: with the connections above 9,000 watchers in CI, 10,000 in full.
+/// Watchers per stream, for a total of 9,000 in CI and 10,000 at full size.
 const WATCHERS: (usize, usize) = (9, 4);
-/// Watchers of clients that read.
+/// Number of watchers that keep reading.
 const READERS: usize = 40;
-/// Events: in CI, and in full.
+/// Number of events, as (CI, full).
 const EVENTS: (usize, usize) = (400, 5_000);
-/// Bytes of a value.
 const VALUE_BYTES: usize = 8 << 10;
-/// Memory a member may take for all of them, in bytes: above all 64 KiB of queue and as much on the
-/// way to it for each of the stalled streams.
+/// The member's memory budget, dominated by 64 KiB queued and 64 KiB in flight per stalled stream.
 const RESIDENT_BYTES_MAX: u64 = 768 << 20;
 /// Receive buffer of a client that never reads, in bytes.
 const RECEIVE_BYTES: usize = 8 << 10;
-/// Time for any of the waits here.
+/// Timeout for any single wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn create(key: &str, start_revision: i64) -> WatchRequest {
@@ -55,7 +53,7 @@ fn create(key: &str, start_revision: i64) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// A client that makes watchers, reads that they were made, and then never reads again.
+/// Opens a connection that creates watchers, reads the confirmations and then stops reading.
 fn stalled(port: u16, watchers: usize) -> Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_recv_buffer_size(RECEIVE_BYTES)?;
@@ -79,7 +77,7 @@ fn stalled(port: u16, watchers: usize) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Reads one frame; how many gRPC messages start in it. They are small here and never cut.
+/// Reads one frame and counts its gRPC messages, which are too small to be split here.
 fn messages_in_next_frame(stream: &mut TcpStream) -> Result<usize> {
     let mut head = [0; 9];
     stream.read_exact(&mut head)?;
@@ -96,7 +94,7 @@ fn messages_in_next_frame(stream: &mut TcpStream) -> Result<usize> {
     Ok(count)
 }
 
-/// Opens a watch and waits until it is made.
+/// Opens a watch and waits until it is created.
 async fn open(client: &Client, request: WatchRequest) -> Result<Streaming<WatchResponse>> {
     let mut stream = client.watch_service().watch(open_ended(vec![request])).await?.into_inner();
     let created = stream.message().await?.context("created")?;
@@ -104,7 +102,7 @@ async fn open(client: &Client, request: WatchRequest) -> Result<Streaming<WatchR
     Ok(stream)
 }
 
-/// Numbers in the events of `stream` until `count` have come; they must be `first..`.
+/// Reads `count` events and checks that they are numbered consecutively from `first`.
 async fn expect_events(
     stream: &mut Streaming<WatchResponse>,
     first: usize,
@@ -120,7 +118,7 @@ async fn expect_events(
         for event in message.events {
             ensure!(
                 event_number(&event)? == next,
-                "event {} where {next} was next",
+                "got event {}, expected {next}",
                 event_number(&event)?
             );
             next += 1;
@@ -130,7 +128,7 @@ async fn expect_events(
 }
 
 fn event_number(event: &tripod::etcd::proto::mvccpb::Event) -> Result<usize> {
-    let value = &event.kv.as_ref().context("an event has a pair")?.value;
+    let value = &event.kv.as_ref().context("event has no key")?.value;
     Ok(std::str::from_utf8(value.get(..9).context("value")?)?.parse()?)
 }
 
@@ -141,8 +139,8 @@ fn value(number: usize) -> Vec<u8> {
     value
 }
 
-/// Most of 9,000 watchers never read. The writer and the innocent client go on, watchers that read
-/// get everything in order, and memory stays bounded.
+/// About 9,000 watchers never read. The writer and the probe must make progress, active watchers
+/// must get all events in order, and memory must stay bounded.
 #[test]
 fn stalled_watchers_use_bounded_memory() -> Result<()> {
     let target = Target::single(&[])?;
@@ -152,7 +150,7 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     let stalled: Vec<_> =
         (0..connections).map(|_| stalled(target.port(), watchers)).collect::<Result<_>>()?;
     let total = connections * STREAMS as usize * watchers;
-    eprintln!("limits: {total} watchers made in {:.1?}", started.elapsed());
+    eprintln!("limits: {total} watchers created in {:.1?}", started.elapsed());
     let before = target.resident()?;
     let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
     let probe = target.start_probe();
@@ -185,11 +183,12 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     target.finish()
 }
 
-/// Events while the slow ones sleep: more than mailbox, queues and windows take together.
+/// Number of events written while a watcher is stalled. Exceeds the mailbox, queues and
+/// flow-control windows combined.
 const BACKLOG: usize = 2_500;
 
-/// One slow watcher reads again and gets every event in order. For another the history is compacted
-/// while it sleeps: it gets a gapless start and then word of the compact revision.
+/// One slow watcher resumes and gets every event in order. Another has its history compacted, so it
+/// gets a gapless prefix and then a cancellation with the compact revision.
 #[test]
 fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
     let target = Target::single(&[])?;
@@ -203,7 +202,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
         let start = Instant::now();
         expect_events(&mut slow, 0, BACKLOG).await?;
         eprintln!("limits: the slow watcher caught up after {:.1?}", start.elapsed());
-        // It is live again.
+        // The watcher receives live events again.
         client.put("slow", value(BACKLOG)).await?;
         expect_events(&mut slow, BACKLOG, 1).await?;
 
@@ -217,7 +216,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
         let canceled = loop {
             let message = tokio::time::timeout(TIMEOUT, late.message())
                 .await
-                .context("no end")??
+                .context("timed out waiting for cancellation")??
                 .context("the stream ended without a reason")?;
             for event in &message.events {
                 ensure!(
@@ -233,22 +232,23 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
             ensure!(next < BACKLOG, "everything was held in memory");
         };
         ensure!(canceled.compact_revision == revision, "{canceled:?}, compacted {revision}");
-        eprintln!("limits: the late watcher had {next} of {BACKLOG} events, then its end");
+        eprintln!("limits: the late watcher got {next} of {BACKLOG} events before cancellation");
         Ok(())
     })?;
     target.check_probe(probe, "slow watchers")?;
     target.finish()
 }
 
-/// Watchers made and canceled on one stream, and streams made and dropped: in CI, and in full.
+/// Number of watchers created and canceled on one stream, and of streams opened and dropped, as
+/// (CI, full).
 const CHURN: (usize, usize) = (20_000, 500_000);
 const STREAM_CHURN: (usize, usize) = (2_000, 50_000);
 const WATCHERS_METRIC: &str = "etcd_debugging_mvcc_watcher_total ";
-/// What may stay behind, in bytes.
+/// Maximum memory retained afterwards.
 const RETAINED_BYTES_MAX: u64 = 96 << 20;
 
-/// Watchers that come and go leave nothing: memory returns, and writes cost what they did (Consul
-/// CVE-2020-13250: a cache that every new request grew).
+/// Watcher churn must not leak memory or slow down writes (Consul CVE-2020-13250: a cache grew with
+/// every new request).
 #[test]
 fn watcher_churn_does_not_leak() -> Result<()> {
     let target = Target::single(&[])?;
@@ -270,7 +270,8 @@ fn watcher_churn_does_not_leak() -> Result<()> {
         let mut stream = client.watch_service().watch(requests).await?.into_inner();
         let (mut created, mut canceled) = (0, 0);
         while canceled < churn {
-            let message = tokio::time::timeout(TIMEOUT, stream.message()).await??.context("end")?;
+            let message =
+                tokio::time::timeout(TIMEOUT, stream.message()).await??.context("stream ended")?;
             ensure!(message.events.is_empty(), "{message:?}");
             created += usize::from(message.created);
             canceled += usize::from(message.canceled);
@@ -279,7 +280,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
         let growth = target.resident()?.saturating_sub(before);
         eprintln!("limits: {} MiB more after {churn} watchers of one stream", mib(growth));
         for _ in 0..streams {
-            // Only a stream whose requests have ended, too, is reset when its answers are dropped.
+            // Dropping the response stream resets it only if the request stream has ended too.
             let (requests, mut receiver) = tokio::sync::mpsc::channel(1);
             requests.send(create("churn", 0)).await?;
             let receiver = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
@@ -289,7 +290,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
         }
         Ok(())
     })?;
-    // The first stream has no watcher left, and the last of the others may be on its way.
+    // The first stream has no watchers left, but the last of the others may still be closing.
     wait::eventually_blocking("all watchers are gone", TIMEOUT, || {
         let text = target.http().get("/metrics")?.text();
         let line = text.lines().find(|line| line.starts_with(WATCHERS_METRIC));
@@ -299,12 +300,12 @@ fn watcher_churn_does_not_leak() -> Result<()> {
     })?;
     let growth = target.resident()?.saturating_sub(before);
     eprintln!(
-        "limits: {churn} watchers and {streams} streams came and went in {:.1?}, {} MiB stay",
+        "limits: churned {churn} watchers and {streams} streams in {:.1?}, {} MiB retained",
         start.elapsed(),
         mib(growth)
     );
-    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB stay behind", mib(growth));
-    ensure!(target.open_files()? <= files + 8, "files stay open");
-    target.check_probe(probe, "watchers that come and go")?;
+    ensure!(growth < RETAINED_BYTES_MAX, "{} MiB retained", mib(growth));
+    ensure!(target.open_files()? <= files + 8, "file descriptors leaked");
+    target.check_probe(probe, "watcher churn")?;
     target.finish()
 }

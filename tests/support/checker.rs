@@ -1,40 +1,40 @@
-//! Linearizability from revisions ("revision witness"), in O(n log n).
+//! Checks linearizability in O(n log n), using revisions as the witness order.
 //!
-//! Every etcd answer carries the revision at which it is true, so the server itself claims a
-//! total order. The checker replays the changes in that order, compares each answer with the
-//! state at its revision, and checks that the order respects real time: no operation may have
-//! returned before one of a lower revision was called.
+//! Every etcd response carries the revision at which it holds, so the server itself claims a total
+//! order. The checker replays the changes in that order, compares each response with the state at
+//! its revision, and checks that the order respects real time: no operation may return before one
+//! with a lower revision is called.
 //!
-//! Stricter than a search over values: an answer from an old revision is refused even where the
-//! values happen to agree. Unknown outcomes are settled from the changes, by their unique
-//! values; those that left no change may have happened nowhere.
+//! This is stricter than a search over values: a response from a stale revision is rejected even if
+//! the values happen to match. Unknown outcomes are resolved by looking up their unique values in
+//! the changes. An unknown operation without a matching change is assumed not to have taken effect.
 //!
-//! A server that lies consistently about revisions would pass, so every answer is also held
-//! against `mod_revision`, `create_revision` and `version` of the replayed pairs.
+//! A server that misreports revisions consistently would pass, so responses are also checked
+//! against the `mod_revision`, `create_revision` and `version` of the replayed pairs.
 
 use std::{collections::HashMap, fmt};
 
 use super::history::{Action, Change, History, Observed, Operation, Outcome, Pair};
 
-/// Violations reported of one history; the first tells the story.
+/// Maximum number of violations reported per history. The first is usually the cause.
 const VIOLATIONS_MAX: usize = 20;
 
-/// Something that no linearizable server could have answered.
+/// Behavior that a linearizable server cannot produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Violation {
     /// The changes skip or repeat a revision.
     Gap { after: i64, found: i64 },
-    /// A change has the wrong counters for its place in the order.
+    /// A change's revisions or version do not follow from the previous state.
     WrongCounters { change: Change, expected: Option<Pair> },
-    /// A change that no operation explains: never asked for, or applied twice.
+    /// A change that no operation explains: never requested, or applied twice.
     Phantom(Change),
     /// A write was acknowledged at a revision where the store has something else.
     Lost { operation: String, found: Option<Change> },
     /// Two acknowledged writes claim one revision.
     DuplicateRevision { revision: i64, operation: String },
-    /// An answer that does not fit the state at its revision.
+    /// A response that does not match the state at its revision.
     WrongResponse { operation: String, state: Option<Pair> },
-    /// An answer at a revision that the store never had.
+    /// A response at a revision that the store never reached.
     NeverReached { operation: String, last: i64 },
     /// `late` is ordered after `early` by revision, yet returned before `early` was called.
     RealTimeOrder { early: String, late: String },
@@ -46,16 +46,16 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a clean history contained.
+/// Statistics of a valid history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
-    /// Operations with an answer.
+    /// Operations that got a response.
     pub(crate) completed: usize,
-    /// Operations without one that turned out to have happened.
+    /// Operations without a response that took effect.
     pub(crate) resolved: usize,
-    /// Operations without one that left no trace.
+    /// Operations without a response that had no visible effect.
     pub(crate) unresolved: usize,
-    /// Changes of the store.
+    /// Number of changes in the store.
     pub(crate) changes: usize,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Summary {
 /// `changes` must hold every change after `first_revision`.
 ///
 /// # Errors
-/// The first violations found; the history is not linearizable.
+/// Returns the first violations if the history is not linearizable.
 pub(crate) fn check(history: &History, first_revision: i64) -> Result<Summary, Vec<Violation>> {
     let mut checker = Checker::new(history, first_revision);
     checker.replay();
@@ -77,7 +77,7 @@ pub(crate) fn check(history: &History, first_revision: i64) -> Result<Summary, V
     }
 }
 
-/// Place of an operation in the claimed order: writes come before reads of their revision.
+/// Position of an operation in the claimed order. Writes sort before reads of the same revision.
 type Position = (i64, bool);
 
 struct Checker<'a> {
@@ -92,7 +92,7 @@ struct Checker<'a> {
     unknown_writes: HashMap<&'a str, &'a Operation>,
     /// Unknown deletes by key, in order of call, newest first.
     unknown_deletes: HashMap<&'a str, Vec<&'a Operation>>,
-    /// All operations with a place, and when they had returned at the latest.
+    /// All positioned operations, each with an upper bound on its return time.
     ordered: Vec<(Position, u64, &'a Operation)>,
     summary: Summary,
     violations: Vec<Violation>,
@@ -178,7 +178,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A pair's counters follow from the pair before it.
+    /// Checks that a pair's revisions and version follow from the previous pair.
     fn check_counters(&mut self, change: &Change) {
         let before = self.state.get(change.key.as_str()).copied();
         let expected = change.pair.as_ref().map(|pair| Pair {
@@ -193,7 +193,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Finds the operation that made a change and checks its answer.
+    /// Finds the operation that caused a change and checks its response.
     fn check_change(&mut self, change: &'a Change) {
         if let Some(operation) = self.writers.remove(&change.revision) {
             if !caused(operation, change) {
@@ -222,7 +222,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Whether a write could happen in, and answer from, the state just before it.
+    /// Returns whether a write's condition and response match the preceding state.
     fn write_is_consistent(&self, operation: &Operation) -> bool {
         let before = self.state.get(operation.action.key()).copied();
         let condition = match &operation.action {
@@ -241,7 +241,7 @@ impl<'a> Checker<'a> {
         condition && response_matches
     }
 
-    /// Answers all reads at the revision reached.
+    /// Checks all reads up to the current revision.
     fn check_reads(&mut self) {
         while let Some(operation) =
             self.readers.pop_if(|next| response_revision(next) <= self.revision)
@@ -274,7 +274,8 @@ impl<'a> Checker<'a> {
             .push(Violation::WrongResponse { operation: format!("{operation:?}"), state });
     }
 
-    /// From the newest place to the oldest: nothing later may have returned before a call here.
+    /// Checks, from newest to oldest, that no later-ordered operation returned before an earlier
+    /// one was called.
     fn check_real_time(&mut self) {
         self.ordered.sort_by_key(|(position, ..)| *position);
         let mut later: Option<(u64, &Operation)> = None;
@@ -303,7 +304,7 @@ fn response_revision(operation: &Operation) -> i64 {
     }
 }
 
-/// Whether `change` is what `operation` asked for.
+/// Returns whether `change` is the change that `operation` requested.
 fn caused(operation: &Operation, change: &Change) -> bool {
     match (&operation.action, &change.pair) {
         (Action::Put { key, value } | Action::Swap { key, value, .. }, Some(pair)) => {

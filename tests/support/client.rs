@@ -1,4 +1,5 @@
-//! gRPC calls with deadlines, typed and raw. No retries: the tests must know what was sent.
+//! Typed and raw gRPC calls with deadlines. There are no retries, so tests know exactly what was
+//! sent.
 
 use std::time::Duration;
 
@@ -20,29 +21,29 @@ use tripod::etcd::proto::{
     unary::BytesCodec,
 };
 
-/// Limit of one call; a member without a leader answers nothing for long.
+/// Default call timeout. A member without a leader can block for a long time.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest answer taken, in bytes.
+/// Maximum response size.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
-/// Everything from key `\0` on.
+/// Key and range end that select all keys.
 pub(crate) const ALL_KEYS: (&[u8], &[u8]) = (b"\0", b"\0");
 
-/// A gRPC client of one member. Connects at the first call, cheap to clone.
+/// A gRPC client for one member. Connects lazily and is cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     channel: Channel,
 }
 
 impl Client {
-    /// A client of the member at `url` with [`CALL_TIMEOUT`].
+    /// Creates a client for the member at `url` with [`CALL_TIMEOUT`].
     pub(crate) fn new(url: &str) -> Self {
         Self::with_timeout(url, CALL_TIMEOUT)
     }
 
-    /// A client whose calls end after `limit`.
+    /// Creates a client with a custom call timeout.
     pub(crate) fn with_timeout(url: &str, timeout: Duration) -> Self {
-        let endpoint = Endpoint::from_shared(url.to_owned()).expect("a URL of this test");
+        let endpoint = Endpoint::from_shared(url.to_owned()).expect("valid URL");
         let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(timeout);
         Self { channel: endpoint.connect_lazy() }
     }
@@ -77,7 +78,7 @@ impl Client {
         MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Puts `value` and returns the whole answer.
+    /// Puts `value` and returns the response.
     pub(crate) async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -102,7 +103,7 @@ impl Client {
         Ok(self.kv().delete_range(request).await?.into_inner())
     }
 
-    /// All pairs, as this member has them (a local read).
+    /// Reads all keys from this member's local state (a serializable read).
     pub(crate) async fn range_all(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(ALL_KEYS.0),
@@ -114,13 +115,13 @@ impl Client {
         Ok(self.kv().range(request).await?.into_inner())
     }
 
-    /// The newest revision, by a linearizable read.
+    /// Returns the current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64> {
         let response = self.get("revision probe").await?;
-        Ok(response.header.context("an answer has a header")?.revision)
+        Ok(response.header.context("missing response header")?.revision)
     }
 
-    /// What the member says about itself.
+    /// Returns the member's status.
     pub(crate) async fn status(&self) -> Result<pb::StatusResponse> {
         Ok(self.maintenance().status(pb::StatusRequest::default()).await?.into_inner())
     }
@@ -131,7 +132,7 @@ impl Client {
         Ok(self.maintenance().hash_kv(request).await?.into_inner())
     }
 
-    /// Opens a watch on all keys from `start_revision` on.
+    /// Opens a watch on all keys, starting at `start_revision`.
     pub(crate) async fn watch_all(
         &self,
         start_revision: i64,
@@ -149,7 +150,8 @@ impl Client {
         Ok(self.watch_service().watch(requests).await?.into_inner())
     }
 
-    /// Every event from `start_revision` up to `end_revision`, both included, which exists.
+    /// Returns all events in `start_revision..=end_revision`. The store must have reached
+    /// `end_revision`.
     pub(crate) async fn events(
         &self,
         start_revision: i64,
@@ -163,10 +165,10 @@ impl Client {
         loop {
             let message = tokio::time::timeout(CALL_TIMEOUT * 2, stream.message())
                 .await
-                .with_context(|| format!("no event up to {end_revision} in time"))??
+                .with_context(|| format!("timed out waiting for revision {end_revision}"))??
                 .context("the watch ended")?;
             if message.canceled {
-                bail!("the watch was cancelled: {message:?}");
+                bail!("watch was canceled: {message:?}");
             }
             for event in message.events {
                 let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -209,7 +211,7 @@ impl Client {
     }
 }
 
-/// These messages, and then a stream that stays open.
+/// Returns a stream that yields `items` and then stays open.
 pub(crate) fn open_ended<T: Send + 'static>(items: Vec<T>) -> impl Stream<Item = T> + Send {
     use futures::StreamExt as _;
     futures::stream::iter(items).chain(futures::stream::pending())

@@ -17,34 +17,34 @@ use tripod::net::tls::Connector;
 
 use super::{binary::ServerBinary, client::Client, http::Http, lab::NetNs, port::Port, wait};
 
-/// How long a start may take: election, catch-up and a busy machine included.
+/// Timeout for a start, including election and catch-up on a busy machine.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a graceful stop may take.
+/// Timeout for a graceful shutdown.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Log bytes shown of each member when a test fails.
+/// Number of log bytes printed per member when a test fails.
 const LOG_TAIL_BYTES: u64 = 6_000;
 
-/// What to start.
+/// Configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
-    /// The server program.
+    /// The server binary.
     pub(crate) binary: ServerBinary,
     /// Number of members.
     pub(crate) size: usize,
-    /// Flags every member gets besides its addresses.
+    /// Flags passed to every member in addition to its addresses.
     pub(crate) flags: Vec<String>,
-    /// Folder for the data, instead of a temporary one.
+    /// Parent of the data directories. Defaults to a temporary directory.
     pub(crate) data_root: Option<PathBuf>,
-    /// How to reach the client ports if they speak TLS; peers speak it then, too.
+    /// Connector for the client ports. If set, both client and peer URLs use TLS.
     pub(crate) tls: Option<Arc<Connector>>,
-    /// Limit of open files of each member, instead of this process's.
+    /// Open file limit of each member. Inherited by default.
     pub(crate) files_max: Option<u64>,
-    /// Network namespaces for the members, one for each; without, they share 127.0.0.1.
+    /// One network namespace per member. If empty, all members share 127.0.0.1.
     pub(crate) namespaces: Vec<Arc<NetNs>>,
 }
 
 impl Options {
-    /// `size` members of the program under test.
+    /// `size` members of the server under test.
     pub(crate) fn candidate(size: usize) -> Result<Self> {
         Ok(Self::new(ServerBinary::candidate()?, size))
     }
@@ -71,7 +71,7 @@ impl Options {
         }
     }
 
-    /// The same with one more flag.
+    /// Adds a flag for all members.
     pub(crate) fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self
@@ -83,13 +83,13 @@ impl Options {
 pub(crate) struct Member {
     /// Its name in `--initial-cluster`.
     pub(crate) name: String,
-    /// Its data folder.
+    /// Its data directory.
     pub(crate) data_dir: PathBuf,
     log_path: PathBuf,
     client_port: Port,
     peer_port: Port,
     child: Option<Child>,
-    /// Set once the test has passed: its log is of no interest any more.
+    /// Set once the test has passed, so that the log is not printed on drop.
     quiet: bool,
     flags: Vec<String>,
     env: Vec<(String, String)>,
@@ -100,12 +100,12 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// `http://127.0.0.1:PORT` for clients, `https` in a cluster with TLS.
+    /// Returns the client URL, with scheme `https` in a TLS cluster.
     pub(crate) fn client_url(&self) -> String {
         format!("{}://{}:{}", self.scheme(), self.host(), self.client_port.number)
     }
 
-    /// The same for peers.
+    /// Returns the peer URL.
     pub(crate) fn peer_url(&self) -> String {
         format!("{}://{}:{}", self.scheme(), self.host(), self.peer_port.number)
     }
@@ -114,9 +114,9 @@ impl Member {
         self.netns.as_ref().map_or(Ipv4Addr::LOCALHOST, |netns| netns.address())
     }
 
-    /// Its network namespace.
+    /// Returns the member's network namespace.
     pub(crate) fn netns(&self) -> Result<&Arc<NetNs>> {
-        self.netns.as_ref().context("the member shares its network")
+        self.netns.as_ref().context("member has no network namespace")
     }
 
     fn scheme(&self) -> &'static str {
@@ -133,12 +133,12 @@ impl Member {
         self.peer_port.number
     }
 
-    /// gRPC calls to this member.
+    /// Returns a gRPC client for this member.
     pub(crate) fn client(&self) -> Client {
         Client::new(&self.client_url())
     }
 
-    /// HTTP calls to this member.
+    /// Returns an HTTP client for this member.
     pub(crate) fn http(&self) -> Http {
         Http::with_host(self.host(), self.client_port.number)
     }
@@ -153,53 +153,53 @@ impl Member {
         Ok(self.child.as_ref().context("the member is not started")?.id())
     }
 
-    /// Starts with one more flag from now on; the last one of a name counts.
+    /// Adds a flag for subsequent starts. The last occurrence of a flag wins.
     pub(crate) fn add_flag(&mut self, flag: impl Into<String>) {
         self.flags.push(flag.into());
     }
 
-    /// Takes flags that [`Member::add_flag`] gave away again.
+    /// Removes a flag added by [`Member::add_flag`].
     pub(crate) fn remove_flag(&mut self, flag: &str) {
         self.flags.retain(|existing| existing != flag);
     }
 
-    /// Listens for peers on another port from its next start on.
+    /// Picks a new peer port for subsequent starts.
     pub(crate) fn move_peer_port(&mut self) -> Result<()> {
         self.peer_port = Port::claim()?;
         Ok(())
     }
 
-    /// Starts without `--initial-cluster` from now on.
+    /// Omits `--initial-cluster` from subsequent starts.
     pub(crate) fn clear_initial_cluster(&mut self) {
         self.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
     }
 
-    /// Starts with this variable from now on.
+    /// Sets an environment variable for subsequent starts.
     pub(crate) fn set_env(&mut self, name: &str, value: &str) {
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
-    /// Forgets all data of a stopped member.
+    /// Deletes the data directory of a stopped member.
     pub(crate) fn wipe(&self) -> Result<()> {
         ensure!(self.child.is_none(), "{} is running", self.name);
         Ok(std::fs::remove_dir_all(&self.data_dir)?)
     }
 
-    /// Everything the member printed so far.
+    /// Returns the member's output so far.
     pub(crate) fn log(&self) -> String {
         let bytes = std::fs::read(&self.log_path).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Starts the process and returns at once.
+    /// Starts the process without waiting for it to serve.
     pub(crate) fn start(&mut self) -> Result<()> {
         self.start_under(&[])
     }
 
-    /// The same, with the program and its arguments behind those of another that runs it in its own
-    /// place (such as `strace -D`).
+    /// Starts the process under a wrapper that execs it and so preserves the PID, such as `strace
+    /// -D`.
     pub(crate) fn start_under(&mut self, tracer: &[&str]) -> Result<()> {
-        ensure!(self.child.is_none(), "{} is started already", self.name);
+        ensure!(self.child.is_none(), "{} is already started", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path)?;
         let mut command = self.binary.command_with_file_limit(self.files_max);
         if let Some((wrapper, arguments)) = tracer.split_first() {
@@ -235,7 +235,7 @@ impl Member {
         Ok(kill_process(pid, signal)?)
     }
 
-    /// `kill -9`: the process is gone when this returns.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the member is not started")?;
         child.kill()?;
@@ -243,27 +243,27 @@ impl Member {
         Ok(())
     }
 
-    /// SIGTERM and the exit status, which must come within [`STOP_TIMEOUT`].
+    /// Sends SIGTERM and waits up to [`STOP_TIMEOUT`] for the exit status.
     pub(crate) fn stop(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_exit(STOP_TIMEOUT)
     }
 
-    /// Stops the process in its tracks (SIGSTOP).
+    /// Pauses the process with SIGSTOP.
     pub(crate) fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets a paused process go on (SIGCONT).
+    /// Resumes the process with SIGCONT.
     pub(crate) fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit.
     pub(crate) fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let name = self.name.clone();
         let child = self.child.as_mut().context("the member is not started")?;
-        let description = format!("{name} ends");
+        let description = format!("{name} exits");
         let status = wait::eventually_blocking(&description, timeout, || {
             child.try_wait()?.context("still running")
         })?;
@@ -271,17 +271,17 @@ impl Member {
         Ok(status)
     }
 
-    /// Fails if the process has ended.
+    /// Fails if the process has exited.
     pub(crate) fn check_running(&mut self) -> Result<()> {
         let name = self.name.clone();
         let child = self.child.as_mut().context("the member is not started")?;
         match child.try_wait()? {
-            Some(status) => bail!("{name} ended by itself: {status}"),
+            Some(status) => bail!("{name} exited unexpectedly: {status}"),
             None => Ok(()),
         }
     }
 
-    /// Waits until `/health` says true, which takes a leader and a linearizable read.
+    /// Waits until `/health` passes, which requires a leader and a linearizable read.
     pub(crate) async fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         loop {
@@ -316,7 +316,7 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Errors mean that it is gone already.
+            // Errors mean the process has already exited.
             drop(child.kill());
             drop(child.wait());
         }
@@ -331,8 +331,8 @@ fn is_healthy(http: Http) -> bool {
     response.is_ok_and(|response| response.status == 200 && response.text().contains("true"))
 }
 
-/// A running cluster. Dropping it kills its processes and removes its data; unless
-/// [`Cluster::close`] came first, the test has failed and the logs are shown.
+/// A running cluster. Dropping it kills its processes and removes its data. Unless
+/// [`Cluster::close`] was called, the test is assumed to have failed and the logs are printed.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     /// The members, in the order of their names.
@@ -352,7 +352,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Lays out members without starting them.
+    /// Configures the members without starting them.
     pub(crate) fn prepare(options: Options) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("tripod-test-").tempdir()?;
         let data_root = options.data_root.clone().unwrap_or_else(|| dir.path().to_owned());
@@ -367,7 +367,7 @@ impl Cluster {
         Ok(Self { members, options, dir })
     }
 
-    /// Lays out one more member, which joins the others; its position. Not started.
+    /// Configures a new member to join the cluster, without starting it. Returns its index.
     pub(crate) fn prepare_member(&mut self) -> Result<usize> {
         let index = self.members.len();
         let data_root =
@@ -380,7 +380,7 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Gives the member at `index` the `--initial-cluster` of the members at `positions`.
+    /// Sets `--initial-cluster` of member `index` to the members at `positions`.
     pub(crate) fn set_initial_cluster(&mut self, index: usize, positions: &[usize]) {
         let peers = positions.iter().map(|position| &self.members[*position]);
         let list: Vec<String> =
@@ -388,7 +388,7 @@ impl Cluster {
         self.members[index].flags.push(format!("--initial-cluster={}", list.join(",")));
     }
 
-    /// Ends a test that has passed: no started member may have ended by itself.
+    /// Finishes a passing test. Fails if a started member has exited unexpectedly.
     pub(crate) fn close(mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| member.is_started()) {
             member.check_running()?;
@@ -397,7 +397,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Shows no logs when dropped, for tests that report failures in their own way.
+    /// Suppresses the logs on drop, for tests that report failures themselves.
     pub(crate) fn suppress_logs(&mut self) {
         for member in &mut self.members {
             member.quiet = true;
@@ -425,7 +425,7 @@ impl Cluster {
         self.members.iter().map(Member::client_url).collect::<Vec<_>>().join(",")
     }
 
-    /// Position of the leader, as a member that has one sees it.
+    /// Waits for a member to report itself as leader and returns its index.
     pub(crate) async fn leader(&self) -> Result<usize> {
         wait::eventually("a leader is known", START_TIMEOUT, || self.current_leader()).await
     }
@@ -441,15 +441,16 @@ impl Cluster {
                 return Ok(index);
             }
         }
-        bail!("no started member says that it leads")
+        bail!("no running member is the leader")
     }
 
-    /// Waits until all members have applied `revision` and answer the same hash for it.
+    /// Waits until all members have applied `revision`, checks that their hashes match, and returns
+    /// the hash.
     pub(crate) async fn wait_consistent(&self, revision: i64) -> Result<u32> {
         let mut first: Option<(String, u32)> = None;
         for member in &self.members {
             let client = member.client();
-            let description = format!("{} answers HashKV at {revision}", member.name);
+            let description = format!("{} serves HashKV at {revision}", member.name);
             let response = wait::eventually(&description, START_TIMEOUT, || async {
                 client.hash_kv(revision).await
             })
@@ -464,7 +465,7 @@ impl Cluster {
                 ),
             }
         }
-        Ok(first.context("a cluster has members")?.1)
+        Ok(first.context("cluster has no members")?.1)
     }
 }
 

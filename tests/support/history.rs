@@ -1,4 +1,4 @@
-//! What clients asked and were told, in one format for every test that checks consistency.
+//! The history of client requests and responses, shared by all consistency tests.
 
 use std::{
     sync::Mutex,
@@ -7,16 +7,16 @@ use std::{
 
 use tripod::etcd::proto::mvccpb;
 
-/// A live pair as a server shows it, without its key.
+/// The value and metadata of an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
-    /// The value; unique in a history, so that it names the operation that wrote it.
+    /// The value. Unique within a history, so it identifies the operation that wrote it.
     pub(crate) value: String,
-    /// Revision at which the key came to be.
+    /// Revision at which the key was created.
     pub(crate) create_revision: i64,
     /// Revision of the last change.
     pub(crate) mod_revision: i64,
-    /// Changes since the key came to be.
+    /// Number of writes since the key was created.
     pub(crate) version: i64,
 }
 
@@ -34,7 +34,7 @@ impl From<&mvccpb::KeyValue> for Pair {
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Write `value`, whatever was there.
+    /// Write `value` unconditionally.
     Put { key: String, value: String },
     /// Remove the key.
     Delete { key: String },
@@ -45,7 +45,7 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// The one key it touches.
+    /// Returns the key that the action accesses.
     pub(crate) fn key(&self) -> &str {
         match self {
             Self::Put { key, .. }
@@ -56,45 +56,45 @@ impl Action {
     }
 }
 
-/// The part of an answer that depends on the state.
+/// The part of a response that depends on the store's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Observed {
-    /// A put, or a swap that went through.
+    /// A put or a successful swap.
     Wrote,
-    /// A put that also answers what it replaced.
+    /// A put that returned the previous value.
     Replaced(Option<Pair>),
     /// A delete and the number of keys it removed.
     Deleted(i64),
-    /// A read, or a swap that did not go through.
+    /// A read or a failed swap.
     Value(Option<Pair>),
 }
 
-/// How an operation ended for its client.
+/// The outcome of an operation as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// An answer: the revision in its header, and what it said.
+    /// A response, with its header revision and result.
     Completed { revision: i64, observed: Observed },
-    /// An error or no answer: it may have happened, may happen later, or never.
+    /// An error or timeout. The operation may have taken effect, may do so later, or never.
     Unknown,
 }
 
 /// One operation. Times are nanoseconds on one monotonic clock.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
-    /// The client that asked; it asks one thing at a time.
+    /// The issuing client, which has at most one operation in flight.
     #[expect(dead_code, reason = "printed with violations")]
     pub(crate) client: usize,
     /// Before the request was sent.
     pub(crate) called_ns: u64,
-    /// After the answer was there.
+    /// After the response arrived.
     pub(crate) returned_ns: u64,
     /// The request.
     pub(crate) action: Action,
-    /// The answer.
+    /// The result.
     pub(crate) outcome: Outcome,
 }
 
-/// One change of one key, from a watch on everything.
+/// A change to one key, observed by a watch on all keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
     /// Revision of the change.
@@ -121,9 +121,9 @@ impl Change {
 /// All operations of a run and all changes of the store during it, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    /// In no order.
+    /// Unordered.
     pub(crate) operations: Vec<Operation>,
-    /// By revision.
+    /// Ordered by revision.
     pub(crate) changes: Vec<Change>,
 }
 
@@ -140,19 +140,19 @@ impl Recorder {
         Self { start: Instant::now(), operations: Mutex::default() }
     }
 
-    /// The time to note before a call and after its answer.
+    /// Returns the current time on the recorder's clock.
     pub(crate) fn now_ns(&self) -> u64 {
         nanoseconds(self.start.elapsed())
     }
 
-    /// Notes an operation that has ended.
+    /// Records a finished operation.
     pub(crate) fn record(&self, operation: Operation) {
-        self.operations.lock().expect("no panic while noting").push(operation);
+        self.operations.lock().expect("mutex poisoned").push(operation);
     }
 
-    /// Everything noted so far.
+    /// Returns the operations recorded so far.
     pub(crate) fn operations(&self) -> Vec<Operation> {
-        self.operations.lock().expect("no panic while noting").clone()
+        self.operations.lock().expect("mutex poisoned").clone()
     }
 }
 
@@ -160,7 +160,7 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Keys and values of recorded runs are text.
+/// Converts a recorded key or value to a string.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -1,6 +1,6 @@
-//! A small blocking HTTP/1.1 client: keep-alive calls and line streams, every wait bounded.
+//! A small blocking HTTP/1.1 client with keep-alive, line streams and timeouts on every wait.
 //!
-//! Ours, so that the JSON tests see exactly the bytes a server sends.
+//! It is hand-written so that the JSON tests see exactly the bytes that a server sends.
 
 use std::{
     io::{Read as _, Write as _},
@@ -11,20 +11,20 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-/// What JSON calls say about their body.
+/// Headers of a JSON request.
 const JSON: &[(&str, &str)] = &[("Content-Type", "application/json")];
 
-/// Longest answer head taken.
+/// Maximum size of a response header line.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// One whole answer.
+/// A complete response.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpResponse {
     /// HTTP status.
     pub(crate) status: u16,
     /// Header names in lower case, and values.
     pub(crate) headers: Vec<(String, String)>,
-    /// The body, chunks joined.
+    /// The body, with chunked encoding removed.
     pub(crate) body: Vec<u8>,
 }
 
@@ -45,7 +45,7 @@ impl HttpResponse {
     }
 }
 
-/// A client of one server. Keeps one connection and renews it when it breaks.
+/// A client for one server. Reuses one connection and reconnects when it breaks.
 #[derive(Debug)]
 pub(crate) struct Http {
     address: SocketAddr,
@@ -54,45 +54,45 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// A client of a port on 127.0.0.1 that connects at its first call.
+    /// Creates a client for a port on 127.0.0.1. Connects lazily.
     pub(crate) fn new(port: u16) -> Self {
         Self::with_host(Ipv4Addr::LOCALHOST, port)
     }
 
-    /// The same for another host.
+    /// Creates a client for `host` and `port`.
     pub(crate) fn with_host(host: impl Into<IpAddr>, port: u16) -> Self {
         let address = SocketAddr::new(host.into(), port);
         Self { address, timeout: Duration::from_secs(10), connection: None }
     }
 
-    /// The same with another limit on each call.
+    /// Sets the timeout of each call.
     pub(crate) fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// GET.
+    /// Sends a GET request.
     pub(crate) fn get(&mut self, path: &str) -> Result<HttpResponse> {
         self.call("GET", path, b"")
     }
 
-    /// POST of JSON.
+    /// Sends a POST request with a JSON body.
     pub(crate) fn post(&mut self, path: &str, body: &Value) -> Result<HttpResponse> {
         self.call("POST", path, body.to_string().as_bytes())
     }
 
-    /// Any request; `body` is sent with its length.
+    /// Sends `body` verbatim with a JSON content type.
     pub(crate) fn call(&mut self, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse> {
         self.request(method, path, JSON, body)
     }
 
-    /// A request with a form as its body, as `curl -d` sends it.
+    /// Sends a form-encoded body, like `curl -d`.
     pub(crate) fn form(&mut self, method: &str, path: &str, form: &str) -> Result<HttpResponse> {
         let headers = [("Content-Type", "application/x-www-form-urlencoded")];
         self.request(method, path, &headers, form.as_bytes())
     }
 
-    /// Any request with these headers.
+    /// Sends a request with the given headers.
     pub(crate) fn request(
         &mut self,
         method: &str,
@@ -102,8 +102,8 @@ impl Http {
     ) -> Result<HttpResponse> {
         let reused = self.connection.is_some();
         match self.call_once(method, path, headers, body) {
-            // The server may close an idle connection at any time. It then took nothing of this
-            // request, so a second try on a new connection is safe.
+            // The server may close an idle connection at any time. It has then not processed this
+            // request, so retrying on a new connection is safe.
             Err(error) if reused && error.downcast_ref::<Stale>().is_some() => {
                 self.call_once(method, path, headers, body)
             }
@@ -138,12 +138,12 @@ impl Http {
     }
 }
 
-/// The peer closed a kept connection before it sent a byte of the answer.
+/// The server closed a reused connection before sending any of the response.
 #[derive(Debug, thiserror::Error)]
 #[error("the server closed the connection")]
 struct Stale;
 
-/// A TCP connection and what was read of it but not used yet.
+/// A TCP connection and its read buffer.
 #[derive(Debug)]
 struct Connection {
     stream: TcpStream,
@@ -182,10 +182,10 @@ impl Connection {
     /// Reads more bytes; false at the end of the stream.
     fn fill(&mut self, deadline: Instant) -> Result<bool> {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        ensure!(!remaining.is_zero(), "no answer in time");
+        ensure!(!remaining.is_zero(), "timed out waiting for a response");
         self.stream.set_read_timeout(Some(remaining))?;
         let mut chunk = [0; 16 * 1024];
-        let count = self.stream.read(&mut chunk).context("no answer")?;
+        let count = self.stream.read(&mut chunk).context("failed to read response")?;
         self.buffer.extend_from_slice(&chunk[..count]);
         Ok(count > 0)
     }
@@ -248,7 +248,7 @@ impl Connection {
 
     fn read_exact(&mut self, length: usize, deadline: Instant) -> Result<Vec<u8>> {
         while self.buffer.len() < length {
-            ensure!(self.fill(deadline)?, "the body is cut short");
+            ensure!(self.fill(deadline)?, "truncated body");
         }
         Ok(self.buffer.drain(..length).collect())
     }
@@ -279,11 +279,11 @@ fn is_chunked(headers: &[(String, String)]) -> bool {
     headers.iter().any(|(name, value)| name == "transfer-encoding" && value == "chunked")
 }
 
-/// An answer that goes on: one JSON document per line.
+/// A streaming response with one JSON document per line.
 #[derive(Debug)]
 pub(crate) struct Lines {
     connection: Connection,
-    /// HTTP status, once the head has come (a watch sends none before its first message).
+    /// HTTP status, once the headers have arrived. A watch sends them with its first message.
     pub(crate) status: Option<u16>,
     chunked: bool,
     text: Vec<u8>,
@@ -291,14 +291,14 @@ pub(crate) struct Lines {
 }
 
 impl Lines {
-    /// POSTs `body` and leaves the answer to [`Lines::next`].
+    /// Sends a POST request. Read the response with [`Lines::next`].
     pub(crate) fn post(port: u16, path: &str, body: &[u8]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("POST", path, JSON, body)?;
         Ok(Self::new(connection))
     }
 
-    /// GETs and leaves the answer to [`Lines::next`] or [`Lines::next_line`].
+    /// Sends a GET request. Read the response with [`Lines::next`] or [`Lines::next_line`].
     pub(crate) fn get(port: u16, path: &str, headers: &[(&str, &str)]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("GET", path, headers, b"")?;
@@ -309,7 +309,7 @@ impl Lines {
         Self { connection, status: None, chunked: false, text: Vec::new(), ended: false }
     }
 
-    /// Waits for the head of the answer; its status.
+    /// Waits for the response headers and returns the status.
     pub(crate) fn read_status(&mut self, deadline: Instant) -> Result<u16> {
         if let Some(status) = self.status {
             return Ok(status);
@@ -335,7 +335,8 @@ impl Lines {
         }
     }
 
-    /// The next document; `None` at the end of the stream. Fails when none came until `deadline`.
+    /// Returns the next document, or `None` at the end of the stream. Fails if `deadline` passes
+    /// first.
     pub(crate) fn next(&mut self, deadline: Instant) -> Result<Option<Value>> {
         self.read_status(deadline)?;
         loop {
@@ -355,7 +356,7 @@ impl Lines {
     /// The next chunk as the server sent it; `None` at the end of the stream.
     pub(crate) fn next_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
         self.read_status(deadline)?;
-        ensure!(self.chunked && self.text.is_empty(), "the answer has no chunks");
+        ensure!(self.chunked && self.text.is_empty(), "response is not chunked");
         self.connection.chunk(deadline)
     }
 

@@ -1,4 +1,4 @@
-//! Calls of Kubernetes' API with the administrator's certificate, which a member writes beside its data.
+//! A Kubernetes API client that uses the admin certificate from a member's data directory.
 
 use std::{
     fs,
@@ -17,10 +17,10 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 use tripod::net::tls::{Connector, Settings, Trust};
 
-/// Limit of one call.
+/// Timeout for one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The administrator, for all members of a cluster.
+/// Client credentials that are valid for all members of a cluster.
 #[derive(Debug)]
 pub(crate) struct Kube {
     ca_file: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct Kube {
 }
 
 impl Kube {
-    /// With what the member whose data is in `data_dir` has written.
+    /// Loads the admin credentials that a member wrote to `data_dir`.
     pub(crate) fn from_data_dir(data_dir: &Path) -> Result<Self> {
         let ca_file = data_dir.join("kubernetes/ca.crt");
         let dir = data_dir.join("kubernetes");
@@ -38,13 +38,13 @@ impl Kube {
             let data = config.lines().find_map(|line| line.trim().strip_prefix(field));
             fs::write(
                 files.path().join(name),
-                STANDARD.decode(data.context("a kubeconfig with everything inside")?)?,
+                STANDARD.decode(data.context("kubeconfig has no embedded credentials")?)?,
             )?;
         }
         Ok(Self { ca_file, files })
     }
 
-    /// Somebody else with a certificate and key, PEM.
+    /// Returns a client that uses another PEM certificate and key.
     pub(crate) fn with_identity(&self, certificate: &[u8], key: &[u8]) -> Result<Self> {
         let files = tempfile::tempdir()?;
         fs::write(files.path().join("crt"), certificate)?;
@@ -52,7 +52,7 @@ impl Kube {
         Ok(Self { ca_file: self.ca_file.clone(), files })
     }
 
-    /// A connection for these protocols.
+    /// Opens a TLS connection that offers these ALPN protocols.
     pub(crate) async fn connect(
         &self,
         port: u16,
@@ -69,7 +69,7 @@ impl Kube {
         Ok(connector.connect(socket, "127.0.0.1").await?)
     }
 
-    /// One request on a connection of its own. `PATCH` merges; a null body is none.
+    /// Sends one request on a new connection. `PATCH` is a merge patch, and a null body is omitted.
     pub(crate) async fn call(
         &self,
         port: u16,
@@ -79,7 +79,7 @@ impl Kube {
     ) -> Result<Value> {
         tokio::time::timeout(CALL_TIMEOUT, self.exchange(port, method, path, body))
             .await
-            .context("no answer in time")?
+            .context("request timed out")?
     }
 
     async fn exchange(&self, port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
@@ -87,7 +87,7 @@ impl Kube {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let content_type =
             if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        // HTTP/1.0 has no chunks: the answer ends with the connection.
+        // HTTP/1.0 has no chunked encoding, so the response ends when the connection closes.
         let head = format!(
             "{method} {path} HTTP/1.0\r\nhost: a\r\ncontent-type: {content_type}\r\ncontent-length: {}\r\n\r\n",
             body.len()
@@ -96,13 +96,13 @@ impl Kube {
         stream.write_all(body.as_bytes()).await?;
         stream.flush().await?;
         let mut response = Vec::new();
-        // An end without farewell is an end as well.
+        // Tolerate a close without close_notify.
         let _ = stream.read_to_end(&mut response).await;
         let text = String::from_utf8_lossy(&response);
-        let (head, body) = text.split_once("\r\n\r\n").context("no answer")?;
+        let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
         let status: u16 = head.split(' ').nth(1).context("no status")?.parse()?;
         ensure!(status < 300, "{method} {path}: {status}: {body}");
         serde_json::from_str(body)
-            .with_context(|| format!("{method} {path} answers {head}\n{body}"))
+            .with_context(|| format!("{method} {path} returned {head}\n{body}"))
     }
 }

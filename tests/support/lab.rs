@@ -1,8 +1,9 @@
-//! A network for a cluster: each member in a namespace of its own, and a router between them that can lose
-//! what one of them sends, or is sent.
+//! A test network: one network namespace per member, joined by a router that can drop a member's
+//! egress or ingress traffic.
 //!
-//! The test itself runs on the router, so that it reaches every member whatever happens between them. It
-//! comes there by starting itself anew ([`enter`]); what it leaves behind ends with it.
+//! The test runs in the router's namespace, so it can reach every member during a partition. It
+//! gets there by re-executing itself ([`enter`]). All processes and namespaces are removed when it
+//! exits.
 
 use std::{
     fs,
@@ -15,13 +16,13 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::wait;
 
-/// Set for a test that runs on the router.
+/// Environment variable that is set inside the router's namespace.
 const ENTERED: &str = "TRIPOD_TEST_LAB";
-/// Addresses of members, and of the router towards them: 10.77.N.1 and 10.78.N.1.
+/// The members' subnet. Member N has 10.77.N.1, and the router's end of its link has 10.78.N.1.
 const MEMBER_SUBNET: &str = "10.77.0.0/16";
-/// First of the router's rules for lost packets; two for each member.
+/// Priority of the first blackhole rule. Each member has two.
 const FIRST_RULE_PRIORITY: u32 = 1000;
-/// Time for a namespace to come up.
+/// Timeout for a namespace to come up.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// True if this process runs on the router; else runs the calling test there and tells how it went.
@@ -55,14 +56,14 @@ fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the router loses of a member's traffic with the others.
+/// The direction in which the router drops a member's peer traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacketLoss {
-    /// What it sends.
+    /// Packets from the member.
     Egress,
-    /// What it is sent.
+    /// Packets to the member.
     Ingress,
-    /// Everything.
+    /// Both directions.
     All,
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct NetNs {
 }
 
 impl NetNs {
-    /// Makes the room `number`, which nobody has yet.
+    /// Creates namespace `number`, which must be unused.
     pub(crate) fn create(number: u8) -> Result<Self> {
         let holder = Command::new("unshare")
             .args(["--net", "sleep", "infinity"])
@@ -85,7 +86,7 @@ impl NetNs {
         wait::eventually_blocking("a network namespace", START_TIMEOUT, || {
             let parent = fs::read_link("/proc/self/ns/net")?;
             let child = fs::read_link(netns.namespace())?;
-            ensure!(parent != child, "still in ours");
+            ensure!(parent != child, "not unshared yet");
             Ok(())
         })?;
         let (address, router) = (netns.address().to_string(), format!("10.78.{number}.1"));
@@ -105,7 +106,7 @@ impl NetNs {
         Ok(netns)
     }
 
-    /// Where a member in this room is reached.
+    /// Returns the address of the member in this namespace.
     pub(crate) fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, self.number, 1)
     }
@@ -114,7 +115,7 @@ impl NetNs {
         format!("/proc/{}/ns/net", self.holder.id())
     }
 
-    /// `command` in this room, under the same process id.
+    /// Wraps `command` to run in this namespace, preserving the PID.
     pub(crate) fn wrap(&self, command: &Command) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.arg(format!("--net={}", self.namespace()));
@@ -122,7 +123,7 @@ impl NetNs {
         nsenter
     }
 
-    /// Loses packets between this member and the others; what is under way included.
+    /// Drops packets between this member and its peers, including on established connections.
     pub(crate) fn drop_packets(&self, loss: PacketLoss) -> Result<()> {
         let address = self.address().to_string();
         for (direction, from, to) in
@@ -138,10 +139,10 @@ impl NetNs {
         Ok(())
     }
 
-    /// Lets everything pass again.
+    /// Stops dropping packets.
     pub(crate) fn heal(&self) -> Result<()> {
         for direction in 0..2 {
-            // It may never have been there.
+            // The rule may not exist.
             let _ = Command::new("ip")
                 .args(["rule", "del", "pref", &self.rule(direction)])
                 .stderr(Stdio::null())
@@ -157,7 +158,7 @@ impl NetNs {
 
 impl Drop for NetNs {
     fn drop(&mut self) {
-        // Errors mean that it is gone already.
+        // Errors mean the process has already exited.
         drop(self.holder.kill());
         drop(self.holder.wait());
     }

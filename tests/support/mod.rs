@@ -1,7 +1,7 @@
-//! What the tests of processes share: processes, clients, recorded histories and their checker.
+//! Shared helpers for process-level tests: clusters, clients, recorded histories and their checker.
 //!
-//! The server under test is `tripod serve`, or the program named by `TRIPOD_SERVER_BIN` (any
-//! program that takes etcd's flags, so that real etcd can stand in for it).
+//! The server under test is `tripod serve`, or the binary named by `TRIPOD_SERVER_BIN`. Any binary
+//! that accepts etcd's flags works, including etcd itself.
 
 pub(crate) mod binary;
 pub(crate) mod checker;

@@ -1,22 +1,21 @@
-//! Ports that stay ours for a whole test, also while the member on them is down.
+//! Reserves ports for a whole test, even while the member that uses them is down.
 //!
-//! Servers listen on TCP only, so a bound UDP socket of the same number is a claim that the
-//! kernel arbitrates between all test processes. Numbers lie below the ephemeral range, so no
-//! outgoing connection takes one either.
+//! Servers listen only on TCP, so binding the UDP port of the same number acts as a lock across
+//! test processes. The ports are below the ephemeral range, so outgoing connections never use them.
 
 use std::net::{TcpListener, UdpSocket};
 
 use anyhow::{Context as _, Result};
 
-/// First number tried; below it sit well-known services.
+/// First candidate port, above those of well-known services.
 const FIRST: u16 = 24_000;
-/// Numbers tried: Linux hands out ephemeral ports from 32768 on.
+/// Number of candidate ports. Linux's ephemeral range starts at 32768.
 const COUNT: u16 = 8_000;
 
 /// A claimed TCP port on 127.0.0.1.
 #[derive(Debug)]
 pub(crate) struct Port {
-    /// The number.
+    /// The port number.
     pub(crate) number: u16,
     _claim: UdpSocket,
 }

@@ -1,5 +1,5 @@
-//! File systems whose power can be cut: whatever was not synced is gone, as after a real power cut.
-//! A `kill -9` cannot show that, since the kernel still writes what it was handed.
+//! File systems that simulate power loss by discarding unsynced data. `kill -9` cannot do this,
+//! because the kernel still flushes the page cache.
 
 use std::{
     fs::File,
@@ -9,10 +9,10 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// Size of an image; only what is written takes space.
+/// Size of the sparse image file.
 const IMAGE_BYTES: &str = "1G";
 
-/// A file system in a file, mounted below a folder; unmounted and removed when dropped.
+/// A loop-mounted file system, unmounted and removed on drop.
 #[derive(Debug)]
 pub(crate) struct PowerDisk {
     image: PathBuf,
@@ -20,7 +20,8 @@ pub(crate) struct PowerDisk {
 }
 
 impl PowerDisk {
-    /// Makes and mounts one of `kind` (`xfs`, `ext4`) at the new folder `mount`.
+    /// Creates a file system of type `kind` (`xfs`, `ext4`) and mounts it at the new directory
+    /// `mount`.
     pub(crate) fn create(kind: &str, mount: &Path) -> Result<Self> {
         let disk = Self { image: mount.with_extension("image"), mount: mount.to_owned() };
         std::fs::create_dir_all(mount)?;
@@ -30,17 +31,17 @@ impl PowerDisk {
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Cuts the power. Everything fails until [`PowerDisk::power_on`].
+    /// Simulates power loss. All I/O fails until [`PowerDisk::power_on`].
     pub(crate) fn power_off(&self) -> Result<()> {
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.mount))
     }
 
-    /// Mounts what was on disk. Nobody may use the file system any more.
+    /// Remounts the file system with only its synced data. It must no longer be in use.
     pub(crate) fn power_on(&self) -> Result<()> {
         let lock = lock_loop_devices()?;
         run(Command::new("umount").arg(&self.mount))?;
@@ -56,21 +57,22 @@ impl PowerDisk {
 
 impl Drop for PowerDisk {
     fn drop(&mut self) {
-        // Errors mean that it is gone already.
+        // Errors mean the disk was already removed.
         let _lock = lock_loop_devices();
         drop(Command::new("umount").arg("-l").arg(&self.mount).status());
         drop(std::fs::remove_file(&self.image));
     }
 }
 
-/// Held while loop devices are taken or given back: two tests that do so at once can get the same one.
+/// Serializes loop device setup and teardown, because concurrent tests could otherwise get the same
+/// device.
 fn lock_loop_devices() -> Result<File> {
     let file = File::create(std::env::temp_dir().join("tripod-loop-devices.lock"))?;
     file.lock()?;
     Ok(file)
 }
 
-/// Whether this run may do without: only for a user who is not root, and never in CI.
+/// Returns whether to skip a test that needs root. Skipping is an error in CI.
 pub(crate) fn skip_without_root(feature: &str) -> Result<bool> {
     if rustix::process::geteuid().is_root() {
         return Ok(false);

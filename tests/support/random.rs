@@ -1,11 +1,11 @@
-//! Seeded randomness: one printed seed decides a whole run.
+//! Seeded randomness, so that one printed seed reproduces a run.
 
 /// SplitMix64. Small, and the same on every platform and in every release.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// A generator that repeats itself for the same `seed`.
+    /// Creates a generator that is deterministic for a given `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -21,16 +21,16 @@ impl Random {
 
     /// A number in `0..n`; 0 if `n` is 0.
     pub(crate) fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.bits() % n.max(1) as u64).expect("below a usize")
+        usize::try_from(self.bits() % n.max(1) as u64).expect("fits in usize")
     }
 
     /// A number in `low..=high`; `low` if the interval is empty.
     pub(crate) fn between(&mut self, low: i64, high: i64) -> i64 {
         let span = high.saturating_sub(low).saturating_add(1).max(1).unsigned_abs();
-        low + i64::try_from(self.bits() % span).expect("below an i64")
+        low + i64::try_from(self.bits() % span).expect("fits in i64")
     }
 
-    /// True with probability `percent` of 100.
+    /// Returns true with probability `percent` / 100.
     pub(crate) fn chance(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
@@ -40,7 +40,7 @@ impl Random {
         &items[self.below(items.len())]
     }
 
-    /// An index into `weights`, each as likely as its weight.
+    /// Returns an index into `weights`, with probability proportional to its weight.
     pub(crate) fn weighted(&mut self, weights: &[usize]) -> usize {
         let mut roll = self.below(weights.iter().sum());
         for (index, weight) in weights.iter().enumerate() {
@@ -52,13 +52,13 @@ impl Random {
         0
     }
 
-    /// A generator for a part of the run, independent of how much this one is used later.
+    /// Returns a child generator that is unaffected by later use of this one.
     pub(crate) fn fork(&mut self) -> Self {
         Self(self.bits())
     }
 }
 
-/// The seed of this run: `TRIPOD_TEST_SEED`, or one from the clock. Print it.
+/// Returns `TRIPOD_TEST_SEED`, or a seed from the clock. Callers should print it.
 pub(crate) fn seed() -> u64 {
     let clock = || {
         std::time::SystemTime::now()
@@ -68,7 +68,7 @@ pub(crate) fn seed() -> u64 {
     env_number("TRIPOD_TEST_SEED").unwrap_or_else(clock)
 }
 
-/// The number in environment variable `name`, if it is set to one.
+/// Parses the environment variable `name` as a number.
 pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }

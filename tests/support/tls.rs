@@ -1,4 +1,4 @@
-//! Certificates of tests, and plain requests over TLS.
+//! Test certificates and simple HTTP requests over TLS.
 
 use std::{
     fs,
@@ -17,23 +17,23 @@ use tripod::net::tls::{
     CertificateAuthority, Connector, Settings, Subject, Trust, Versions, read_cert_info,
 };
 
-/// Limit of one request.
+/// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 24 * 3600;
-/// File of a client certificate that names nobody.
+/// File name of a client certificate without a common name.
 pub(crate) const NAMELESS: &str = "nameless";
 
 /// Organization in every certificate.
 pub(crate) const ORGANIZATION: &str = "testers";
 
-/// Now, since 1970, in seconds.
+/// Returns the current Unix time in seconds.
 pub(crate) fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// A folder with an authority (`ca.pem`), a member of 127.0.0.1 (`member.pem`), users `root` and
-/// `eve`, and a client whose certificate has no name (`nameless.pem`), each with its key in
+/// A directory with a CA (`ca.pem`), a member certificate for 127.0.0.1 (`member.pem`), the users
+/// `root` and `eve`, and a client certificate without a common name (`nameless.pem`). Keys are in
 /// `NAME-key.pem`.
 pub(crate) struct Certificates {
     dir: TempDir,
@@ -41,7 +41,7 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    /// Makes all of them, valid around now.
+    /// Generates all certificates, valid from one day ago to one day ahead.
     pub(crate) fn generate() -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("tripod-tls-").tempdir()?;
         let subject = |name: &str, hosts: &[&str], for_servers| Subject {
@@ -70,17 +70,17 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// `NAME.pem`.
+    /// Returns the path of `NAME.pem`.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(format!("{name}.pem"))
     }
 
-    /// `NAME.pem` as text.
+    /// Returns the path of `NAME.pem` as a string.
     pub(crate) fn path_string(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 
-    /// Makes `crl.pem` revoke exactly these.
+    /// Rewrites `crl.pem` to revoke exactly these certificates.
     pub(crate) fn revoke(&self, names: &[&str]) -> Result<()> {
         let serials = names
             .iter()
@@ -103,8 +103,8 @@ impl Certificates {
         flags
     }
 
-    /// Connects with the certificate `name`, if any. With TLS 1.2, so that the handshake itself
-    /// tells whether the server accepted it.
+    /// Returns a connector that presents the certificate `name`, if any. It uses TLS 1.2, where a
+    /// rejected client certificate fails the handshake itself.
     pub(crate) fn connector(&self, name: Option<&str>) -> Result<Arc<Connector>> {
         let mut settings =
             Settings { versions: Versions { tls12: true, tls13: false }, ..Settings::default() };
@@ -116,7 +116,7 @@ impl Certificates {
     }
 }
 
-/// Replaces a file as a whole.
+/// Replaces a file atomically.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = path.with_extension("tmp");
     fs::write(&temporary, text)?;
@@ -132,7 +132,7 @@ pub(crate) async fn connects(connector: &Connector, port: u16) -> bool {
     tokio::time::timeout(REQUEST_TIMEOUT, attempt).await.is_ok_and(|result| result.is_ok())
 }
 
-/// A GET over HTTP/1.1: status and body.
+/// Sends an HTTP/1.1 GET and returns the status and body.
 pub(crate) async fn get(connector: &Connector, port: u16, path: &str) -> Result<(u16, String)> {
     let attempt = async {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
@@ -141,17 +141,17 @@ pub(crate) async fn get(connector: &Connector, port: u16, path: &str) -> Result<
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
         let mut response = Vec::new();
-        // An end without farewell is an end as well.
+        // Tolerate a close without close_notify.
         let _ = stream.read_to_end(&mut response).await;
         let text = String::from_utf8_lossy(&response).into_owned();
-        let status = text.split(' ').nth(1).context("no answer")?.parse()?;
+        let status = text.split(' ').nth(1).context("no response")?.parse()?;
         let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
         Ok((status, body.to_owned()))
     };
-    tokio::time::timeout(REQUEST_TIMEOUT, attempt).await.context("no answer in time")?
+    tokio::time::timeout(REQUEST_TIMEOUT, attempt).await.context("request timed out")?
 }
 
-/// Whether `/health` says so.
+/// Returns whether `/health` passes.
 pub(crate) async fn is_healthy(connector: &Connector, port: u16) -> bool {
     get(connector, port, "/health")
         .await

@@ -1,4 +1,4 @@
-//! Waiting for conditions, always with a deadline.
+//! Polls conditions with a timeout.
 
 use std::{
     future::Future,
@@ -7,10 +7,10 @@ use std::{
 
 use anyhow::{Result, bail};
 
-/// Pause between two looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Looks at `condition` until it answers `Ok`; fails with its last error after `limit`.
+/// Polls `condition` until it returns `Ok`. Fails with its last error after `timeout`.
 pub(crate) async fn eventually<T, F, Fut>(
     description: &str,
     timeout: Duration,
@@ -25,14 +25,14 @@ where
         match condition().await {
             Ok(value) => return Ok(value),
             Err(error) if start.elapsed() > timeout => {
-                bail!("{description}: not within {timeout:?}; last: {error:#}")
+                bail!("{description}: timed out after {timeout:?}; last error: {error:#}")
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// The same for code without a runtime.
+/// Blocking version of [`eventually`].
 pub(crate) fn eventually_blocking<T>(
     description: &str,
     timeout: Duration,
@@ -43,7 +43,7 @@ pub(crate) fn eventually_blocking<T>(
         match condition() {
             Ok(value) => return Ok(value),
             Err(error) if start.elapsed() > timeout => {
-                bail!("{description}: not within {timeout:?}; last: {error:#}")
+                bail!("{description}: timed out after {timeout:?}; last error: {error:#}")
             }
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }

@@ -1,27 +1,27 @@
-//! The histograms that openraft keeps of its batch sizes, without their tables.
+//! A drop-in replacement for the `base2histogram` crate, without its lookup tables.
 //!
-//! openraft counts into some twenty histograms that Tripod shows nowhere. The published crate of
-//! this name computes look-up tables for sixteen resolutions at the first use: 27 MB that stay
-//! resident, of which 2 KB are used. The workspace puts this crate in its place; it has the part
-//! of the interface that openraft names without its feature `runtime-stats`, and no table.
+//! openraft records batch sizes in about twenty histograms that Tripod never exposes. On first use,
+//! the published crate builds lookup tables for sixteen resolutions: 27 MB of resident memory, of
+//! which 2 KB are used. The workspace patches in this crate, which provides only the API that
+//! openraft needs without its `runtime-stats` feature.
 //!
 //! Invariants:
-//! - a histogram covers all of `u64`, four buckets for each power of two;
-//! - one that nothing was recorded in takes no memory beside itself.
+//! - a histogram covers all of `u64`, with four buckets per power of two;
+//! - an empty histogram does not allocate.
 
 use std::{fmt, marker::PhantomData};
 
-/// Bits of a value that choose its bucket: the highest one and those after it.
+/// Number of leading significant bits that select a value's bucket.
 const WIDTH: u32 = 3;
-/// Buckets for each power of two.
+/// Buckets per power of two.
 const GROUP: usize = 1 << (WIDTH - 1);
-/// Buckets of a histogram.
+/// Total number of buckets.
 const BUCKETS: usize = GROUP * (u64::BITS + 2 - WIDTH) as usize;
 
-/// Counts of values by size.
+/// A histogram with logarithmic buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    /// Empty until the first value.
+    /// Empty until the first value is recorded.
     counts: Vec<u64>,
     total: u64,
     slots: PhantomData<T>,
@@ -34,18 +34,18 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty histogram.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self { counts: Vec::new(), total: 0, slots: PhantomData }
     }
 
-    /// Counts a value.
+    /// Records a value.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value `times` times.
+    /// Records a value `times` times.
     pub fn record_n(&mut self, value: u64, times: u64) {
         if self.counts.is_empty() {
             self.counts = vec![0; BUCKETS];
@@ -56,14 +56,14 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// Values counted.
+    /// Returns the number of recorded values.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The least value of the bucket in which the given share (0 to 1) of all values is reached;
-    /// 0 where nothing was counted.
+    /// Returns the lower bound of the bucket that contains `quantile` (0 to 1), or 0 if the
+    /// histogram is empty.
     #[must_use]
     #[expect(
         clippy::cast_precision_loss,
@@ -81,7 +81,7 @@ impl<T> Histogram<T> {
         reached.map_or(0, lower_bound)
     }
 
-    /// The usual percentiles.
+    /// Returns the common percentiles.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -98,26 +98,26 @@ impl<T> Histogram<T> {
     }
 }
 
-/// Values below which given shares of all values lie.
+/// Percentile summary of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// Values counted.
+    /// Number of recorded values.
     pub samples: u64,
-    /// Of one in a thousand.
+    /// 0.1th percentile.
     pub p0_1: u64,
-    /// Of one in a hundred.
+    /// 1st percentile.
     pub p1: u64,
-    /// Of one in twenty.
+    /// 5th percentile.
     pub p5: u64,
-    /// Of one in ten.
+    /// 10th percentile.
     pub p10: u64,
-    /// Of half.
+    /// Median.
     pub p50: u64,
-    /// Of nine in ten.
+    /// 90th percentile.
     pub p90: u64,
-    /// Of 99 in a hundred.
+    /// 99th percentile.
     pub p99: u64,
-    /// Of 999 in a thousand.
+    /// 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -132,14 +132,14 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Named histograms to be shown together.
+/// A set of named histograms that are displayed together.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart {
     rows: Vec<(String, Histogram)>,
 }
 
 impl AsciiChart {
-    /// An empty chart.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -162,15 +162,15 @@ impl fmt::Display for AsciiChart {
     }
 }
 
-/// The bucket of a value.
+/// Returns the bucket index of `value`.
 fn bucket(value: u64) -> usize {
     let group = (u64::BITS - value.leading_zeros()).saturating_sub(WIDTH);
-    // The leading bits of a value: below twice the size of a group.
+    // The leading bits are always less than `2 * GROUP`.
     let leading = usize::try_from(value >> group).unwrap_or_default();
     group as usize * GROUP + leading
 }
 
-/// The least value of a bucket.
+/// Returns the smallest value in `bucket`.
 fn lower_bound(bucket: usize) -> u64 {
     let group = (bucket / GROUP).saturating_sub(1);
     ((bucket - group * GROUP) as u64) << group

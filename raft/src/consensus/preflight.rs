@@ -1,4 +1,4 @@
-//! Whether a member may begin with what it has stored.
+//! Startup consistency checks of a member's stored data.
 
 use tripod_storage::apply::LastApplied;
 
@@ -6,8 +6,8 @@ use crate::{
     Config, Error, applied::AppliedState, fatal::REMOVED, lifecycle::Bootstrap, log_store::LogStore,
 };
 
-/// Holds log and applied state against each other and against what is asked for, and cuts the
-/// membership down for [`Bootstrap::Alone`].
+/// Checks that the log, the applied state and the bootstrap mode are consistent. For
+/// [`Bootstrap::ForceNewCluster`], also removes all other members.
 pub(super) fn check(
     config: &Config,
     bootstrap: &Bootstrap,
@@ -21,9 +21,10 @@ pub(super) fn check(
     }
     if applied.log_id.is_some() && log.is_pristine() {
         return Err(Error::Bootstrap(format!(
-            "the data is there but the log in {} is empty: give the --wal-dir the member had, or \
-             remove the member and add it again with empty directories; where it is alone, restore a backup \
-             into a new directory with 'tripod snapshot restore FILE --data-dir DIR'",
+            "the store has data but the log in {} is empty: pass the member's previous \
+             --wal-dir, or remove the member and add it again with empty directories; for a \
+             single-member cluster, restore a backup into a new directory with 'tripod \
+             snapshot restore FILE --data-dir DIR'",
             config.wal_dir().display()
         )));
     }
@@ -32,11 +33,13 @@ pub(super) fn check(
     {
         let applied = applied.log_id.map_or("none".to_owned(), |log_id| log_id.to_string());
         return Err(Error::CorruptState(format!(
-            "the stored state has lost data: it ends at {applied}, and the log begins behind {purged}"
+            "the stored state has lost data: the last applied entry is {applied}, but the \
+             log is purged up to {purged}"
         )));
     }
     if let Some(applied) = applied.log_id {
-        // The state may have been on the disk before the log that took the place of another leader's.
+        // The state may have reached the disk before the log entries that replaced a previous
+        // leader's.
         log.reconcile_with_applied(applied)?;
     }
     if applied.log_id.is_some() {

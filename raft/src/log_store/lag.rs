@@ -1,44 +1,45 @@
-//! How the log grew lately: what a member lacks, told in writes, bytes and time instead of entries.
+//! Converts replication lag from log entries to writes, bytes and time.
 //!
-//! One mark for each append; of older ones every second is kept, of those before every fourth, and so on. So the past
-//! gets coarser the longer ago it is, and a lack is told as a little more than it is, never less.
+//! Each append adds a sample. Older samples are downsampled by a factor of two per level, so
+//! resolution decreases with age. The lag may be slightly overestimated but is never
+//! underestimated.
 
 use std::{collections::VecDeque, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Marks of one resolution.
+/// Maximum number of samples per level.
 const SAMPLES_MAX: usize = 512;
-/// Resolutions: together they reach back for 30 million appends, with 400 kB at most.
+/// Number of levels. Together they cover 30 million appends in at most 400 kB.
 const LEVELS_MAX: usize = 16;
 
-/// What entries hold.
+/// The size and age of the log entries that a replica is missing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationLag {
-    /// Writes.
+    /// Number of writes.
     pub writes: u64,
     /// Bytes in the log.
     pub bytes: u64,
-    /// Time since the first of them was appended.
+    /// Time since the first missing entry was appended.
     pub age: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
-    /// The last entry of an append.
+    /// Index of the append's last entry.
     index: u64,
-    /// Of all appends up to it.
+    /// Cumulative totals up to `index`.
     writes: u64,
     bytes: u64,
     appended_at: Instant,
 }
 
-/// One resolution: every mark in it is younger than those of the next.
+/// Samples of one resolution, all newer than those of the next level.
 #[derive(Debug, Default)]
 struct Level {
     samples: VecDeque<Sample>,
-    /// The next one that leaves goes on to the next level, not away.
+    /// Alternates to select which evicted samples move to the next level.
     keep_next: bool,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct LagTracker {
 }
 
 impl LagTracker {
-    /// Notes an append that ended with `index`.
+    /// Records an append whose last entry is `index`.
     pub(super) fn record_append(
         &mut self,
         index: u64,
@@ -75,7 +76,7 @@ impl LagTracker {
         }
     }
 
-    /// The last mark up to `index`, and the first one behind it.
+    /// Returns the last sample at or before `index` and the first one after it.
     fn neighbors(&self, index: u64) -> (Option<&Sample>, Option<&Sample>) {
         let mut after = None;
         for Level { samples, .. } in &self.levels {
@@ -88,7 +89,7 @@ impl LagTracker {
         (None, after)
     }
 
-    /// What whoever has the log up to `from` lacks of the entries up to `to`.
+    /// Returns the lag of a replica at index `from` relative to index `to`.
     pub(super) fn lag(&self, from: u64, to: u64, now: Instant) -> ReplicationLag {
         if from >= to {
             return ReplicationLag::default();
@@ -96,7 +97,7 @@ impl LagTracker {
         let total =
             |sample: Option<&Sample>| sample.map_or((0, 0), |sample| (sample.writes, sample.bytes));
         let (replicated, next) = self.neighbors(from);
-        // The append that holds `to` counts as a whole.
+        // The append that contains `to` is counted in full.
         let (before, after) = self.neighbors(to - 1);
         let (first, last) = (total(replicated), total(after.or(before)));
         let age = next.map_or(Duration::ZERO, |sample| now.duration_since(sample.appended_at));

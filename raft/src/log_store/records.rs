@@ -1,4 +1,4 @@
-//! What the log holds: all entries as rows of the write-ahead log, the newest in memory, too.
+//! Log contents: all entries as write-ahead log records, and an in-memory cache of the newest.
 
 use std::{collections::VecDeque, fmt::Debug, io};
 
@@ -14,10 +14,10 @@ use crate::{
     types::{Entry, LogId, Membership, Payload, TypeConfig, Vote},
 };
 
-/// Bytes of rows read from disk at a time when the cache does not reach back.
+/// Bytes read from disk at a time on a cache miss.
 const READ_BYTES: usize = 4 << 20;
 
-/// The rows and what is known of them.
+/// The write-ahead log and its in-memory state.
 pub(super) struct LogRecords {
     /// `None` once closed: handles that outlive the member must not hold its files.
     pub(super) wal: Option<Wal>,
@@ -28,9 +28,9 @@ pub(super) struct LogRecords {
     pub(super) purged: Option<LogId>,
     /// Callbacks of entries written but not synced.
     pub(super) callbacks: Vec<IOFlushed<TypeConfig>>,
-    /// Entries were reported as flushed and are not yet.
+    /// Set when entries were reported as flushed before they were synced.
     pub(super) needs_sync: bool,
-    /// How it grew since the start.
+    /// Append history since startup.
     pub(super) lag_tracker: LagTracker,
 }
 
@@ -45,7 +45,7 @@ impl LogRecords {
         self.wal.as_mut().ok_or_else(closed_error)
     }
 
-    /// The newest membership of the log, or the applied one.
+    /// Returns the latest membership in the log, falling back to the applied one.
     pub(super) fn last_membership(
         &self,
         applied: &AppliedState,
@@ -66,7 +66,7 @@ impl LogRecords {
         Ok(latest)
     }
 
-    /// Entries `from..to` that the log holds, up to about `bytes_max` (at least one).
+    /// Returns the stored entries in `from..to`, up to about `bytes_max` but at least one.
     pub(super) fn entries(
         &self,
         from: u64,
@@ -103,8 +103,8 @@ impl LogRecords {
         Ok(entries)
     }
 
-    /// Writes entries to the file (not synced) and the cache, and before them how far the log was
-    /// committed: a write for that alone would make the disk write one page twice.
+    /// Writes entries to the file and the cache without syncing. The committed log ID is written
+    /// along with them, because a separate write would write the same page twice.
     pub(super) fn append(
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
@@ -132,14 +132,14 @@ impl LogRecords {
         Ok(written)
     }
 
-    /// Drops rows up to `log_id`, but none that the engine has not synced.
+    /// Purges records up to `log_id`, except those that are not yet durable in the engine.
     pub(super) fn purge(&mut self, log_id: LogId, durable_next: u64) -> Result<(), LogReadError> {
         let mut up_to = log_id;
         if up_to.index >= durable_next {
-            // Normally openraft asks only for what a durable mark allows.
+            // Unexpected: openraft normally purges only up to a durable mark.
             let Some(index) = durable_next.checked_sub(1) else { return Ok(()) };
             let Some(entry) = self.entries(index, index + 1, 1)?.pop() else { return Ok(()) };
-            tracing::warn!(requested = %log_id, kept_from = durable_next, "log is cut less than asked");
+            tracing::warn!(requested = %log_id, kept_from = durable_next, "purging fewer log entries than requested");
             up_to = entry.log_id;
         }
         if self.purged >= Some(up_to) {
@@ -153,39 +153,39 @@ impl LogRecords {
     }
 }
 
-/// What an append wrote.
+/// Summary of one append.
 #[derive(Default)]
 pub(super) struct AppendSummary {
-    /// Bytes of all rows.
+    /// Total size of the records.
     pub(super) bytes: u64,
-    /// One of the entries is a membership.
+    /// Whether any entry is a membership change.
     pub(super) changes_membership: bool,
 }
 
-/// Why entries cannot be read; always fatal.
+/// A failure to read log entries. Always fatal.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LogReadError {
     #[error(transparent)]
     Storage(#[from] tripod_storage::Error),
     #[error(transparent)]
     Record(#[from] record::MalformedRecord),
-    #[error("log has no entry {0} where it must")]
+    #[error("log entry {0} is missing")]
     MissingEntry(u64),
 }
 
-/// The error of a log that was closed.
+/// Returns the error for operations on a closed log.
 fn closed_error() -> tripod_storage::Error {
     let source = io::Error::other("this member has stopped");
-    tripod_storage::Error::Io { action: "use the log".into(), source }
+    tripod_storage::Error::Io { action: "access the log".into(), source }
 }
 
-/// A log id as the small record that `record::decode_log_id` reads.
+/// Encodes a log ID as a header-only record, for `record::decode_log_id`.
 pub(super) fn log_id_record(log_id: LogId) -> Bytes {
     let entry = Entry::new(log_id, Payload::Blank);
     Bytes::copy_from_slice(&record::encode(&entry).header)
 }
 
-/// The newest entries, contiguous, bounded by bytes.
+/// A size-bounded cache of the newest entries, with no gaps.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     entries: VecDeque<(Entry, usize)>,
@@ -194,7 +194,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Empty, for about `bytes_max` of rows.
+    /// Creates an empty cache that holds about `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, ..Self::default() }
     }
@@ -219,7 +219,7 @@ impl Cache {
 
     pub(super) fn truncate_after(&mut self, index: Option<u64>) {
         while self.entries.back().is_some_and(|(entry, _)| Some(entry.log_id.index) > index) {
-            let (_, bytes) = self.entries.pop_back().expect("just seen");
+            let (_, bytes) = self.entries.pop_back().expect("checked above");
             self.bytes -= bytes;
         }
     }

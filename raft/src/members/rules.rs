@@ -1,11 +1,11 @@
-//! etcd's strict reconfiguration check: which changes of the voters put the quorum at risk.
+//! The strict reconfiguration check, which rejects membership changes that risk losing quorum.
 //!
-//! Pure: how the voters stand comes in, a verdict goes out. Two differences from etcd, both
-//! because a new voter here catches up before it votes: adding one cannot stop the cluster, and
-//! removing one that does not vote yet needs no check.
+//! The checks are pure functions of voter health. A new voter catches up before it votes, so unlike
+//! in etcd, adding one cannot stall the cluster, and removing one that does not vote yet needs no
+//! check.
 //!
-//! Source: etcd's `--strict-reconfig-check`, observed on 3.5.1; adding as from 3.5.33 and 3.6.12 on, which
-//! ask for a quorum where 3.5.1 asks for everybody.
+//! Source: etcd's `--strict-reconfig-check`, observed on 3.5.1. Adding a member follows 3.5.33 and
+//! 3.6.12, which require an active quorum where 3.5.1 requires all members.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ use crate::{error::MemberError, types::NodeId};
 /// One voter, or a member that will vote once it has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Voter {
-    /// It has run at least once: it has published its name.
+    /// The member has published its name, so it has started at least once.
     pub(crate) started: bool,
-    /// The leader has heard of it lately.
+    /// The member responded to the leader recently.
     pub(crate) active: bool,
-    /// It has nearly all of the log: a commit need not wait for it to catch up.
+    /// The member is nearly caught up, so it does not delay commits.
     pub(crate) in_sync: bool,
 }
 
-/// How all voters stand.
+/// The health of all voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VoterHealth(BTreeMap<NodeId, Voter>);
 
@@ -31,27 +31,27 @@ impl VoterHealth {
         Self(voters)
     }
 
-    /// May a member be added now?
+    /// Checks whether a member can be added.
     pub(crate) fn check_add(&self, is_learner: bool) -> Result<(), MemberError> {
         if !is_learner {
-            // The new one is not started. A lone member may be joined all the same.
+            // The new member has not started. A single-member cluster may grow regardless.
             let is_single_member = self.started() == 1 && self.0.len() == 1;
             if !is_single_member && self.started() < quorum(self.0.len() + 1) {
                 return Err(MemberError::NotEnoughStarted);
             }
         }
-        // The new one may stay silent.
+        // The new member may never respond.
         let active = self.0.values().filter(|voter| voter.active).count();
         let has_quorum = self.0.len() == 1 || active >= quorum(self.0.len() + 1);
         if has_quorum { Ok(()) } else { Err(MemberError::Unhealthy) }
     }
 
-    /// Nobody is missing or has to catch up.
+    /// Returns whether all voters are active and in sync.
     pub(crate) fn all_healthy(&self) -> bool {
         self.0.values().all(|voter| voter.active && voter.in_sync)
     }
 
-    /// May a learner that is in sync, and so is started, become a voter now?
+    /// Checks whether an in-sync (and therefore started) learner can be promoted.
     pub(crate) fn check_promote(&self) -> Result<(), MemberError> {
         if self.started() + 1 < quorum(self.0.len() + 1) {
             return Err(MemberError::NotEnoughStarted);
@@ -59,14 +59,14 @@ impl VoterHealth {
         Ok(())
     }
 
-    /// May the voter `id` be removed now?
+    /// Checks whether voter `id` can be removed.
     pub(crate) fn check_remove(&self, id: NodeId) -> Result<(), MemberError> {
         let Some(leaving) = self.0.get(&id) else { return Ok(()) };
         let started = self.started() - usize::from(leaving.started);
         if started < quorum(self.0.len() - 1) {
             return Err(MemberError::NotEnoughStarted);
         }
-        // One that is down takes nothing from the quorum. One that installs a snapshot adds nothing yet.
+        // A voter that is down or still installing a snapshot does not contribute to quorum.
         let others = self.0.iter().filter(|(other, _)| **other != id);
         let healthy = others.filter(|(_, voter)| voter.active && voter.in_sync).count();
         if leaving.active && leaving.in_sync && healthy < quorum(self.0.len() - 1) {
@@ -88,7 +88,7 @@ fn quorum(voters: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// `u`: up; `l`: up and far behind; `d`: started but down; `n`: never started. Ids count from 1.
+    /// `u`: up; `l`: lagging; `d`: started but down; `n`: never started. IDs start at 1.
     fn health(states: &str) -> VoterHealth {
         let voter = |state: char| Voter {
             started: state != 'n',

@@ -1,4 +1,4 @@
-//! Questions of one member to another: calls of the leader and of any member, changes of the membership.
+//! RPCs between members: leader calls, member calls and membership changes.
 
 use std::time::Duration;
 
@@ -19,16 +19,15 @@ use crate::{
     wire::{self, CallReply, kind},
 };
 
-/// Pause before asking the leader again.
+/// Delay before a leader call is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Asks the leader, wherever it is, and returns its handler's answer. Tried again while no
-    /// leader takes it, and with the next one if it loses its place meanwhile, for at most the request
-    /// timeout: handlers must bear a call twice.
+    /// Calls the leader's handler for `kind` and returns its response. Retries until the request
+    /// timeout if there is no leader or the leader changes, so handlers must be idempotent.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// See [`CallError`].
     pub async fn call_leader(&self, kind: u8, request: Bytes) -> Result<Bytes, CallError> {
         if request.len() >= CALL_BYTES_MAX {
             return Err(CallError::TooLarge);
@@ -62,10 +61,11 @@ impl RaftNode {
         }
     }
 
-    /// Asks another member and returns its handler's answer, once, within `timeout`.
+    /// Calls the handler for `kind` on `target`, without retrying.
     ///
     /// # Errors
-    /// [`CallError`]; [`CallError::NoLeader`] where the member is not reached or not known.
+    /// Returns [`CallError::NoLeader`] if the member is unknown or unreachable, or another
+    /// [`CallError`].
     pub async fn call_member(
         &self,
         target: NodeId,
@@ -79,7 +79,8 @@ impl RaftNode {
         reply.into_result(kind)?.ok_or(CallError::NoLeader)
     }
 
-    /// One request to another member from any thread; connections live on the consensus thread.
+    /// Sends a request to a peer. May be called from any thread; the I/O runs on the consensus
+    /// thread.
     async fn request<A: serde::de::DeserializeOwned + NotLeaderReply + Send + 'static>(
         &self,
         target: NodeId,
@@ -94,7 +95,7 @@ impl RaftNode {
             Box::pin(async move {
                 let encode = |id| wire::encode_frame(kind, id, &[&body]);
                 let reply = link.request(encode, deadline).await;
-                // Whoever asked may be gone.
+                // The receiver may have been dropped.
                 let _ = sender.send(reply);
             })
         })
@@ -106,14 +107,14 @@ impl RaftNode {
         }
     }
 
-    /// What a change that is still to be made would be refused with, had it been made already.
+    /// If `change` has not been applied yet, returns the error that a retry would get once it has.
     fn already_applied_error(&self, change: &Change) -> Option<MemberError> {
         let metrics = self.inner.raft.metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
         let membership = membership.membership();
         match change {
             Change::Remove(id) if membership.get_node(id).is_some() => Some(MemberError::NotFound),
-            // One that promotes itself is refused in the same way.
+            // An auto-promoting learner is rejected with the same error, so exclude it.
             Change::Promote(id)
                 if membership.learner_ids().any(|learner| learner == *id)
                     && membership.get_node(id).is_some_and(|peer| !peer.promote) =>
@@ -124,14 +125,14 @@ impl RaftNode {
         }
     }
 
-    /// Makes a change here or asks the leader to; again while nobody takes it, for at most the
-    /// request timeout.
+    /// Applies a change locally or forwards it to the leader. Retries until the request timeout
+    /// while no leader accepts it.
     pub(super) async fn change(&self, change: Change) -> Result<(), MemberError> {
         let deadline = Instant::now() + self.inner.config.request_timeout();
         let body = Bytes::from(codec::encode(&change));
         let mut routes = self.inner.routes.clone();
         let already_applied = self.already_applied_error(&change);
-        // A leader may have lost its place between the two steps of a change: its successor has completed it.
+        // If the leader is deposed between the two steps of a change, its successor completes it.
         let mut may_be_applied = false;
         loop {
             let route = *routes.borrow_and_update();
@@ -140,7 +141,8 @@ impl RaftNode {
                 Route::None => Err(MemberError::NotLeader { leader: None }),
                 Route::Remote(leader) => {
                     let call = self.request(leader, kind::MEMBER, &body, deadline);
-                    // Its answer may well come after its successor's first word: a transfer's does.
+                    // The response may arrive after the new leader is known, as it does for a
+                    // transfer.
                     let grace = self.inner.config.election_timeout();
                     match until_leader_changes(&routes, route, grace, call).await {
                         Some(Ok(result)) => result,
@@ -164,7 +166,7 @@ impl RaftNode {
     }
 }
 
-/// Answers that can say "ask the leader".
+/// A response type that can represent "not leader".
 trait NotLeaderReply {
     fn not_leader() -> Self;
 }

@@ -1,4 +1,4 @@
-//! What a member's handle tells monitoring.
+//! Health and metrics accessors of [`RaftNode`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,28 +11,29 @@ use crate::{
 };
 
 impl RaftNode {
-    /// The leader, unless this member has reason to believe that it leads no more: it leads
-    /// itself and has not heard from a quorum, or follows and has not heard from the leader, for two
-    /// election timeouts. For clients and monitoring: consensus keeps its own counsel.
+    /// Returns the leader, unless it appears to be lost: for two election timeouts, this member has
+    /// had no contact with a quorum (as leader) or with the leader (as follower). For clients and
+    /// monitoring only; Raft does not use it.
     pub fn live_leader(&self) -> Option<NodeId> {
         let leader = self.leader()?;
         let timeout = 2 * self.inner.config.election_timeout();
         if leader != self.inner.config.node_id {
             let progress = &self.inner.progress;
             let peer = progress.counters.peers.get(leader);
-            // While a snapshot is installed the leader's word is taken, and answered only at its end.
+            // During a snapshot installation, the leader's messages are handled only once it
+            // completes.
             let is_live = progress.is_installing() || peer.is_live_leader(timeout);
             return is_live.then_some(leader);
         }
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_sole_voter = voters(metrics.membership_config.membership()).len() < 2;
-        // None: nobody has answered yet, but a quorum has just voted.
+        // `None` means that a quorum has just voted and no heartbeat is acknowledged yet.
         let is_fresh = metrics.last_quorum_acked.is_none_or(|acked| acked.elapsed() <= timeout);
         (is_sole_voter || is_fresh).then_some(leader)
     }
 
-    /// This member was added to vote, and has yet to catch up.
+    /// Returns whether this member was added as a voter and is still catching up.
     pub fn is_pending_voter(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -42,12 +43,12 @@ impl RaftNode {
         !is_voter && membership.get_node(&id).is_some_and(|peer| peer.promote)
     }
 
-    /// Whether a member of this id was removed; ids never come back.
+    /// Returns whether `id` belongs to a removed member. IDs are never reused.
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.inner.progress.is_removed(id)
     }
 
-    /// What was measured since the start, and how much waits now.
+    /// Returns the current histograms and gauges.
     pub fn metrics_snapshot(&self) -> MetricsSnapshot {
         let Inner { progress, log, flusher, config, raft, .. } = &*self.inner;
         let (queues, counters) = (&progress.queues, &progress.counters);

@@ -1,4 +1,4 @@
-//! What a member is to its cluster, where it stands, and what the others would lack without its site.
+//! Leadership, member locations and replication lag between sites.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,25 +11,25 @@ use crate::{
     types::NodeId,
 };
 
-/// What would be gone with all members of a site.
+/// The data that would be lost if an entire site failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteLoss {
-    /// The site.
+    /// The site's name.
     pub site: String,
     /// Acknowledged writes that no other site has on disk, as far as the leader knows.
     pub lag: ReplicationLag,
 }
 
 impl RaftNode {
-    /// Whether this member leads, as something to wait for.
+    /// Subscribes to this member's leadership changes.
     pub fn leadership(&self) -> Leadership {
         Leadership::new(self.inner.raft.server_metrics())
     }
 
-    /// Changes where a member stands.
+    /// Sets a member's center and site.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn set_location(
         &self,
         id: NodeId,
@@ -39,16 +39,16 @@ impl RaftNode {
         self.change(Change::SetLocation(id, center, site)).await
     }
 
-    /// Takes the votes of members that are lost for now. They stay as learners, and vote again once they have caught up.
+    /// Demotes unreachable voters to learners. They are promoted again once they catch up.
     ///
     /// # Errors
-    /// [`MemberError`].
+    /// See [`MemberError`].
     pub async fn demote_voters(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
         self.change(Change::Demote(ids)).await
     }
 
-    /// Waits until `needed` of `members` have the log up to `index` on disk, as far as this member knows as the leader;
-    /// false after `patience`.
+    /// On the leader, waits until `needed` of `members` have persisted the log up to `index`.
+    /// Returns `false` on timeout.
     pub async fn wait_replicated(
         &self,
         index: u64,
@@ -76,13 +76,13 @@ impl RaftNode {
         tokio::time::timeout(timeout, replicated).await.unwrap_or(false)
     }
 
-    /// What whoever has the log up to the index `from` lacks of that up to `to`.
+    /// Returns the lag of a replica at index `from` relative to index `to`.
     pub fn replication_lag(&self, from: u64, to: u64) -> ReplicationLag {
         self.inner.log.lag(from, to)
     }
 
-    /// What the loss of each site would take with it, by name; nothing where this member does not lead or all
-    /// members stand in one site.
+    /// Returns the potential data loss for each site, sorted by name. Empty unless this member is
+    /// the leader of a multi-site cluster.
     pub fn site_losses(&self) -> Vec<SiteLoss> {
         if !self.is_leader() {
             return Vec::new();
@@ -97,7 +97,7 @@ impl RaftNode {
     }
 }
 
-/// By site: the last index that a member elsewhere has on disk.
+/// Returns, for each site, the highest index persisted outside it.
 fn surviving_indexes(status: &Status) -> Vec<(String, u64)> {
     let sites: BTreeSet<&str> = status
         .members
@@ -148,6 +148,6 @@ mod tests {
         };
         assert_eq!(surviving(&status), [95, 100]);
         status.members.retain(|id, _| *id < 3);
-        assert_eq!(surviving(&status), [], "one site has nothing to compare with");
+        assert_eq!(surviving(&status), [], "single site");
     }
 }

@@ -1,4 +1,5 @@
-//! Whole states between members: given to one that needs it, received from the leader or from a member nearby.
+//! Serves snapshots to peers, and receives them from the leader or from a member in the same
+//! center.
 
 use std::io;
 
@@ -22,7 +23,7 @@ use crate::{
     wire::{self, FrameReader, kind},
 };
 
-/// Checks and writes the next chunk of a state, away from the consensus thread.
+/// Verifies and writes a snapshot chunk off the consensus thread.
 async fn write_chunk(
     snapshots: &SnapshotDir,
     mut incoming: Incoming,
@@ -32,7 +33,7 @@ async fn write_chunk(
     written.await?.map_err(io::Error::other)
 }
 
-/// Receives the state that a member gives on a connection of [`Lane::State`].
+/// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection.
 pub(crate) async fn download_snapshot(
     snapshots: &SnapshotDir,
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
@@ -56,7 +57,7 @@ pub(crate) async fn download_snapshot(
 }
 
 impl PeerServer {
-    /// Sends the applied state, to members only.
+    /// Sends a snapshot of the applied state. Only cluster members may fetch it.
     pub(super) async fn serve_fetch(&self, to: NodeId, mut writer: Writer) -> io::Result<()> {
         let is_member = {
             let metrics = self.raft.metrics();
@@ -64,12 +65,12 @@ impl PeerServer {
             metrics.membership_config.membership().get_node(&to).is_some()
         };
         if !is_member {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is no member"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "not a cluster member"));
         }
         let Ok(_permit) = self.fetches.try_acquire() else {
-            return Err(io::Error::other("too many members ask for the state"));
+            return Err(io::Error::other("too many concurrent snapshot fetches"));
         };
-        tracing::info!(to, "gives its state to another member");
+        tracing::info!(to, "serving snapshot to peer");
         let dir = self.snapshots.clone();
         let mut outgoing = Box::new(Outgoing::new(dir, self.state.clone()));
         let transfer = outgoing.start_transfer();
@@ -84,7 +85,7 @@ impl PeerServer {
         Ok(())
     }
 
-    /// Whole states, one after the other.
+    /// Receives snapshots from the leader, one at a time.
     pub(super) async fn serve_snapshots(
         &self,
         mut reader: Reader,
@@ -97,7 +98,7 @@ impl PeerServer {
             let begin: Begin = decode(&frame.body)?;
             wire::check_bounds(Some(&begin.vote), [begin.meta.last_log_id])?;
             let Ok(_permit) = self.incoming.try_acquire() else {
-                let busy = Reply::Rejected("another snapshot is coming in".into());
+                let busy = Reply::Rejected("another snapshot is being received".into());
                 send(&mut writer, &reply_frame(frame.id, &busy)?).await?;
                 continue;
             };
@@ -106,8 +107,8 @@ impl PeerServer {
         Ok(())
     }
 
-    /// The state of a member in this center, if the leader stands in another one: it has the shorter way. `None` where
-    /// nobody here has all that the leader wants to send.
+    /// If the leader is in another center, fetches the snapshot from a member in this center
+    /// instead. Returns `None` if none of them is as recent as the leader's snapshot.
     async fn fetch_nearby(&self, begin: &Begin) -> Option<(Received, SnapshotMeta)> {
         let members = begin.meta.last_membership.membership();
         let center = &members.get_node(&self.node_id)?.center;
@@ -126,32 +127,32 @@ impl PeerServer {
                 let applied = AppliedState::from_mark(header.last_applied.as_ref());
                 let meta = applied.map_err(io::Error::other)?.meta();
                 if meta.last_log_id < begin.meta.last_log_id {
-                    return Err(io::Error::other("it has not applied enough"));
+                    return Err(io::Error::other("peer is behind the leader's snapshot"));
                 }
-                // A leader vouches for nothing that its successor has written.
+                // Entries from a later term cannot be installed under this leader's vote.
                 if meta
                     .last_log_id
                     .is_some_and(|last| last.leader_id.term > begin.vote.leader_id.term)
                 {
-                    return Err(io::Error::other("it follows a newer leader already"));
+                    return Err(io::Error::other("peer already follows a newer leader"));
                 }
                 Ok((received, meta))
             };
             match download.await {
                 Ok(fetched) => {
-                    tracing::info!(member = id, "received the state of a member in this center");
+                    tracing::info!(member = id, "fetched snapshot from a member in this center");
                     return Some(fetched);
                 }
                 Err(error) => {
-                    tracing::info!(member = id, %error, "a member in this center does not help out");
+                    tracing::info!(member = id, %error, "failed to fetch snapshot from same-center peer");
                 }
             }
         }
         None
     }
 
-    /// Receives and installs one snapshot. A fault of this member's disk is the sender's
-    /// business only as a refusal; a fault of the data closes the connection.
+    /// Receives and installs one snapshot. A disk error or invalid data fails the transfer and
+    /// closes the connection.
     async fn receive_snapshot(
         &self,
         begin: Begin,
@@ -170,15 +171,15 @@ impl PeerServer {
             let Ok(done) = done else { return Ok(()) };
             return send(writer, &reply_frame(first_id, &Reply::Done(done.vote))?).await;
         }
-        tracing::info!(log_id = ?begin.meta.last_log_id, "receives a snapshot");
+        tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
         let dir = self.snapshots.clone();
         let incoming = self.snapshots.run_blocking(move || dir.receive()).await?;
         let mut incoming = incoming.map_err(io::Error::other)?;
         send(writer, &reply_frame(first_id, &Reply::Continue)?).await?;
         loop {
-            let frame = timeout(FRAME_TIMEOUT, next_frame(reader))
-                .await
-                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "a snapshot stopped"))??;
+            let frame = timeout(FRAME_TIMEOUT, next_frame(reader)).await.map_err(|_| {
+                io::Error::new(io::ErrorKind::TimedOut, "timed out receiving snapshot")
+            })??;
             let Some(frame) = frame else { return Ok(()) };
             match frame.kind {
                 kind::SNAPSHOT_CHUNK => {
@@ -190,7 +191,9 @@ impl PeerServer {
                         self.snapshots.run_blocking(move || incoming.complete()).await?;
                     let (received, header) = completed.map_err(io::Error::other)?;
                     if !snapshot::matches_meta(&header, &begin.meta) {
-                        return Err(io::Error::other("a snapshot of another log position"));
+                        return Err(io::Error::other(
+                            "snapshot does not match the announced log position",
+                        ));
                     }
                     let data = SnapshotData::Received(received);
                     let snapshot = openraft::Snapshot { meta: begin.meta, snapshot: data };

@@ -22,7 +22,7 @@ use tripod_storage::{
     engine::{Engine, MemoryEngine, Replacement, WriteBatch},
 };
 
-/// Members with their folders; ids from 1.
+/// Members and their data directories. IDs start at 1.
 pub struct Cluster {
     pub network: Arc<TestNetwork>,
     dir: TempDir,
@@ -39,7 +39,7 @@ impl Cluster {
         Self::with_config(voters, seed, |_| {}).await
     }
 
-    /// A cluster whose members' settings `tune` changes.
+    /// Starts a cluster and applies `configure` to each member's configuration.
     pub async fn with_config(
         voters: u64,
         seed: u64,
@@ -76,10 +76,11 @@ impl Cluster {
     pub fn start_as(&mut self, id: NodeId, bootstrap: Bootstrap) {
         let mut config = Config::new(id, 77, self.dir.path().join(id.to_string()));
         config.wal_segment_bytes = 1 << 20;
-        // Two busy cores must not look like dead leaders.
+        // Generous timeouts, so that a loaded machine does not cause elections.
         config.heartbeat_interval_ms = 100;
         config.election_timeout_ms = 1_000;
-        // Members here publish no names, which is how the check tells who has started.
+        // The strict check identifies started members by their published names, which these members
+        // lack.
         config.strict_reconfiguration = false;
         (self.configure)(&mut config);
         let engine = self.engines.entry(id).or_default().clone();
@@ -88,7 +89,7 @@ impl Cluster {
             bootstrap,
             engine as Arc<dyn Engine>,
             self.network.transport(id),
-            Arc::new(move |reason| eprintln!("member {id} must stop: {reason}")),
+            Arc::new(move |reason| eprintln!("member {id} failed: {reason}")),
         )
         .unwrap();
         self.network.attach(id, node.clone());
@@ -103,21 +104,21 @@ impl Cluster {
         self.nodes.iter()
     }
 
-    /// Ends a member as a crash of its process would: unsynced engine writes are lost.
+    /// Simulates a process crash. Unsynced engine writes are lost.
     pub async fn kill(&mut self, id: NodeId) {
         self.network.detach(id);
         self.nodes.remove(&id).unwrap().kill().await;
         self.engines[&id].0.crash();
     }
 
-    /// While it is held, the store of a member takes nothing, as one whose disk hangs.
+    /// Blocks a member's engine writes, like a hung disk, until [`StallableEngine::resume`].
     pub fn stall_store(&self, id: NodeId) -> Arc<StallableEngine> {
         let engine = self.engines[&id].clone();
         engine.1.store(true, Ordering::SeqCst);
         engine
     }
 
-    /// Ends a member that left the cluster.
+    /// Stops a member that was removed from the cluster.
     pub async fn remove(&mut self, id: NodeId) {
         self.network.detach(id);
         self.nodes.remove(&id).unwrap().shutdown().await;
@@ -129,26 +130,26 @@ impl Cluster {
         self.start(id);
     }
 
-    /// Copies the log of a member that does not run, for [`Cluster::restore_log`].
+    /// Copies the log of a stopped member, for [`Cluster::restore_log`].
     pub fn copy_log(&self, id: NodeId) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(&self.dir.path().join(id.to_string()), copy.path());
         copy
     }
 
-    /// Gives a member that does not run an older log, and nothing else.
+    /// Replaces all data of a stopped member with an older copy of its log.
     pub fn restore_log(&mut self, id: NodeId, copy: &TempDir) {
         self.wipe(id);
         copy_dir(copy.path(), &self.dir.path().join(id.to_string()));
     }
 
-    /// Forgets everything a member stored.
+    /// Deletes all data of a member.
     pub fn wipe(&mut self, id: NodeId) {
         self.engines.remove(&id);
         let _ = std::fs::remove_dir_all(self.dir.path().join(id.to_string()));
     }
 
-    /// A member that leads and that every running member agrees on.
+    /// Waits until all running members agree on a leader, and returns it.
     pub async fn leader(&self) -> NodeId {
         eventually("a leader that all agree on", || {
             let mut leaders = self.nodes.values().map(RaftNode::leader);
@@ -180,7 +181,7 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// A store in memory that takes nothing while its flag is set.
+/// An in-memory engine whose writes block while its flag is set.
 #[derive(Debug, Default)]
 pub struct StallableEngine(MemoryEngine, AtomicBool);
 
@@ -231,14 +232,14 @@ impl Engine for StallableEngine {
     }
 }
 
-/// Polls until `check` gives something.
+/// Polls `check` until it returns `Some`.
 pub async fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
         if let Some(value) = check() {
             return value;
         }
-        assert!(tokio::time::Instant::now() < deadline, "never happened: {description}");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -251,14 +252,14 @@ pub fn put(key: &str, value: &str) -> Command {
     })
 }
 
-/// What the member's state holds right now.
+/// Reads `key` from the member's local state.
 pub fn get(node: &RaftNode, key: &str) -> Option<String> {
     let range = Range { key: Bytes::copy_from_slice(key.as_bytes()), ..Range::default() };
     let response = node.state().read().range(&range).unwrap().unwrap();
     response.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }
 
-/// The number in an environment variable.
+/// Parses a numeric environment variable, or returns `default`.
 pub fn env_u64(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

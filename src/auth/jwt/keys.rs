@@ -1,4 +1,4 @@
-//! Keys of signed tokens: PEM files in the forms that openssl writes.
+//! Loads JWT keys from PEM files in the formats that OpenSSL writes.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{Algorithm, Signer, Verifier};
 
-/// Why the keys of signed tokens cannot be used. No text shows a key.
+/// An error loading JWT keys. Messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
@@ -26,38 +26,38 @@ pub enum KeyError {
     Read {
         /// Path as configured.
         path: String,
-        /// The system's reason.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// No such algorithm here.
+    /// The signing algorithm is not supported.
     #[error(
-        "sign-method {0:?} is not known; use RS256, RS384, RS512, PS256, PS384, PS512, ES256, \
+        "unknown sign-method {0:?}; use RS256, RS384, RS512, PS256, PS384, PS512, ES256, \
          ES384, ES512, EdDSA, HS256, HS384 or HS512"
     )]
     Method(String),
     /// The algorithm needs a key that is not configured.
-    #[error("auth: jwt key is missing; set priv-key, and pub-key unless it follows from it")]
+    #[error("auth: jwt key is missing; set priv-key, or pub-key to only verify tokens")]
     Missing,
-    /// The file holds no key of the algorithm's kind.
+    /// The file contains no valid key for the algorithm.
     #[error(
-        "a token key is of no use for its sign-method: give a PEM file with an unencrypted key \
-         of that kind, RSA with at least 2048 bits"
+        "invalid jwt key for sign-method: expected an unencrypted PEM key of the matching \
+         type (at least 2048 bits for RSA)"
     )]
     Unusable,
-    /// The public key does not verify what the private key signs.
-    #[error("pub-key and priv-key are no pair, or ttl is zero")]
+    /// The public key does not match the private key.
+    #[error("pub-key does not match priv-key, or ttl is zero")]
     Mismatch,
 }
 
-/// The keys of an algorithm from the bytes of the configured files.
+/// Parses the signing and verification keys from the contents of the key files.
 pub(super) fn parse_pair(
     algorithm: Algorithm,
     private: Option<&[u8]>,
     public: Option<&[u8]>,
 ) -> Result<(Option<Signer>, Verifier), KeyError> {
     if let Algorithm::Hmac(algorithm) = algorithm {
-        // One shared secret: the bytes of the private file, whatever they are.
+        // The shared secret is the raw content of the private key file.
         let secret = private.filter(|secret| !secret.is_empty()).ok_or(KeyError::Missing)?;
         let key = hmac::Key::new(algorithm, secret);
         return Ok((Some(Signer::Hmac(key.clone())), Verifier::Hmac(key)));
@@ -119,8 +119,7 @@ fn signer(algorithm: Algorithm, pem: &[u8]) -> Result<Signer, KeyError> {
     signer.ok_or(KeyError::Unusable)
 }
 
-/// The bare public key of a PEM file: what is inside a `PUBLIC KEY`, an `RSA PUBLIC KEY` or a
-/// `CERTIFICATE`.
+/// Extracts the raw public key from a `PUBLIC KEY`, `RSA PUBLIC KEY` or `CERTIFICATE` block.
 fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     let Some((label, der)) = pem_block(pem, "PUBLIC KEY") else {
         let (_, der) = pem_block(pem, "CERTIFICATE")?;
@@ -135,7 +134,8 @@ fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     spki.bits().map(<[u8]>::to_vec)
 }
 
-/// Private scalar of an `EC PRIVATE KEY` on P-521, bare or in PKCS #8; its public point may be absent.
+/// Extracts the private scalar of a P-521 key in SEC1 or PKCS #8 form. The public point is
+/// optional.
 fn p521_scalar(der: &[u8], pkcs8: bool) -> Option<&[u8]> {
     let mut key = Der(der).take(SEQUENCE)?;
     if pkcs8 {
@@ -148,7 +148,7 @@ fn p521_scalar(der: &[u8], pkcs8: bool) -> Option<&[u8]> {
     scalar(&mut key).filter(|scalar| scalar.len() == P521_BYTES)
 }
 
-/// Private scalar and public point of an `EC PRIVATE KEY`.
+/// Extracts the private scalar and public point of an `EC PRIVATE KEY`.
 fn sec1(der: &[u8], scalar_bytes: usize) -> Option<(&[u8], &[u8])> {
     let mut key = Der(der).take(SEQUENCE)?;
     let scalar = scalar(&mut key)?;
@@ -159,13 +159,13 @@ fn sec1(der: &[u8], scalar_bytes: usize) -> Option<(&[u8], &[u8])> {
     (scalar.len() == scalar_bytes).then_some((scalar, point))
 }
 
-/// The scalar that stands behind the version at the start of an `EC PRIVATE KEY`.
+/// Reads the scalar that follows the version in an `EC PRIVATE KEY`.
 fn scalar<'a>(key: &mut Der<'a>) -> Option<&'a [u8]> {
     key.take(INTEGER)?;
     Some(key.take(OCTET_STRING)?.0)
 }
 
-/// Label and contents of the first PEM block whose label ends with `kind`.
+/// Returns the label and contents of the first PEM block whose label ends with `kind`.
 fn pem_block(pem: &[u8], kind: &str) -> Option<(String, Vec<u8>)> {
     let mut rest = std::str::from_utf8(pem).ok()?;
     loop {
@@ -174,7 +174,7 @@ fn pem_block(pem: &[u8], kind: &str) -> Option<(String, Vec<u8>)> {
         let (body, after) = after.split_once("-----END ")?;
         if label.ends_with(kind) {
             let body: String = body.chars().filter(|c| !c.is_ascii_whitespace()).collect();
-            // Headers (an encrypted key) are no base64 and so refused here.
+            // Encrypted keys are rejected here, because their headers are not base64.
             return Some((label.to_owned(), STANDARD.decode(body).ok()?));
         }
         rest = after;
@@ -189,18 +189,18 @@ const SEQUENCE: u8 = 0x30;
 const PARAMETERS: u8 = 0xa0;
 const POINT: u8 = 0xa1;
 
-/// 1.2.840.10045.2.1: a key on an elliptic curve (RFC 5480).
+/// 1.2.840.10045.2.1: `id-ecPublicKey` (RFC 5480).
 const EC_PUBLIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 /// 1.3.132.0.35: the curve P-521.
 const SECP521R1: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
 /// Bytes of a private scalar on P-521.
 const P521_BYTES: usize = 66;
 
-/// Reads DER values off the front.
+/// A minimal DER reader.
 struct Der<'a>(&'a [u8]);
 
 impl<'a> Der<'a> {
-    /// The contents of the next value, which must have this tag.
+    /// Consumes the next value, which must have `tag`, and returns its contents.
     fn take(&mut self, tag: u8) -> Option<Self> {
         let (&[actual_tag, length], rest) = self.0.split_first_chunk::<2>()?;
         let (length, rest) = match length {
@@ -216,7 +216,7 @@ impl<'a> Der<'a> {
         (actual_tag == tag).then_some(Der(contents))
     }
 
-    /// The bytes of the next value, a string of whole bytes.
+    /// Consumes a BIT STRING with no unused bits.
     fn bits(&mut self) -> Option<&'a [u8]> {
         let (unused, bytes) = self.take(BIT_STRING)?.0.split_first()?;
         (*unused == 0).then_some(bytes)

@@ -60,7 +60,7 @@ fn round_trips_and_detects_tampering_for_every_algorithm() {
         assert_eq!((claims.username.as_str(), claims.revision), ("anna", 7), "{method}");
         assert_eq!(jwt.verify(&token, 1060), None, "{method}: expired");
         for index in 0..token.len() {
-            // The last bits of a part's last letter may mean nothing.
+            // The last character of a segment may contain unused bits.
             if matches!(token.as_bytes().get(index + 1), Some(b'.') | None) {
                 continue;
             }
@@ -72,7 +72,7 @@ fn round_trips_and_detects_tampering_for_every_algorithm() {
     }
 }
 
-/// Made by real etcd 3.5.1 with `--auth-token jwt,sign-method=ES512` and this pair of keys.
+/// The token was issued by etcd 3.5.1 with `--auth-token jwt,sign-method=ES512` and this key pair.
 #[test]
 fn verifies_es512_token_from_etcd() {
     let token = include_str!("testdata/p521.jwt").trim();
@@ -96,7 +96,7 @@ fn verifies_es512_token_from_etcd() {
 #[test]
 fn rejects_algorithm_confusion() {
     let rsa = jwt("RS256", Some(RSA8), None).unwrap();
-    // The classic: a public key used as the secret of an HMAC.
+    // The classic attack: use the public key as an HMAC secret.
     let forged = jwt("HS256", Some(RSA_PUBLIC), None).unwrap().sign("root", 1, 1000).unwrap();
     assert_eq!(rsa.verify(&forged, 1000), None);
     let part = |json: &str| URL_SAFE_NO_PAD.encode(json);
@@ -153,7 +153,7 @@ fn rejects_invalid_keys_at_startup() {
     assert!(only_public.verify(&token, 0).is_some());
 }
 
-/// As etcd: others write parts of seconds, and tokens that begin to count later.
+/// Like etcd, accept fractional seconds and `nbf` from other issuers.
 #[test]
 fn token_is_valid_from_nbf_to_exp() {
     let jwt = jwt("HS256", Some(b"secret"), None).unwrap();

@@ -1,4 +1,5 @@
-//! Certificates of a comparison with TLS: made once, used by both sides and the load.
+//! Certificates for TLS comparisons, generated once and shared by both sides and the load
+//! generator.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,19 +9,19 @@ use std::{
 use super::super::plan::{TlsConnectors, TlsFiles};
 use crate::net::tls::{CertificateAuthority, Error, Subject};
 
-/// Seconds around now in which they are valid.
+/// Certificates are valid for this long before and after the current time.
 const VALIDITY_SECS: i64 = 7 * 24 * 3600;
 
-/// An authority, and one certificate for members and load alike; gone with its folder.
+/// A CA and one certificate shared by members and clients. The files are removed on drop.
 #[derive(Debug)]
 pub(crate) struct Certificates {
     dir: temp_dir::Dir,
-    /// What the load connects with.
+    /// TLS connectors for the load generator.
     pub(super) encryption: TlsConnectors,
 }
 
 impl Certificates {
-    /// Makes them in a folder of their own below `parent`.
+    /// Generates the certificates in a new directory under `parent`.
     pub(super) fn generate(parent: &Path) -> Result<Self, Error> {
         let dir = temp_dir::Dir::create(parent.join(format!("tls-{}", std::process::id())))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -44,7 +45,7 @@ impl Certificates {
         Ok(Self { dir, encryption })
     }
 
-    /// etcd's flags for clients and peers.
+    /// Returns the etcd flags that enable client and peer TLS.
     pub(super) fn flags(&self) -> Vec<String> {
         let file = |name: &str| self.dir.path().join(name).display().to_string();
         ["", "peer-"]
@@ -61,7 +62,7 @@ impl Certificates {
     }
 }
 
-/// A folder that is removed with its value.
+/// A directory that is removed on drop.
 mod temp_dir {
     use super::{Error, Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Where and when a comparison ran.
+//! Describes the machine on which a comparison ran.
 
 use std::{
     fs::{self, File},
@@ -14,35 +14,35 @@ use serde::Serialize;
 use super::Side;
 use crate::bench::stats::median;
 
-/// Writes whose sync is timed.
+/// Number of fdatasync calls to time.
 const SYNC_SAMPLES: usize = 200;
-/// Bytes per such write: a small WAL record's page.
+/// Bytes written before each sync: one page, as for a small WAL record.
 const SYNC_BYTES: usize = 4096;
 
-/// The machine, the programs, the time.
+/// Hardware, software versions and start time of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Environment {
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub unix_time: u64,
-    /// The same as a date, UTC.
+    /// Start time as a UTC date.
     pub date: String,
-    /// Cores this program may use.
+    /// Number of cores available to this process.
     pub cores: usize,
-    /// Model of the processor.
+    /// CPU model.
     pub cpu: String,
-    /// Memory of the machine in bytes.
+    /// Total system memory in bytes.
     pub memory_bytes: Option<u64>,
     /// Kernel release.
     pub kernel: String,
-    /// Load average of the last minute at the start: above the number of cores, figures are noisy.
+    /// One-minute load average at the start. Results are noisy if it exceeds the core count.
     pub load_average: Option<f64>,
-    /// File system of the data directories: device, type.
+    /// Device and type of the file system holding the data directories.
     pub disk: String,
-    /// Median time of an fdatasync after a 4 KiB append there, in microseconds.
+    /// Median fdatasync latency after a 4 KiB append on that file system, in microseconds.
     pub fdatasync_us: Option<f64>,
-    /// What each side says its version is.
+    /// Version reported by each side.
     pub versions: Vec<(String, String)>,
-    /// Seed of keys and values.
+    /// Random seed for keys and values.
     pub seed: u64,
     /// The command that was run.
     pub command: String,
@@ -75,7 +75,8 @@ impl Environment {
         }
     }
 
-    /// Whether syncing costs nothing on this disk, so that figures say nothing about a real one.
+    /// Returns whether the file system is in memory, where syncs are free and results do not
+    /// represent a real disk.
     pub fn is_memory_backed(&self) -> bool {
         self.disk.contains("tmpfs") || self.disk.contains("ramfs")
     }
@@ -89,7 +90,7 @@ fn query_version(side: &Side) -> String {
     if lines.is_empty() { "unknown".into() } else { lines.join(", ") }
 }
 
-/// Device and type of the file system a folder is on.
+/// Returns the device and type of the file system containing `dir`.
 fn describe_disk(dir: &Path) -> String {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let _ = fs::create_dir_all(dir);
@@ -108,7 +109,7 @@ fn describe_disk(dir: &Path) -> String {
             best = Some((mount_point.len(), format!("{device} {kind}")));
         }
     }
-    // A changed root may have no mount of its own: what it lies on still has a type.
+    // A chroot may have no mount entry, so fall back to the file system type.
     best.map_or_else(|| filesystem_type(dir.as_path()), |(_, text)| text)
 }
 
@@ -136,7 +137,7 @@ fn fdatasync_us(dir: &Path) -> Option<f64> {
     median(&times.ok()?)
 }
 
-/// A word as a POSIX shell takes it.
+/// Quotes a word for a POSIX shell.
 fn shell_quote(word: &str) -> String {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     if !word.is_empty() && word.chars().all(is_safe) {
@@ -146,7 +147,7 @@ fn shell_quote(word: &str) -> String {
     }
 }
 
-/// `YYYY-MM-DD hh:mm UTC` of seconds since 1970 (proleptic Gregorian calendar).
+/// Formats a Unix timestamp as `YYYY-MM-DD hh:mm UTC` (proleptic Gregorian calendar).
 fn format_date(unix_time: u64) -> String {
     let seconds = i64::try_from(unix_time).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);

@@ -1,4 +1,4 @@
-//! Medians, ratios and how they are shown.
+//! Aggregates samples into medians and ratios and formats the report.
 
 use serde::Serialize;
 
@@ -10,44 +10,44 @@ use crate::bench::{output, output::format_thousands, stats::median};
 
 /// Index of etcd's samples in [`RowResult::sides`].
 const ETCD: usize = 0;
-/// Index of the candidate's.
+/// Index of the candidate's samples.
 const CANDIDATE: usize = 1;
 
 /// The outcome of a comparison.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Where and when.
+    /// The environment of the run.
     pub environment: Environment,
-    /// What the candidate is compared with: etcd, or a build from before.
+    /// Name of the baseline: etcd or an earlier build.
     pub reference: &'static str,
-    /// Rounds asked for.
+    /// Number of rounds requested.
     pub rounds: usize,
     /// Seconds measured per load row.
     pub seconds: f64,
-    /// One line per row.
+    /// Results by row.
     pub rows: Vec<RowResult>,
 }
 
 /// One row with all its samples.
 #[derive(Clone, Debug, Serialize)]
 pub struct RowResult {
-    /// Which row.
+    /// The benchmark configuration.
     #[serde(flatten)]
     pub row: Row,
     /// Unit of the values.
     pub unit: &'static str,
     /// Whether a larger value is better.
     pub more_is_better: bool,
-    /// etcd, candidate.
+    /// Statistics for etcd and the candidate, in that order.
     pub sides: [SideStats; 2],
-    /// Median, smallest and largest of candidate / etcd within rounds.
+    /// Median, minimum and maximum of the per-round candidate / etcd ratios.
     pub ratio: Option<[f64; 3]>,
-    /// The same of the servers' CPU per request. On a shared machine it says more than
-    /// throughput: what others use of the machine is not in it.
+    /// The same ratios for server CPU time per request. On a shared machine this is more reliable
+    /// than throughput, because it excludes other processes.
     pub server_cpu_ratio: Option<[f64; 3]>,
 }
 
-/// One side of a row.
+/// Statistics for one side of a row.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SideStats {
     /// Median of the values.
@@ -56,15 +56,15 @@ pub struct SideStats {
     pub p50_us: Option<f64>,
     /// Median of the 99th percentiles, in microseconds.
     pub p99_us: Option<f64>,
-    /// Median CPU of the servers per request, in microseconds.
+    /// Median server CPU time per request, in microseconds.
     pub server_cpu_us: Option<f64>,
-    /// Median CPU of the generator per request, in microseconds.
+    /// Median load generator CPU time per request, in microseconds.
     pub client_cpu_us: Option<f64>,
-    /// Medians of further figures, by name.
+    /// Medians of the additional metrics, by name.
     pub more: Vec<(&'static str, f64)>,
-    /// Samples with a fault.
+    /// Number of samples with faults.
     pub faulty: usize,
-    /// Every measurement.
+    /// All samples.
     pub samples: Vec<Sample>,
 }
 
@@ -127,7 +127,7 @@ impl Report {
             (per_round(|s| s.value), per_round(|s| s.server_cpu_us.unwrap_or(f64::NAN)));
     }
 
-    /// Faults of all samples, one line each.
+    /// Returns the faults of all samples, one per line.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = vec![];
         for line in &self.rows {
@@ -142,7 +142,7 @@ impl Report {
         faults
     }
 
-    /// The report as text.
+    /// Formats the report as text.
     pub fn to_text(&self) -> String {
         let environment = &self.environment;
         let mut text = format!(
@@ -164,7 +164,9 @@ impl Report {
             self.rounds, self.seconds, environment.command
         ));
         if environment.is_memory_backed() {
-            text.push_str("WARNING: the data is in memory, so that syncing costs nothing\n");
+            text.push_str(
+                "WARNING: the data directory is on an in-memory file system, so fsync is free\n",
+            );
         }
         for part in
             [self.load_table(), self.memory_table(), self.watch_table()].into_iter().flatten()
@@ -176,7 +178,7 @@ impl Report {
         let faults = self.faults();
         if !faults.is_empty() {
             text.push_str(&format!(
-                "\nFAULTS: these figures are not clean\n{}\n",
+                "\nFAULTS: the following results are unreliable\n{}\n",
                 faults.join("\n")
             ));
         }
@@ -334,7 +336,7 @@ fn extra_rows(line: &RowResult, names: &[(&str, &str, f64, usize)]) -> Vec<Vec<S
         .collect()
 }
 
-/// Ratios within rounds: median, smallest, largest.
+/// Returns the median, minimum and maximum of the per-round ratios.
 fn ratio(etcd: &[Sample], candidate: &[Sample], metric: fn(&Sample) -> f64) -> Option<[f64; 3]> {
     let ratios: Vec<f64> = etcd
         .iter()
@@ -370,7 +372,7 @@ fn title(row: &Row) -> String {
     )
 }
 
-/// A sample as a line of progress.
+/// Formats a sample for progress output.
 pub(super) fn format_sample(row: &Row, sample: &Sample) -> String {
     let (unit, _) = row.op.unit();
     let fault = sample.faults.first().map(|fault| format!(" FAULT {fault}")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Which rows a comparison has, and how they are selected.
+//! The benchmark matrix of a comparison, and filters over it.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::bench::plan::{Op, Protocol};
 
-/// What a row measures.
+/// The quantity measured by a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum RowOp {
@@ -19,7 +19,7 @@ pub enum RowOp {
     Serializable,
     /// Transactions per second.
     Txn,
-    /// Half reads, half writes per second.
+    /// Requests per second with 50% reads and 50% writes.
     Mixed,
     /// Resident bytes after many writes.
     Memory,
@@ -28,7 +28,7 @@ pub enum RowOp {
 }
 
 impl RowOp {
-    /// The load of the row, if it is a row of requests per second.
+    /// Returns the workload if this is a throughput row.
     pub(super) fn load_op(self) -> Option<Op> {
         match self {
             Self::Put => Some(Op::Put),
@@ -40,7 +40,7 @@ impl RowOp {
         }
     }
 
-    /// Unit of the row's value, and whether more is better.
+    /// Returns the unit of the row's value and whether higher is better.
     pub(super) fn unit(self) -> (&'static str, bool) {
         match self {
             Self::Memory => ("bytes", false),
@@ -50,20 +50,20 @@ impl RowOp {
     }
 }
 
-/// One row of the table.
+/// One configuration in the benchmark matrix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 pub struct Row {
-    /// Members of the cluster.
+    /// Cluster size.
     pub members: usize,
-    /// Clients with one request in flight each; 0 where that is not what is measured.
+    /// Number of clients, each with one request in flight; 0 if not applicable.
     pub clients: usize,
-    /// How requests travel.
+    /// Client protocol.
     pub protocol: Protocol,
-    /// What is measured.
+    /// The measured quantity.
     pub op: RowOp,
 }
 
-/// Rows measured on one start of a cluster, in order.
+/// Rows that run in order against the same cluster instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) members: usize,
@@ -81,7 +81,7 @@ impl fmt::Display for Group {
     }
 }
 
-/// Values each dimension takes. A dimension that is not named keeps its usual values.
+/// Values for each dimension of the matrix. Unspecified dimensions keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     members: Vec<usize>,
@@ -101,15 +101,15 @@ impl Default for Filter {
     }
 }
 
-/// A selection that cannot be understood.
+/// An error parsing a [`Filter`].
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("cannot understand {0:?} in a selection; like members=1,clients=256,op=put,protocol=grpc")]
+#[error("invalid filter term {0:?}; example: members=1,clients=256,op=put,protocol=grpc")]
 pub struct FilterError(String);
 
 impl FromStr for Filter {
     type Err = FilterError;
 
-    /// Reads `name=value` pairs separated by commas; a name given twice means either value.
+    /// Parses comma-separated `name=value` pairs. Repeating a name selects several values.
     fn from_str(text: &str) -> Result<Self, FilterError> {
         let mut values_by_name: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
@@ -144,8 +144,9 @@ fn parse_enums<T: ValueEnum>(name: &str, values: &[&str]) -> Result<Vec<T>, Filt
     values.iter().map(parse).collect()
 }
 
-/// The selected rows by start of a cluster: load rows with the same members and clients share one,
-/// writes before reads; memory and watch rows, which exist for one member and gRPC, have their own.
+/// Groups the selected rows by cluster instance. Load rows with the same member and client counts
+/// share a cluster, with writes before reads. Memory and watch rows (single-member gRPC only) each
+/// get their own.
 pub(super) fn groups(filter: &Filter) -> Vec<Group> {
     let mut groups = vec![];
     for &members in &filter.members {

@@ -1,8 +1,8 @@
-//! Starts and ends servers.
+//! Starts and stops server processes.
 //!
-//! Every process started is listed with a [`Supervisor`] until it has ended; a signal handler
-//! ends all of the list. Processes have a group of their own, so that Ctrl-C reaches this
-//! program alone and the order of ending is ours.
+//! Every process is registered with a [`Supervisor`] until it exits, and a signal handler kills all
+//! registered processes. Each runs in its own process group, so Ctrl-C reaches only the benchmark,
+//! which controls the shutdown order.
 
 use std::{
     fs::{self, File},
@@ -24,42 +24,42 @@ use super::{
     certificates::Certificates,
 };
 
-/// Time between looks at a starting server.
+/// Interval between health checks during startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time one health request may take.
+/// Timeout of one health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Largest health answer read, in bytes.
+/// Maximum size of a health response.
 const HEALTH_BYTES_MAX: u64 = 4096;
-/// Lines of a server's log that are shown when it does not start.
+/// Number of log lines shown when a server fails to start.
 const LOG_LINES: usize = 15;
-/// Exit code after Ctrl-C, as shells have it.
+/// Conventional shell exit code after SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
-/// Place of the server's flags in a template.
+/// Placeholder for the server flags in a command template.
 const FLAGS_PLACEHOLDER: &str = "{flags}";
 
-/// Why a server did not start.
+/// An error starting a server.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The system refused something.
-    #[error("cannot {action}")]
+    /// An I/O operation failed.
+    #[error("failed to {action}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: String,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The process ended or did not get healthy in time.
+    /// The process exited or did not become healthy in time.
     #[error("{side} {reason}; last log lines:\n{log}")]
     Unhealthy {
-        /// Which side.
+        /// Name of the side.
         side: String,
-        /// What happened.
+        /// Description of the failure.
         reason: String,
         /// Last lines of its log.
         log: String,
     },
-    /// A command template without a program.
+    /// The command template is empty.
     #[error("the candidate's command is empty")]
     EmptyCommand,
 }
@@ -69,34 +69,34 @@ fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::Io { action, source }
 }
 
-/// One of the two programs compared.
+/// One of the two servers being compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Side {
     /// Name in the report.
     pub name: &'static str,
-    /// The program.
+    /// Path to the executable.
     pub binary: PathBuf,
-    /// Its arguments; [`FLAGS_PLACEHOLDER`] stands for the server's flags.
+    /// Arguments; [`FLAGS_PLACEHOLDER`] expands to the server flags.
     arguments: Vec<String>,
 }
 
 impl Side {
-    /// The real etcd.
+    /// Creates the side that runs upstream etcd.
     pub(crate) fn etcd(path: &Path) -> Self {
         Self { name: "etcd", binary: path.to_owned(), arguments: vec![FLAGS_PLACEHOLDER.into()] }
     }
 
-    /// Another build of this program.
+    /// Creates a side that runs another Tripod build.
     pub(crate) fn baseline(path: &Path) -> Self {
         let arguments = vec!["serve".into(), FLAGS_PLACEHOLDER.into()];
         Self { name: "before", binary: path.to_owned(), arguments }
     }
 
-    /// A candidate from the words of its command; etcd's flags go where `{flags}` stands, at the end
-    /// if it does not.
+    /// Creates the candidate from its command line. The etcd flags replace `{flags}`, or are
+    /// appended if it is absent.
     ///
     /// # Errors
-    /// An empty command.
+    /// Fails if the command is empty.
     pub(crate) fn candidate(args: &[String]) -> Result<Self, StartError> {
         let (binary, arguments) = args.split_first().ok_or(StartError::EmptyCommand)?;
         let mut arguments = arguments.to_vec();
@@ -119,7 +119,7 @@ impl Side {
     }
 }
 
-/// Everything that has to be undone.
+/// Processes and directories to clean up.
 #[derive(Debug, Default)]
 struct Resources {
     children: Vec<Child>,
@@ -129,7 +129,7 @@ struct Resources {
 impl Resources {
     fn clean_up(&mut self) {
         for child in &mut self.children {
-            // It may have ended by itself; then there is nothing to do.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -140,14 +140,14 @@ impl Resources {
     }
 }
 
-/// Ends everything when the program is told to end.
+/// Kills child processes and removes their data on a termination signal.
 #[derive(Clone, Debug)]
 pub(crate) struct Supervisor {
     resources: Arc<Mutex<Resources>>,
 }
 
 impl Supervisor {
-    /// Starts to listen for Ctrl-C and SIGTERM.
+    /// Starts listening for SIGINT and SIGTERM.
     pub(crate) fn new() -> Result<Self, StartError> {
         let resources = Arc::new(Mutex::new(Resources::default()));
         let shared = resources.clone();
@@ -168,7 +168,7 @@ impl Supervisor {
     }
 
     fn spawn(&self, command: &mut Command) -> io::Result<u32> {
-        // Under the lock, so that a signal finds either no process or a listed one.
+        // Spawn under the lock so that the signal handler cannot miss the new process.
         let mut resources = self.resources.lock();
         let child = command.process_group(0).spawn()?;
         let pid = child.id();
@@ -176,7 +176,7 @@ impl Supervisor {
         Ok(pid)
     }
 
-    /// The exit status of a process that has ended.
+    /// Returns the exit status if the process has exited.
     fn exit_status(&self, pid: u32) -> Option<String> {
         let mut resources = self.resources.lock();
         let child = resources.children.iter_mut().find(|child| child.id() == pid)?;
@@ -213,7 +213,7 @@ async fn wait_for_signal() -> io::Result<()> {
     Ok(())
 }
 
-/// A running cluster; dropping it ends its processes and removes its data.
+/// A running cluster. Dropping it kills its processes and removes its data.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     supervisor: Supervisor,
@@ -236,7 +236,7 @@ impl Cluster {
         let ports = free_ports(members * 2).map_err(io_error("find free ports"))?;
         let (client_ports, peer_ports) = ports.split_at(members);
         let dir = parent.join(format!("{}-{}", side.name, std::process::id()));
-        // A run that was killed may have left something behind.
+        // A killed run may have left stale data behind.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(io_error(format!("create {}", dir.display())))?;
         supervisor.add_dir(&dir);
@@ -259,7 +259,7 @@ impl Cluster {
     fn spawn(&mut self, side: &Side, member: usize, flags: &[String]) -> Result<(), StartError> {
         let log = self.log_path(member);
         let file = File::create(&log).map_err(io_error(format!("create {}", log.display())))?;
-        let stderr = file.try_clone().map_err(io_error("share a log file"))?;
+        let stderr = file.try_clone().map_err(io_error("duplicate the log file handle"))?;
         let mut command = side.command(flags);
         command.stdin(Stdio::null()).stdout(file).stderr(stderr);
         let pid = self
@@ -280,7 +280,7 @@ impl Cluster {
                     continue;
                 }
                 let reason = match exit_status {
-                    Some(status) => format!("ended ({status}) before it was healthy"),
+                    Some(status) => format!("exited ({status}) before becoming healthy"),
                     None => format!("was not healthy after {} s", timeout.as_secs()),
                 };
                 let log = self.log_tail(member);
@@ -300,17 +300,17 @@ impl Cluster {
         lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
     }
 
-    /// `host:port` of each member.
+    /// Returns the `host:port` of each member.
     pub(crate) fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// Where a member has its data.
+    /// Returns a member's data directory.
     pub(crate) fn data_dir(&self, member: usize) -> PathBuf {
         self.dir.join(format!("m{member}"))
     }
 
-    /// Process ids of the members.
+    /// Returns the process IDs of the members.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.pids.clone()
     }
@@ -325,7 +325,7 @@ impl Drop for Cluster {
     }
 }
 
-/// etcd's own flags for a member. Nothing here weakens durability.
+/// Returns the etcd flags for a member. None of them weakens durability.
 fn flags(
     dir: &Path,
     member: usize,
@@ -359,14 +359,14 @@ fn flags(
     pairs.chain(tls.iter().cloned()).collect()
 }
 
-/// Ports that were free a moment ago, all different.
+/// Returns distinct ports that were free at the time of the call.
 pub(crate) fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let listeners =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
     listeners.iter().map(|listener| listener.local_addr().map(|address| address.port())).collect()
 }
 
-/// Whether `/health` says so.
+/// Returns whether `/health` reports the member as healthy.
 fn is_healthy(endpoint: &str, encryption: Option<&TlsConnectors>) -> bool {
     let probe = async {
         let mut stream = Stream::connect(endpoint, encryption.map(|tls| &tls.http)).await?;
@@ -375,7 +375,7 @@ fn is_healthy(endpoint: &str, encryption: Option<&TlsConnectors>) -> bool {
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
         let mut response = String::new();
-        // A server that just closes TCP has answered all the same.
+        // Accept a response that ends without a TLS `close_notify`.
         match stream.take(HEALTH_BYTES_MAX).read_to_string(&mut response).await {
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => Ok(response),

@@ -1,4 +1,4 @@
-//! One connection and the clients on it.
+//! A connection and the clients multiplexed on it.
 
 use std::{
     future::poll_fn,
@@ -22,12 +22,12 @@ use crate::bench::{
     wire::{Codec, Event, Grpc, Json, Stream, WireError},
 };
 
-/// Time a connection and its handshake may take.
+/// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before a lost connection is made anew.
+/// Delay before reconnecting.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A client: what it does next and what it saw acknowledged.
+/// Per-client state: the request generator and the acknowledged writes.
 pub(super) struct Client {
     rng: Rng,
     sequence: u64,
@@ -56,16 +56,16 @@ impl Client {
     }
 }
 
-/// A socket with its protocol.
+/// A socket and its protocol codec.
 pub(super) struct Connection {
     stream: Stream,
     codec: Codec,
-    /// How much of the output has been written.
+    /// Number of output bytes already written.
     written: usize,
     endpoint: String,
 }
 
-/// Why a connection ended.
+/// The reason a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
     #[error("connection closed by the server")]
@@ -85,7 +85,7 @@ impl Connection {
             Ok(Ok(conn)) => return Ok(conn),
             Ok(Err(ConnectionError::Io(error))) => error,
             Ok(Err(other)) => io::Error::other(other.to_string()),
-            Err(_) => io::Error::new(io::ErrorKind::TimedOut, "no answer to the handshake"),
+            Err(_) => io::Error::new(io::ErrorKind::TimedOut, "handshake timed out"),
         };
         Err(LoadError::Connect { endpoint, source })
     }
@@ -106,7 +106,7 @@ impl Connection {
         Ok(conn)
     }
 
-    /// Whether the server allows so many requests at a time.
+    /// Checks that the server allows `needed` concurrent requests.
     pub(super) fn check_slots(&self, needed: usize) -> Result<(), LoadError> {
         let allowed = self.codec.slots_max();
         if needed <= allowed {
@@ -115,7 +115,7 @@ impl Connection {
         Err(LoadError::TooManyStreams { endpoint: self.endpoint.clone(), allowed, needed })
     }
 
-    /// Writes what there is to write, and returns with the next bytes read.
+    /// Writes pending output, then reads into `input` and returns the number of bytes read.
     async fn exchange(&mut self, input: &mut [u8]) -> Result<usize, ConnectionError> {
         poll_fn(|context| {
             self.poll_write(context)?;
@@ -142,14 +142,14 @@ impl Connection {
         }
         output.clear();
         self.written = 0;
-        // TLS may have kept something; when the socket takes it, the task is woken.
+        // TLS may have buffered output. The task is woken when the socket becomes writable.
         match Pin::new(&mut self.stream).poll_flush(context)? {
             Poll::Ready(()) | Poll::Pending => Ok(()),
         }
     }
 }
 
-/// When requests of one connection become due.
+/// Schedules the requests of one connection at a fixed rate.
 struct Pacer {
     interval: Duration,
     due: Instant,
@@ -159,13 +159,13 @@ impl Pacer {
     fn new(plan: &Plan, now: Instant, connection: usize) -> Option<Self> {
         let connections = u32::try_from(plan.connection_count()).unwrap_or(u32::MAX);
         let interval = Duration::from_secs_f64(f64::from(connections) / plan.rate?);
-        // Connections start apart, so that requests of all of them are evenly spread.
+        // Stagger the connections so that requests are evenly spaced overall.
         let offset = interval * u32::try_from(connection).unwrap_or(0) / connections;
         Some(Self { interval, due: now + offset })
     }
 }
 
-/// Drives a connection to the end of the run, making it anew when it breaks.
+/// Drives a connection until the run ends, reconnecting on failure.
 pub(super) async fn run(shared: Rc<Shared>, conn: Connection, group: Group) -> Vec<Client> {
     let Group { connection, mut clients } = group;
     let mut pacer = Pacer::new(&shared.plan, Instant::now(), connection);
@@ -228,13 +228,13 @@ async fn drive(
         };
         let received = receive(shared, conn, deadline, &mut events).await;
         now = Instant::now();
-        // Answers that arrived before the connection broke count.
+        // Count the responses that arrived before any connection error.
         record_completions(shared, clients, &mut idle, &mut events, now);
         received?;
     }
 }
 
-/// Waits for input, at most until `wake`, and parses it.
+/// Waits for input until `deadline` and parses it.
 async fn receive(
     shared: &Shared,
     conn: &mut Connection,
@@ -262,7 +262,7 @@ async fn receive(
     }
 }
 
-/// Sends a request for every client that may send one.
+/// Sends a request for every idle client, subject to the rate limit.
 fn send_requests(
     shared: &Shared,
     conn: &mut Connection,
@@ -294,7 +294,7 @@ fn send_requests(
     }
 }
 
-/// Counts what has ended.
+/// Records completed requests.
 fn record_completions(
     shared: &Shared,
     clients: &mut [Client],
@@ -309,7 +309,7 @@ fn record_completions(
         let Some(client) = clients.get_mut(slot) else { continue };
         let Some(request) = client.in_flight.take() else { continue };
         let ok = outcome.is_ok();
-        // A read that found nothing answers with a header only, shorter than any value.
+        // The response to a missed read contains only a header, which is shorter than any value.
         let short = ok && !request.action.writes() && received < shared.plan.value_bytes.max(1);
         if ok && request.action.writes() {
             client.acked.record(request.stamp);

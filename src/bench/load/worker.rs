@@ -1,4 +1,4 @@
-//! One load thread: connects, drives its connections, counts.
+//! A load thread, which drives a set of connections and collects their statistics.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,16 +26,16 @@ use crate::bench::{
     wire::Outcome,
 };
 
-/// How long requests in flight are awaited after the window.
+/// How long to wait for in-flight requests after the window closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A run in which nothing completes for so long is given up.
+/// The run is aborted if no request completes for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between looks at both.
+/// Interval between checks of the drain and stall timeouts.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(200);
-/// Bytes taken from a socket at a time.
+/// Size of the socket read buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// What the connections of a thread share. One thread, so cells do.
+/// State shared by the connections of one thread. It never leaves the thread, so cells suffice.
 pub(super) struct Shared {
     pub(super) plan: Plan,
     pub(super) renderer: Renderer,
@@ -47,19 +47,20 @@ pub(super) struct Shared {
     closed: Cell<Option<(Instant, Option<Duration>)>>,
     pub(super) stats: RefCell<ThreadStats>,
     pub(super) in_flight: Cell<u64>,
-    /// Next key if keys come in turn: threads take every other one, so that a total of the key
-    /// space writes each key once, whichever client is quick.
+    /// Next key in sequential mode. Threads take interleaved keys, so a total equal to the key
+    /// space writes each key once regardless of client speed.
     next_key: Cell<u64>,
-    /// Scratch for reads; what does not end in a whole frame is copied by the wire.
+    /// Scratch buffer for reads. The codec copies out any trailing partial frame.
     pub(super) input: RefCell<Vec<u8>>,
-    /// Scratch for a request body.
+    /// Scratch buffer for request bodies.
     pub(super) body: RefCell<Vec<u8>>,
     completed: Arc<AtomicU64>,
     sender: mpsc::Sender<Message>,
 }
 
 impl Shared {
-    /// Whether no further request is to be sent. Opens and closes the window by time.
+    /// Returns whether to stop sending requests. Also opens and closes the measurement window when
+    /// due.
     pub(super) fn should_stop(&self, now: Instant) -> bool {
         if self.opened.get().is_none() && now >= self.open_at {
             self.opened.set(Some((now, process::thread_cpu_time())));
@@ -70,12 +71,12 @@ impl Shared {
         self.closed.get().is_some()
     }
 
-    /// The time at which an idle connection has to look again.
+    /// Returns the end of a timed run, when idle connections must wake up.
     pub(super) fn stop_at(&self) -> Option<Instant> {
         self.stop_at
     }
 
-    /// The key whose turn it is, if keys come in turn.
+    /// Returns the next key in sequential mode.
     pub(super) fn next_key(&self) -> Option<u64> {
         let number = self.next_key.get();
         self.next_key.set(number + u64::try_from(self.plan.thread_count()).unwrap_or(1));
@@ -84,11 +85,11 @@ impl Shared {
 
     fn close_window(&self, now: Instant) {
         self.closed.set(Some((now, process::thread_cpu_time())));
-        // The calling thread is gone only if the whole run was given up.
+        // The receiver is dropped only if the run was aborted.
         let _ = self.sender.send(Message::WindowClosed);
     }
 
-    /// Counts the end of a request.
+    /// Records a completed request.
     pub(super) fn complete(&self, now: Instant, latency: Duration, outcome: &Outcome, short: bool) {
         self.in_flight.set(self.in_flight.get() - 1);
         let mut stats = self.stats.borrow_mut();
@@ -102,7 +103,8 @@ impl Shared {
         if outcome.is_ok() {
             stats.record_success(latency);
         }
-        // Failures use up the total too, so that a refusing server ends the run.
+        // Failures also count toward the total, so the run ends even if the server rejects
+        // everything.
         self.remaining.set(self.remaining.get() - 1);
         if self.remaining.get() == 0 {
             drop(stats);
@@ -115,7 +117,7 @@ impl Shared {
     }
 }
 
-/// Body of a load thread.
+/// Entry point of a load thread.
 pub(super) fn run(
     plan: &Plan,
     index: usize,
@@ -167,7 +169,7 @@ async fn drive(
     loop {
         match tokio::time::timeout(WATCHDOG_INTERVAL, tasks.join_next()).await {
             Ok(Some(Ok(done))) => clients.extend(done),
-            // A task that panicked: its requests stay in flight and count as unanswered.
+            // The task panicked. Its requests stay in flight and count as unanswered.
             Ok(Some(Err(_))) => {}
             Ok(None) => break,
             Err(_) if watchdog.should_abort(&shared) => {
@@ -187,7 +189,7 @@ fn finish(shared: &Shared, clients: Vec<Client>) -> ThreadResult {
     }
     let mut stats = shared.stats.take();
     if shared.in_flight.get() > 0 {
-        let text = "no answer before the end of the run";
+        let text = "no response before the end of the run";
         stats.record_failure("unanswered".into(), shared.in_flight.get(), &text);
     }
     let (closed, cpu_after) = shared.closed.get().unwrap_or((now, None));
@@ -208,7 +210,7 @@ fn new_shared(
     let threads = u64::try_from(plan.thread_count()).unwrap_or(1);
     let (stop_at, remaining) = match plan.stop {
         Stop::After(time) => (Some(open_at + time), u64::MAX),
-        // The first thread takes what does not divide.
+        // The first thread takes the remainder.
         Stop::Total(total) => {
             (None, total / threads + if index == 0 { total % threads } else { 0 })
         }
@@ -233,13 +235,13 @@ fn new_shared(
 
 /// The clients of one connection.
 pub(super) struct Group {
-    /// Number of the connection among all of the run.
+    /// Index of the connection within the run.
     pub(super) connection: usize,
-    /// Its clients; the slot of a client is its place here.
+    /// The clients, indexed by slot.
     pub(super) clients: Vec<Client>,
 }
 
-/// The connections of one thread with their clients: both are dealt out in turn.
+/// Returns one thread's connections and their clients. Both are assigned round-robin.
 fn assign_clients(plan: &Plan, thread: usize) -> Vec<Group> {
     let connections = plan.connection_count();
     (thread..connections)
@@ -254,7 +256,7 @@ fn assign_clients(plan: &Plan, thread: usize) -> Vec<Group> {
         .collect()
 }
 
-/// Notices that a run does not end.
+/// Detects a stalled run.
 struct Watchdog {
     completed: u64,
     since: Instant,

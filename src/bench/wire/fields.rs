@@ -1,26 +1,26 @@
-//! Header blocks of answers, read just enough to know how a call ended.
+//! Decodes just enough of the response headers to determine the status of a call.
 //!
-//! Invariant: a remembered block is used only while the table stands as it did when the block was
-//! decoded.
+//! Invariant: a cached block is used only while the HPACK dynamic table is unchanged since the
+//! block was decoded.
 
 use std::rc::Rc;
 
 use super::WireError;
 use crate::net::transport::h2::hpack::{Decoder, Field};
 
-/// Blocks remembered with their meaning; a unary call needs two (headers, trailers).
+/// Maximum number of cached blocks. A unary call needs two (headers and trailers).
 const CACHED_BLOCKS_MAX: usize = 4;
-/// Longest block worth remembering, in bytes: indexed fields take one byte each.
+/// Largest block worth caching. Indexed fields take one byte each.
 const CACHED_BLOCK_BYTES_MAX: usize = 16;
 
-/// What a header block said about the call.
+/// The status fields of a header block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fields {
     /// `:status`.
     pub(super) status: Option<u16>,
     /// `grpc-status`.
     pub(super) grpc_status: Option<u32>,
-    /// `grpc-message`, percent-encoded as it came.
+    /// `grpc-message`, still percent-encoded.
     pub(super) message: String,
 }
 
@@ -28,7 +28,7 @@ impl Fields {
     fn record(&mut self, field: &Field) {
         match field.name() {
             b":status" => self.status = field.value_text().parse().ok(),
-            // A status that cannot be read is an error, never "ok".
+            // Treat an unparsable status as an error.
             b"grpc-status" => {
                 self.grpc_status = Some(field.value_text().parse().unwrap_or(u32::MAX));
             }
@@ -39,7 +39,7 @@ impl Fields {
         }
     }
 
-    /// Adds what a later block said.
+    /// Merges in the fields of a later block.
     fn merge(&mut self, later: &Self) {
         self.status = later.status.or(self.status);
         self.grpc_status = later.grpc_status.or(self.grpc_status);
@@ -53,10 +53,10 @@ impl Fields {
 #[derive(Debug)]
 pub(super) struct Reader {
     decoder: Decoder,
-    /// The decoder's table when `known` was read.
+    /// Generation of the dynamic table for which `cached` is valid.
     generation: u64,
     cached: Vec<(Vec<u8>, Fields)>,
-    /// Fields of the last block, kept for their place.
+    /// Decode buffer, kept to reuse its allocation.
     scratch: Vec<Rc<Field>>,
 }
 
@@ -65,7 +65,7 @@ impl Reader {
         Self { decoder: Decoder::new(), generation: 0, cached: vec![], scratch: vec![] }
     }
 
-    /// Reads one whole block into `fields`, adding to what is there.
+    /// Decodes a complete block and merges it into `fields`.
     pub(super) fn read(&mut self, block: &[u8], fields: &mut Fields) -> Result<(), WireError> {
         if let Some((_, cached)) = self.cached.iter().find(|(bytes, _)| bytes == block) {
             fields.merge(cached);
@@ -92,7 +92,7 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// Puts `grpc-status` into the table.
+    /// Returns a block that inserts `grpc-status` into the dynamic table.
     fn insert_status_block(status: &str) -> Vec<u8> {
         let length = u8::try_from(status.len()).unwrap();
         [&[0x40, 11], &b"grpc-status"[..], &[length], status.as_bytes()].concat()

@@ -1,14 +1,14 @@
-//! A gRPC client over HTTP/2 that parses just enough of each frame.
+//! A minimal gRPC client over HTTP/2 that parses only what it needs from each frame.
 //!
-//! What is absent on purpose: TLS, priorities, push, and any table of half-closed streams. A
-//! stream is known from its request to its end; frames of unknown streams are counted against
-//! the connection window and dropped.
+//! TLS, priorities, server push and tracking of half-closed streams are intentionally omitted. A
+//! stream is tracked from its request until it ends. Frames for unknown streams are charged to the
+//! connection window and dropped.
 //!
 //! Invariants:
-//! - output never exceeds the windows the server granted: what does not fit waits, in order;
-//! - header blocks are decoded in the order they came, even those of unknown streams, because
-//!   the table is shared;
-//! - a PING or SETTINGS frame is always acknowledged.
+//! - output never exceeds the server's flow-control windows; excess data is queued in order;
+//! - header blocks are decoded in arrival order, even for unknown streams, because they share the
+//!   HPACK table;
+//! - PING and SETTINGS frames are always acknowledged.
 //!
 //! Source: RFC 9113; gRPC over HTTP/2, <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 
@@ -22,19 +22,19 @@ use crate::net::transport::h2::hpack::{RequestEncoder, TABLE_BYTES};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
-/// Largest frame either side sends unless agreed otherwise; we agree nothing else.
+/// The default maximum frame size, which this client never changes.
 const FRAME_BYTES_MAX: usize = 16_384;
-/// A header block above this is refused: a status with its message is far smaller.
+/// Larger header blocks are rejected. A status and its message are far smaller.
 const HEADER_BLOCK_BYTES_MAX: usize = 256 * 1024;
 /// Prefix of a gRPC message: a compression flag and a length.
 pub(crate) const MESSAGE_PREFIX_BYTES: usize = 5;
-/// Window both sides start with, in bytes (RFC 9113 section 6.9.2).
+/// Initial flow-control window (RFC 9113 section 6.9.2).
 const DEFAULT_WINDOW_BYTES: i64 = 65_535;
-/// What we let the server send on one stream ahead of us: no benchmark answer is larger.
+/// Receive window per stream, large enough for any benchmark response.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
-/// What we let the server send on the connection ahead of us.
+/// Receive window of the connection.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
-/// Streams a server that names no limit is asked for at most.
+/// Maximum number of concurrent streams if the server advertises no limit.
 const STREAMS_MAX: usize = 1 << 20;
 
 const DATA: u8 = 0;
@@ -63,14 +63,14 @@ const SETTING_WINDOW: u16 = 4;
 struct Stream {
     slot: u32,
     received: usize,
-    /// Bytes received since the stream's window was last refilled.
+    /// Bytes received since the last stream window update.
     unacknowledged: u32,
-    /// What we may still send.
+    /// Remaining send window, in bytes.
     send_window: i64,
     fields: Fields,
 }
 
-/// A request body, or the rest of one, that waits for window.
+/// Request data blocked by flow control.
 #[derive(Debug)]
 struct PendingData {
     id: u32,
@@ -78,18 +78,18 @@ struct PendingData {
     end: bool,
 }
 
-/// One connection.
+/// Protocol state of one gRPC connection.
 #[derive(Debug)]
 pub(crate) struct Grpc {
     /// Bytes to be written to the server.
     pub(crate) output: Vec<u8>,
-    /// The start of a frame that has not arrived whole.
+    /// Buffered bytes of an incomplete frame.
     partial: Vec<u8>,
     encoder: RequestEncoder,
     authority: String,
     blocks: [Option<Vec<u8>>; METHOD_COUNT],
     header_reader: Reader,
-    /// A header block that goes on in CONTINUATION frames: stream, flags, bytes.
+    /// A header block awaiting CONTINUATION frames: stream ID, flags and bytes.
     partial_block: Option<(u32, u8, Vec<u8>)>,
     /// Open streams by (id - oldest) / 2; the front is always open.
     streams: VecDeque<Option<Stream>>,
@@ -100,14 +100,14 @@ pub(crate) struct Grpc {
     stream_window: i64,
     send_window: i64,
     pending: VecDeque<PendingData>,
-    /// Bytes received since the connection's window was last refilled.
+    /// Bytes received since the last connection window update.
     unacknowledged: u32,
     /// Bodies by slot, kept only when capturing.
     captured: Option<Vec<Vec<u8>>>,
 }
 
 impl Grpc {
-    /// A connection to `authority` (`host:port`); its preface is in the output.
+    /// Creates a connection to `authority` (`host:port`) and queues the client preface.
     pub(crate) fn new(authority: &str) -> Self {
         let mut output = PREFACE.to_vec();
         let mut settings = vec![];
@@ -138,29 +138,29 @@ impl Grpc {
         }
     }
 
-    /// Keeps the bodies of `slots` slots and reports [`Event::Data`].
+    /// Enables capturing of response bodies for `slots` slots, reported with [`Event::Data`].
     pub(crate) fn with_capture(mut self, slots: usize) -> Self {
         self.captured = Some(vec![vec![]; slots]);
         self
     }
 
-    /// The captured body of a slot; the caller removes what it has used.
+    /// Returns the captured body of a slot. The caller must remove the bytes it consumes.
     pub(crate) fn captured(&mut self, slot: u32) -> Option<&mut Vec<u8>> {
         self.captured.as_mut()?.get_mut(usize::try_from(slot).ok()?)
     }
 
-    /// Whether the server's settings arrived.
+    /// Returns whether the server's SETTINGS frame has arrived.
     pub(super) fn ready(&self) -> bool {
         self.settings_seen
     }
 
-    /// How many streams the server allows at a time.
+    /// Returns the server's concurrent stream limit.
     pub(super) fn streams_max(&self) -> usize {
         self.streams_max
     }
 
-    /// Opens a stream and sends one message; `end` says that no other follows. Returns the
-    /// stream's id for [`Grpc::send`].
+    /// Opens a stream and sends one message, half-closing the stream if `end` is set. Returns the
+    /// stream ID for [`Grpc::send`].
     pub(crate) fn open(&mut self, slot: u32, method: Method, message: &[u8], end: bool) -> u32 {
         let id = self.next_id;
         self.next_id += 2;
@@ -210,11 +210,12 @@ impl Grpc {
         self.send_pending();
     }
 
-    /// Sends what the windows now allow. A stream without window does not hold up the others.
+    /// Sends as much pending data as flow control allows. A blocked stream does not block the
+    /// others.
     fn send_pending(&mut self) {
         let mut blocked = VecDeque::new();
         while let Some(mut item) = self.pending.pop_front() {
-            // A stream that ended meanwhile needs nothing more.
+            // Data for a stream that has since closed is dropped.
             while let Some(window) = self.stream(item.id).map(|stream| stream.send_window) {
                 let capacity = usize::try_from(window.min(self.send_window)).unwrap_or(0);
                 let length = capacity.min(FRAME_BYTES_MAX).min(item.data.len());
@@ -249,7 +250,7 @@ impl Grpc {
         self.streams.get_mut(usize::try_from(index).ok()?)?.as_mut()
     }
 
-    /// Takes bytes from the server.
+    /// Processes bytes received from the server.
     pub(crate) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
         if self.partial.is_empty() {
             let consumed = self.handle_frames(input, events)?;
@@ -264,14 +265,14 @@ impl Grpc {
         Ok(())
     }
 
-    /// Handles all whole frames; returns the bytes used.
+    /// Handles all complete frames and returns the number of bytes consumed.
     fn handle_frames(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<usize, WireError> {
         let mut consumed = 0;
         while let Some((header, after)) = input[consumed..].split_at_checked(FRAME_HEADER_BYTES) {
             let length =
                 usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
             if length > FRAME_BYTES_MAX {
-                return Err(WireError::Protocol("frame larger than agreed"));
+                return Err(WireError::Protocol("frame exceeds maximum size"));
             }
             let Some(payload) = after.get(..length) else { break };
             let id = u32_at(header, 5) & 0x7fff_ffff;
@@ -298,7 +299,7 @@ impl Grpc {
                 let skip = if flags & PRIORITY != 0 { 5 } else { 0 };
                 let block = unpad(flags, payload)?
                     .get(skip..)
-                    .ok_or(WireError::Protocol("HEADERS cut off"))?;
+                    .ok_or(WireError::Protocol("truncated HEADERS frame"))?;
                 self.on_headers(flags, id, block, events)
             }
             CONTINUATION => {
@@ -306,7 +307,7 @@ impl Grpc {
                     .partial_block
                     .take()
                     .filter(|(start_id, ..)| *start_id == id)
-                    .ok_or(WireError::Protocol("CONTINUATION without a start"))?;
+                    .ok_or(WireError::Protocol("unexpected CONTINUATION frame"))?;
                 block.extend_from_slice(payload);
                 if block.len() > HEADER_BLOCK_BYTES_MAX {
                     return Err(WireError::Protocol("header block too large"));
@@ -320,7 +321,7 @@ impl Grpc {
             }
             RST_STREAM => {
                 if payload.len() != 4 {
-                    return Err(WireError::Protocol("RST_STREAM of a wrong length"));
+                    return Err(WireError::Protocol("invalid RST_STREAM length"));
                 }
                 self.close_stream(id, events, |_| {
                     Err(Box::new(Failure::Reset(u32_at(payload, 0))))
@@ -330,18 +331,19 @@ impl Grpc {
             SETTINGS => self.on_settings(flags, payload),
             PING if flags & ACK == 0 => {
                 if payload.len() != 8 {
-                    return Err(WireError::Protocol("PING of a wrong length"));
+                    return Err(WireError::Protocol("invalid PING length"));
                 }
                 frame(&mut self.output, PING, ACK, 0, payload);
                 Ok(())
             }
             GOAWAY => {
-                let code = payload.get(4..8).ok_or(WireError::Protocol("GOAWAY cut off"))?;
+                let code =
+                    payload.get(4..8).ok_or(WireError::Protocol("truncated GOAWAY frame"))?;
                 Err(WireError::GoAway(u32_at(code, 0)))
             }
             WINDOW_UPDATE => self.on_window_update(id, payload),
-            PUSH_PROMISE => Err(WireError::Protocol("push was switched off")),
-            // PRIORITY, acknowledgements and kinds unknown to us.
+            PUSH_PROMISE => Err(WireError::Protocol("server push is disabled")),
+            // Ignore PRIORITY, acknowledgments and unknown frame types.
             _ => Ok(()),
         }
     }
@@ -375,7 +377,7 @@ impl Grpc {
             events.push(Event::Data { slot });
         }
         if flags & END_STREAM != 0 {
-            // gRPC ends in trailers; an end without them carries no status.
+            // gRPC sends the status in trailers, so a stream that ends here has none.
             self.close_stream(id, events, call_outcome);
         }
         Ok(())
@@ -427,13 +429,13 @@ impl Grpc {
             return Ok(());
         }
         if !payload.len().is_multiple_of(6) {
-            return Err(WireError::Protocol("SETTINGS of a wrong length"));
+            return Err(WireError::Protocol("invalid SETTINGS length"));
         }
         for setting in payload.chunks_exact(6) {
             let value = u32_at(setting, 2);
             match u16::from_be_bytes([setting[0], setting[1]]) {
-                // Before the first request only: afterwards the table is in use, and a smaller
-                // one would have to be announced.
+                // Honored only before the first request. Shrinking a table that is in use would
+                // require a dynamic table size update.
                 SETTING_TABLE_SIZE if self.next_id == 1 => {
                     let size = usize::try_from(value).unwrap_or(usize::MAX);
                     self.encoder = RequestEncoder::new(&self.authority, size);
@@ -460,7 +462,7 @@ impl Grpc {
 
     fn on_window_update(&mut self, id: u32, payload: &[u8]) -> Result<(), WireError> {
         if payload.len() != 4 {
-            return Err(WireError::Protocol("WINDOW_UPDATE of a wrong length"));
+            return Err(WireError::Protocol("invalid WINDOW_UPDATE length"));
         }
         let granted = i64::from(u32_at(payload, 0) & 0x7fff_ffff);
         if id == 0 {
@@ -475,7 +477,7 @@ impl Grpc {
     }
 }
 
-/// How the server says a call ended.
+/// Derives the outcome of a call from its status fields.
 fn call_outcome(stream: &Stream) -> Outcome {
     let fields = &stream.fields;
     match (fields.status, fields.grpc_status) {
@@ -492,7 +494,8 @@ fn unpad(flags: u8, payload: &[u8]) -> Result<&[u8], WireError> {
     if flags & PADDED == 0 {
         return Ok(payload);
     }
-    let (&padding, data) = payload.split_first().ok_or(WireError::Protocol("padding cut off"))?;
+    let (&padding, data) =
+        payload.split_first().ok_or(WireError::Protocol("missing pad length"))?;
     let length = data
         .len()
         .checked_sub(usize::from(padding))

@@ -1,43 +1,44 @@
 //! A JSON client over one HTTP/1.1 keep-alive connection, one request at a time.
 //!
 //! Invariants:
-//! - an answer counts when its whole body has arrived, by `content-length` or in chunks;
-//! - bytes nobody asked for, and heads without a length, end the connection.
+//! - a response completes once its entire body has arrived, framed by `content-length` or chunked
+//!   encoding;
+//! - unsolicited bytes and responses without a length fail the connection.
 //!
 //! Source: RFC 9112.
 
 use super::{Event, Failure, METHOD_COUNT, Method, WireError};
 
-/// Largest head we accept, in bytes.
+/// Maximum size of a response head.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// What is kept of the body of a refusal, in bytes.
+/// Maximum number of bytes retained from an error body.
 const ERROR_BODY_BYTES_MAX: usize = 300;
-/// Longest line of a chunk size or trailer, in bytes.
+/// Maximum length of a chunk-size or trailer line.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 
-/// Where in an answer the next byte belongs.
+/// Response parser state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Idle,
     Head,
-    /// Body by length: bytes left.
+    /// Remaining bytes of a fixed-length body.
     Body(usize),
     ChunkSize,
-    /// Bytes left of a chunk.
+    /// Remaining bytes of a chunk.
     Chunk(usize),
     /// The line break after a chunk.
     ChunkEnd,
     Trailers,
 }
 
-/// One connection.
+/// Protocol state of one HTTP/1.1 connection.
 #[derive(Debug)]
 pub(crate) struct Json {
     /// Bytes to be written to the server.
     pub(super) output: Vec<u8>,
-    /// A head or line that has not arrived whole.
+    /// Buffered bytes of an incomplete head or line.
     partial: Vec<u8>,
-    /// Everything of a request's head up to the value of `content-length`.
+    /// Precomputed request heads, up to the `content-length` value.
     heads: [Vec<u8>; METHOD_COUNT],
     state: State,
     slot: u32,
@@ -48,7 +49,7 @@ pub(crate) struct Json {
 }
 
 impl Json {
-    /// A connection to `authority` (`host:port`).
+    /// Creates a connection to `authority` (`host:port`).
     pub(crate) fn new(authority: &str) -> Self {
         let head = |method: Method| {
             format!(
@@ -71,7 +72,7 @@ impl Json {
         }
     }
 
-    /// Sends a request; the one before must have ended.
+    /// Queues a request. The previous request must have completed.
     pub(super) fn request(&mut self, slot: u32, method: Method, body: &[u8]) {
         debug_assert_eq!(self.state, State::Idle, "one request at a time");
         self.output.extend_from_slice(&self.heads[method.index()]);
@@ -84,7 +85,7 @@ impl Json {
         self.error_body.clear();
     }
 
-    /// Takes bytes from the server.
+    /// Processes bytes received from the server.
     pub(super) fn feed(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<(), WireError> {
         if self.partial.is_empty() {
             let consumed = self.advance(input, events)?;
@@ -99,14 +100,14 @@ impl Json {
         Ok(())
     }
 
-    /// Goes as far as the input allows; returns the bytes used.
+    /// Parses as much of `input` as possible and returns the number of bytes consumed.
     fn advance(&mut self, input: &[u8], events: &mut Vec<Event>) -> Result<usize, WireError> {
         let mut consumed = 0;
         loop {
             let rest = &input[consumed..];
             match self.state {
                 State::Idle if rest.is_empty() => return Ok(consumed),
-                State::Idle => return Err(WireError::Protocol("bytes nobody asked for")),
+                State::Idle => return Err(WireError::Protocol("unsolicited data")),
                 State::Head => {
                     let Some(length) = end_of_head(rest) else {
                         return check_limit(rest, HEAD_BYTES_MAX, consumed);
@@ -150,17 +151,17 @@ impl Json {
             .and_then(|digits| digits.parse().ok())
             .ok_or(WireError::Protocol("no HTTP/1.1 status line"))?;
         if self.status < 200 {
-            return Err(WireError::Protocol("interim answer that nobody asked for"));
+            return Err(WireError::Protocol("unexpected 1xx response"));
         }
         let mut body = None;
         for line in head.split(|&b| b == b'\n').skip(1) {
-            // The first byte decides cheaply: few fields matter.
+            // Few headers matter, so filter on the first byte.
             match line.first().map(u8::to_ascii_lowercase) {
                 Some(b'c') => {
                     if let Some(value) = header_value(line, b"content-length:") {
                         let length = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok());
                         body = Some(State::Body(
-                            length.ok_or(WireError::Protocol("content-length is no number"))?,
+                            length.ok_or(WireError::Protocol("invalid content-length"))?,
                         ));
                     } else if let Some(value) = header_value(line, b"connection:") {
                         self.close = value.eq_ignore_ascii_case(b"close");
@@ -175,7 +176,7 @@ impl Json {
                 _ => {}
             }
         }
-        self.state = body.ok_or(WireError::Protocol("answer without a length"))?;
+        self.state = body.ok_or(WireError::Protocol("response has no length"))?;
         Ok(())
     }
 
@@ -194,7 +195,7 @@ impl Json {
                 let size = std::str::from_utf8(digits)
                     .ok()
                     .and_then(|text| usize::from_str_radix(text, 16).ok())
-                    .ok_or(WireError::Protocol("chunk size is no number"))?;
+                    .ok_or(WireError::Protocol("invalid chunk size"))?;
                 self.state = if size == 0 { State::Trailers } else { State::Chunk(size) };
             }
             State::ChunkEnd if line.is_empty() => self.state = State::ChunkSize,
@@ -219,7 +220,7 @@ impl Json {
     }
 }
 
-/// Length of the head with its empty line, if it is all there.
+/// Returns the length of the head, including the blank line, if it is complete.
 fn end_of_head(bytes: &[u8]) -> Option<usize> {
     let mut from = 0;
     while let Some(offset) = bytes[from..].iter().position(|&b| b == b'\r') {
@@ -241,7 +242,7 @@ fn check_limit(rest: &[u8], limit: usize, consumed: usize) -> Result<usize, Wire
     }
 }
 
-/// The value of a header line if its name (lower case, with colon) is this one.
+/// Returns the value of a header line that starts with `name` (lowercase, including the colon).
 fn header_value<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())

@@ -1,4 +1,4 @@
-//! A connection of the benchmark, encrypted or not.
+//! The benchmark's transport: plain TCP or TLS.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::net::tls::Connector;
 
-/// A TCP connection, with TLS on top if the run is one with TLS.
+/// A TCP connection with optional TLS.
 pub(crate) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),

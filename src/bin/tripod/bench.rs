@@ -1,4 +1,4 @@
-//! `tripod bench`: flags of the load generator and of the comparison.
+//! `tripod bench`: command-line interface of the benchmarks.
 
 use std::{
     fs,
@@ -18,7 +18,7 @@ use tripod::bench::{
     watch::WatchPlan,
 };
 
-/// Measure requests per second of an etcd endpoint
+/// Measure the throughput and latency of an etcd endpoint
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BenchArgs {
@@ -30,31 +30,31 @@ pub(crate) struct BenchArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum BenchCommand {
-    /// Compare with the real etcd, both started afresh in alternation
+    /// Compare with upstream etcd in alternating runs on fresh clusters
     Compare(Box<CompareArgs>),
-    /// Measure how fast pods start on simulated nodes
+    /// Measure pod startup throughput on simulated nodes
     Orchestrator(OrchestratorArgs),
 }
 
-/// Flags of the orchestrator's benchmark.
+/// Arguments of `bench orchestrator`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OrchestratorArgs {
-    /// Simulated nodes
+    /// Number of simulated nodes
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=5000))]
     nodes: u16,
-    /// Pods
+    /// Total number of pods
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pods: u32,
-    /// Deployments, each with a template of its own
+    /// Number of Deployments, each with a distinct pod template
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=1000))]
     templates: u16,
-    /// Folder for the member's data
+    /// Directory for the member's data
     #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// Seconds after which it gives up
+    /// Maximum time to wait for all pods to be running
     #[arg(long, default_value_t = 120.0, value_name = "SECONDS")]
     deadline: f64,
-    /// Milliseconds within which 99 % of all requests must be answered; else the command fails
+    /// Fail if the p99 latency of any API call exceeds this many milliseconds
     #[arg(long, value_name = "MS")]
     p99_max: Option<f64>,
 }
@@ -72,37 +72,38 @@ fn run_orchestrator(args: &OrchestratorArgs) -> anyhow::Result<()> {
     output::print_line(&report.to_text());
     let (slowest, p99_ms) = report.slowest();
     if let Some(limit) = args.p99_max.filter(|limit| p99_ms > *limit) {
-        anyhow::bail!("{slowest}: 99 % were answered within {p99_ms:.1} ms, not {limit} ms");
+        anyhow::bail!("{slowest}: p99 latency of {p99_ms:.1} ms exceeds the limit of {limit} ms");
     }
     Ok(())
 }
 
-/// Flags of the comparison.
+/// Arguments of `bench compare`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CompareArgs {
-    /// The real etcd's binary [default: the one scripts/install-etcd.sh made here, else on PATH]
+    /// Upstream etcd binary [default: the one installed by scripts/install-etcd.sh, or etcd on
+    /// PATH]
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
-    /// Another build of this program instead of etcd, run as `PATH serve`: what a change costs
+    /// Use another Tripod binary, run as `PATH serve`, as the baseline instead of etcd
     #[arg(long, alias = "before", value_name = "PATH", conflicts_with = "etcd")]
     baseline: Option<PathBuf>,
-    /// The program compared with it, run as `PATH serve` [default: this program]
+    /// Candidate binary, run as `PATH serve` [default: this binary]
     #[arg(long, value_name = "PATH")]
     tripod: Option<PathBuf>,
-    /// Command of the candidate instead; words split at blanks, `{flags}` where etcd's flags go
+    /// Custom candidate command, split on whitespace; `{flags}` expands to the etcd flags
     #[arg(long, value_name = "TEMPLATE", conflicts_with = "tripod")]
     candidate_cmd: Option<String>,
-    /// Times each row is measured on either side
+    /// Number of times each benchmark runs against each server
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Rows: members=, clients=, op= (put get serializable txn mixed memory watch), protocol=;
-    /// a name given twice means either
+    /// Filter benchmarks by members=, clients=, protocol= and op= (put, get, serializable, txn,
+    /// mixed, memory, watch); repeat a name to select several values
     #[arg(long, value_name = "NAME=VALUE,...", default_value = "")]
     only: Vec<String>,
-    /// Seconds measured per row
+    /// Measurement duration of each benchmark
     #[arg(long, default_value_t = 3.0, value_name = "SECONDS")]
     duration: f64,
-    /// Seconds before measuring starts
+    /// Warm-up time before measurement starts
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
     warmup: f64,
     /// Number of keys
@@ -111,44 +112,44 @@ pub(crate) struct CompareArgs {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256, value_name = "BYTES")]
     value_size: usize,
-    /// Seed of keys and values
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Threads that make load, 1 or 2
+    /// Number of load generator threads (1 or 2)
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Writes before memory is measured
+    /// Number of puts in the memory benchmark
     #[arg(long, default_value_t = 1_000_000)]
     memory_puts: u64,
-    /// Watchers of the watch row
+    /// Number of watchers in the watch benchmark
     #[arg(long, default_value_t = 10_000)]
     watchers: usize,
-    /// Keys of the watch row, each put once a second
+    /// Number of keys in the watch benchmark, each written once per second
     #[arg(long, default_value_t = 100)]
     watch_keys: u64,
-    /// Seconds of the watch row, without and with watchers each
+    /// Duration in seconds of each watch benchmark phase (without and with watchers)
     #[arg(long, default_value_t = 5)]
     watch_seconds: u32,
-    /// Folder for data directories; choose the disk you mean to measure
+    /// Parent of the data directories; should be on the disk under test
     #[arg(long, value_name = "DIR", default_value_os_t = compare::default_dir())]
     dir: PathBuf,
-    /// Seconds a cluster may take to get healthy
+    /// Maximum time to wait for a cluster to become healthy
     #[arg(long, default_value_t = 30.0, value_name = "SECONDS")]
     start_deadline: f64,
-    /// Encrypt clients and peers of both sides, with the same certificates
+    /// Use client and peer TLS, with the same certificates for both servers
     #[arg(long)]
     tls: bool,
     /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
-    /// Also write JSON into this file
+    /// Also write the JSON report to this file
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-/// Most rounds of a comparison.
+/// Maximum number of rounds in a comparison.
 const ROUNDS_MAX: usize = 1_000;
-/// Most watchers, keys and seconds of the watch row.
+/// Limits of the watch benchmark.
 const WATCHERS_MAX: usize = 1_000_000;
 const WATCH_KEYS_MAX: u64 = 10_000;
 const WATCH_SECONDS_MAX: u32 = 3_600;
@@ -156,7 +157,7 @@ const WATCH_SECONDS_MAX: u32 = 3_600;
 impl CompareArgs {
     fn comparison(&self) -> anyhow::Result<Comparison> {
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
-            bail!("--rounds {}: between 1 and {ROUNDS_MAX}", self.rounds);
+            bail!("--rounds {}: must be between 1 and {ROUNDS_MAX}", self.rounds);
         }
         if !(1..=WATCHERS_MAX).contains(&self.watchers)
             || !(1..=WATCH_KEYS_MAX).contains(&self.watch_keys)
@@ -203,7 +204,7 @@ impl CompareArgs {
     }
 }
 
-/// Watch events tell their order in their values, which takes this room.
+/// Values must be large enough for the stamp that watchers use to check ordering.
 const WATCH_VALUE_BYTES_MIN: usize = 24;
 
 fn run_compare(args: &CompareArgs) -> anyhow::Result<()> {
@@ -216,35 +217,39 @@ fn run_compare(args: &CompareArgs) -> anyhow::Result<()> {
     }
     output::print_line(&if args.json { json } else { report.to_text() });
     let faults = report.faults();
-    if faults.is_empty() { Ok(()) } else { bail!("{} figures are not clean", faults.len()) }
+    if faults.is_empty() {
+        Ok(())
+    } else {
+        bail!("comparison finished with {} faults", faults.len())
+    }
 }
 
 /// Certificates for https endpoints.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct TlsArgs {
-    /// Authorities of the servers' certificates [default: the system's]
+    /// CA bundle for verifying server certificates [default: system roots]
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// Client certificate
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// Private key of --cert
+    /// Private key for --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Do not verify the servers' certificates
+    /// Skip server certificate verification
     #[arg(long)]
     insecure_skip_tls_verify: bool,
 }
 
 impl TlsArgs {
-    /// How to encrypt connections to `endpoints`.
+    /// Returns TLS connectors if `endpoints` use HTTPS.
     fn connectors(&self, endpoints: &[String]) -> anyhow::Result<Option<TlsConnectors>> {
         let secure = endpoints.iter().filter(|url| url.starts_with("https://")).count();
         if secure == 0 {
             return Ok(None);
         }
         if secure != endpoints.len() {
-            bail!("--endpoints: give all of them with https:// or none");
+            bail!("--endpoints: cannot mix https:// and plaintext endpoints");
         }
         let files = TlsFiles {
             cacert: self.cacert.clone().unwrap_or_default(),
@@ -256,10 +261,10 @@ impl TlsArgs {
     }
 }
 
-/// Flags of one run.
+/// Arguments of a single load run.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoadArgs {
-    /// Endpoints; connections are spread over them
+    /// Endpoints to distribute connections across
     #[arg(
         long,
         value_delimiter = ',',
@@ -267,19 +272,19 @@ pub(crate) struct LoadArgs {
         value_name = "URLS"
     )]
     endpoints: Vec<String>,
-    /// What each request does
+    /// Operation to benchmark
     #[arg(long, value_enum, default_value_t = Op::Put)]
     op: Op,
-    /// How requests travel: gRPC, or JSON over HTTP/1.1 with one connection per client
+    /// Client protocol
     #[arg(long, value_enum, default_value_t = Protocol::Grpc)]
     protocol: Protocol,
-    /// Clients; each has one request in flight
+    /// Number of clients, each with one request in flight
     #[arg(long, default_value_t = 256)]
     clients: usize,
-    /// gRPC connections the clients share [default: one for ten clients]
+    /// Number of gRPC connections shared by the clients [default: one per ten clients]
     #[arg(long)]
     conns: Option<usize>,
-    /// Threads that make load, 1 or 2
+    /// Number of load generator threads (1 or 2)
     #[arg(long, default_value_t = 1)]
     threads: usize,
     /// Stop after this many measured requests
@@ -288,7 +293,7 @@ pub(crate) struct LoadArgs {
     /// Stop after measuring for this many seconds
     #[arg(long, default_value_t = 10.0, value_name = "SECONDS")]
     duration: f64,
-    /// Seconds before measuring starts
+    /// Warm-up time before measurement starts
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
     warmup: f64,
     /// Number of keys
@@ -297,25 +302,25 @@ pub(crate) struct LoadArgs {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256, value_name = "BYTES")]
     value_size: usize,
-    /// Take keys in turn instead of at random
+    /// Use sequential instead of random keys
     #[arg(long)]
     sequential: bool,
-    /// Seed of keys and values
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Share of reads in a mixed workload, in percent
+    /// Percentage of reads in the mixed workload
     #[arg(long, default_value_t = 50, value_name = "PERCENT")]
     read_percent: u8,
-    /// Requests per second of all clients together [default: as fast as answers come]
+    /// Total requests per second across all clients [default: unlimited]
     #[arg(long)]
     rate: Option<f64>,
-    /// Send everything to the member that leads
+    /// Send all requests to the leader
     #[arg(long)]
     target_leader: bool,
-    /// Do not write all keys before reading
+    /// Do not preload keys before a read workload
     #[arg(long)]
     no_fill: bool,
-    /// Do not read back what was written
+    /// Do not verify written values after the run
     #[arg(long)]
     no_verify: bool,
     /// Print JSON instead of a table
@@ -358,11 +363,10 @@ fn seconds(name: &str, value: f64) -> anyhow::Result<Duration> {
     Duration::try_from_secs_f64(value).with_context(|| format!("--{name} {value}"))
 }
 
-/// Runs the command. Blocks the calling thread; the load runs on threads of its own.
+/// Runs the command, blocking the calling thread. The load runs on dedicated threads.
 ///
 /// # Errors
-/// Flags that make no sense, endpoints that cannot be reached, and figures that are not clean:
-/// failed requests or values that differ when read back.
+/// Fails on invalid flags, unreachable endpoints, failed requests or verification mismatches.
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     match &args.command {
         Some(BenchCommand::Compare(args)) => run_compare(args),
@@ -375,11 +379,11 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
     let mut plan = args.plan()?;
     if args.target_leader {
         let leader = verify::find_leader(&plan)?;
-        plan.endpoints = vec![leader.context("no endpoint says that it leads")?];
+        plan.endpoints = vec![leader.context("none of the endpoints is the leader")?];
     }
     if plan.op.reads() && !args.no_fill {
         let mut observer =
-            ProgressObserver::new(&plan, Stop::Total(plan.key_space), "writing keys");
+            ProgressObserver::new(&plan, Stop::Total(plan.key_space), "preloading keys");
         let filled = load::fill(&plan, &mut observer)?.summary;
         observer.progress.finish();
         if !filled.is_clean() {
@@ -405,7 +409,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Shows the course of a run on standard error.
+/// Reports the progress of a run on stderr.
 struct ProgressObserver {
     progress: Progress,
     stop: Stop,
@@ -435,7 +439,7 @@ impl Observer for ProgressObserver {
                 (ms(elapsed), ms(self.warmup + time))
             }
         };
-        #[expect(clippy::cast_precision_loss, reason = "shown to a person")]
+        #[expect(clippy::cast_precision_loss, reason = "display only")]
         let rate = completed as f64 / elapsed.as_secs_f64().max(0.001);
         let label = self.label;
         self.progress.set(position, length, || format!("{label}, {}/s", format_thousands(rate)));
@@ -471,12 +475,12 @@ fn table(summary: &Summary) -> String {
     ];
     if let Some(verified) = &summary.verification {
         let text = format!("{} keys, {} mismatches", verified.checked, verified.mismatches);
-        rows.push(vec!["read back".into(), text]);
+        rows.push(vec!["verified".into(), text]);
     }
     output::table(&["result", ""], &rows)
 }
 
-/// Names of flag values as they are typed.
+/// Command-line names of enum values.
 mod clap_name {
     use clap::ValueEnum;
 

@@ -1,6 +1,7 @@
-//! `tripod center`: clusters over several data centers, from one manifest.
+//! `tripod center`: manages clusters that span several data centers, described by a manifest.
 //!
-//! What a manifest means is decided in `tripod-centers`; here are files, processes and questions to members.
+//! Parsing and planning are in the library. This module handles files, processes and requests to
+//! members.
 
 mod control;
 mod drill;
@@ -23,51 +24,52 @@ use tripod::{
 
 use super::{EXIT_FAILURE, runtime};
 
-/// Bytes of a manifest; a real one has a few thousand.
+/// Maximum manifest size. A typical manifest is a few kilobytes.
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
-/// Where `up` keeps the members, and `status` looks for them.
+/// Default deployment directory for `up`, `status` and `drill`.
 const DEFAULT_DIR: &str = "tripod-centers";
 
 /// Subcommands of `center`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CenterCommand {
-    /// Show what each failure costs
+    /// Show the expected RTO and RPO of each failure scenario
     Plan {
-        /// The manifest
+        /// Path to the manifest
         file: PathBuf,
-        /// Print everything as JSON, pairs of failures too
+        /// Print the full plan as JSON, including double failures
         #[arg(long)]
         json: bool,
-        /// Write a page with a map, on which one clicks what is lost
+        /// Write an interactive HTML map for exploring failures
         #[arg(long, value_name = "FILE", conflicts_with = "json")]
         html: Option<PathBuf>,
     },
-    /// Write what each machine needs: configuration, certificates, systemd unit
+    /// Generate the configuration, certificates and systemd unit for each machine
     Render {
-        /// The manifest
+        /// Path to the manifest
         file: PathBuf,
-        /// A folder; again to change what is there
+        /// Output directory; rerun with the same directory to update it
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// Members that join a running cluster, after 'tripod ctl member add'; all others found a new one
+        /// Members that join an existing cluster (after 'tripod ctl member add'); all others
+        /// bootstrap a new one
         #[arg(long, value_name = "NAMES", value_delimiter = ',')]
         joining: Vec<String>,
     },
-    /// Run all members on this machine, with the distances of the manifest between them (as root)
+    /// Run all members locally, simulating the latencies in the manifest (requires root)
     Up {
-        /// The manifest
+        /// Path to the manifest
         file: PathBuf,
-        /// Folder of the members and their data
+        /// Directory for member configuration and data
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Show who leads, who lags, and what the loss of a site would take with it
+    /// Show member roles, replication lag and the current RPO of each site
     Status {
-        /// What 'render' or 'up' wrote
+        /// Directory created by 'render' or 'up'
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
-    /// Take a center away for a while and measure what it costs; it comes back by itself
+    /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
     /// Print the JSON schema of the manifest
     Schema,
@@ -101,12 +103,15 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
     }
 }
 
-/// Reads a manifest; also its text.
+/// Returns the parsed manifest and its source text.
 fn read_manifest(file: &Path) -> anyhow::Result<(Manifest, String)> {
     let context = || format!("cannot read {}", file.display());
     let bytes = fs::metadata(file).with_context(context)?.len();
     if bytes > MANIFEST_BYTES_MAX {
-        bail!("{} has {bytes} bytes, more than {MANIFEST_BYTES_MAX}", file.display());
+        bail!(
+            "{} is {bytes} bytes, which exceeds the limit of {MANIFEST_BYTES_MAX}",
+            file.display()
+        );
     }
     let text = fs::read_to_string(file).with_context(context)?;
     let manifest = Manifest::parse(&text).with_context(|| file.display().to_string())?;
@@ -119,7 +124,7 @@ fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
     if let Some(html) = html {
         fs::write(html, plan.to_html(&manifest))
             .with_context(|| format!("cannot write {}", html.display()))?;
-        output::print_line(&format!("{}: open it in a browser", html.display()));
+        output::print_line(&format!("wrote {}; open it in a browser", html.display()));
         return Ok(());
     }
     if json {
@@ -128,9 +133,9 @@ fn plan(file: &Path, json: bool, html: Option<&Path>) -> anyhow::Result<()> {
     }
     output::print_line(plan.to_string().trim_end());
     output::print_line(
-        "\nA write also takes the time that the members' disks need. The loss of a center with most of the votes \
-         stops all writes:\nwhat is left of the data can be read there, and a new cluster begun with it \
-         (docs/three-center.md).",
+        "\nWrite latencies exclude disk sync time. Losing a center that holds a majority \
+         of the voters stops all writes.\nThe surviving data can still be read and used to \
+         bootstrap a new cluster (see docs/three-center.md).",
     );
     Ok(())
 }

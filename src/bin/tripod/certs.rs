@@ -1,7 +1,7 @@
-//! `tripod certs`: an authority, certificates of members and of users, and what is in a file.
+//! `tripod certs`: creates and inspects a CA and member and client certificates.
 //!
-//! Meant for clusters without a certificate authority of their own. Nothing is overwritten; an
-//! authority that is in the folder already signs further certificates.
+//! Intended for clusters without an existing PKI. Certificates are never overwritten, and a CA
+//! already in the directory is reused.
 
 use std::{
     collections::BTreeSet,
@@ -17,54 +17,54 @@ use tripod::net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, 
 
 use super::EXIT_FAILURE;
 
-/// Seconds of a day.
 const DAY_SECS: i64 = 24 * 3600;
-/// Clocks of machines differ: certificates are valid from a little before they were made.
+/// Certificates are backdated to tolerate clock skew.
 const BACKDATE_SECS: i64 = 300;
-/// Longest life, in days: a hundred years.
+/// Maximum lifetime: 100 years.
 const DAYS_MAX: i64 = 36_500;
-/// Hosts of the member that is made if none is named.
+/// Hosts of the default member certificate, created if none is specified.
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Subcommands of `certs`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CertsCommand {
-    /// Make certificates, and an authority if the folder has none
+    /// Create certificates, and a CA if the directory has none
     #[command(alias = "make")]
     Create(CreateArgs),
-    /// Show subject, names and expiry of the certificates in files
+    /// Show the subject, alternative names and expiry of certificates
     Show {
         /// PEM files
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
-    /// Show the certificates of a folder
+    /// List the certificates in a directory
     List {
-        /// The folder
+        /// Certificate directory
         #[arg(default_value = "certs")]
         dir: PathBuf,
     },
-    /// Make a list of revoked certificates, for --client-crl-file and --peer-crl-file
+    /// Create or update a certificate revocation list (CRL) for --client-crl-file and
+    /// --peer-crl-file
     Revoke(RevokeArgs),
 }
 
-/// Arguments of `certs make`.
+/// Arguments of `certs create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Folder of all files
+    /// Output directory
     #[arg(long, default_value = "certs")]
     dir: PathBuf,
-    /// A member and its hosts, for clients and peers; again for each member
+    /// Member name and hosts for a server and peer certificate; may be repeated
     #[arg(long = "member", value_name = "NAME=HOST[,HOST...]")]
     members: Vec<String>,
-    /// A user, the common name of a client certificate; again for each user
+    /// User name (common name) for a client certificate; may be repeated
     #[arg(long = "client", value_name = "USER")]
     clients: Vec<String>,
-    /// Life of the certificates
+    /// Validity period of the certificates
     #[arg(long, default_value_t = 365, value_name = "DAYS",
           value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     days: i64,
-    /// Life of a new authority
+    /// Validity period of a new CA
     #[arg(long, default_value_t = 3_650, value_name = "DAYS",
           value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     ca_days: i64,
@@ -73,13 +73,13 @@ pub(crate) struct CreateArgs {
 /// Arguments of `certs revoke`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// Folder of the authority
+    /// Directory containing the CA
     #[arg(long, default_value = "certs")]
     dir: PathBuf,
-    /// The list: what it revokes already stays revoked. Without this, crl.pem beside the authority
+    /// CRL file; existing entries are kept [default: crl.pem in the CA directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Days after which the list should be made anew
+    /// Days until the next CRL update is due
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     days: i64,
     /// Certificates to revoke
@@ -114,14 +114,14 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX / 2)
 }
 
-/// What a new certificate is for.
+/// A certificate to issue.
 struct CertRequest {
-    /// Name of its files, without an ending.
+    /// File name without the extension.
     file: String,
     subject: Subject,
 }
 
-/// The certificates asked for. Names become file names, so they are checked.
+/// Returns the certificates to issue. Names are validated because they become file names.
 fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>> {
     let subject = |name: &str, hosts: Vec<String>, for_servers| Subject {
         common_name: name.to_owned(),
@@ -160,7 +160,7 @@ fn cert_requests(args: &CreateArgs, now: i64) -> anyhow::Result<Vec<CertRequest>
 fn file_name(name: &str) -> anyhow::Result<&str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_allowed) {
-        bail!("{name:?} is no name: use letters, digits, '-', '_', '.' and '@'");
+        bail!("invalid name {name:?}: use letters, digits, '-', '_', '.' and '@'");
     }
     Ok(name)
 }
@@ -169,10 +169,10 @@ fn cert_and_key_paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")))
 }
 
-/// Makes the certificates; what was made, for people.
+/// Creates the certificates and returns a summary for the user.
 fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
     let requests = cert_requests(args, now)?;
-    // Before anything is written, so that a refusal leaves nothing half done.
+    // Check before writing anything, so that an error leaves no partial output.
     for CertRequest { file, .. } in &requests {
         let (cert, key) = cert_and_key_paths(&args.dir, file);
         if let Some(existing) = [cert, key].iter().find(|path| path.exists()) {
@@ -212,7 +212,10 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
             )
         };
     }
-    text += &format!("Keep {} offline: whoever has it can join the cluster.", ca_key.display());
+    text += &format!(
+        "Store {} offline. Anyone with the CA key can join the cluster.",
+        ca_key.display()
+    );
     Ok(text)
 }
 
@@ -238,7 +241,7 @@ fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
     ))
 }
 
-/// A serial number in hexadecimal without the zeros that only keep it positive.
+/// Strips the leading zero bytes that keep a hex serial number positive.
 fn trim_leading_zeros(serial: &str) -> String {
     let mut serial = serial;
     while let Some(rest) = serial.strip_prefix("00").filter(|rest| !rest.is_empty()) {
@@ -254,15 +257,15 @@ fn list(dir: &Path, now: i64) -> anyhow::Result<String> {
         .collect::<std::io::Result<Vec<_>>>()?;
     files.retain(|path| path.extension().is_some_and(|ext| ext == "pem" || ext == "crt"));
     files.sort();
-    // Files of keys and lists hold no certificate and are passed over.
+    // Skip key and CRL files, which contain no certificates.
     let texts: Vec<String> = files.iter().filter_map(|path| describe(path, now).ok()).collect();
     if texts.is_empty() {
-        bail!("{} holds no certificates", dir.display());
+        bail!("no certificates found in {}", dir.display());
     }
     Ok(texts.concat())
 }
 
-/// Lines about the certificates of one file.
+/// Describes each certificate in a file, one per line.
 fn describe(path: &Path, now: i64) -> anyhow::Result<String> {
     let certs = read_cert_info(path)?;
     Ok(certs
@@ -345,7 +348,7 @@ mod tests {
         let ca = fs::read(dir.path().join("ca.pem")).unwrap();
         let error = create(&args(dir.path(), &[], &["b", "a"]), now()).unwrap_err();
         assert!(error.to_string().contains("exists"), "{error}");
-        assert!(!dir.path().join("client-b.pem").exists(), "nothing was begun");
+        assert!(!dir.path().join("client-b.pem").exists(), "no partial output");
         create(&args(dir.path(), &[], &["b"]), now()).unwrap();
         assert_eq!(fs::read(dir.path().join("ca.pem")).unwrap(), ca);
     }

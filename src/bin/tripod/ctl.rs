@@ -1,9 +1,8 @@
 //! `tripod ctl`: etcdctl's commands over gRPC, for any etcd-compatible server.
 //!
 //! Arguments, output and exit codes are those of etcdctl 3.5 (`scripts/ctl-diff.sh` compares the
-//! two). What differs on purpose: flag mistakes are explained by our own help text, and where
-//! etcdctl panics there is a message.
-//! Source: etcdctl 3.5.1, observed.
+//! two). Intentional differences: usage errors print Tripod's help text, and inputs that make
+//! etcdctl panic produce an error message. Source: observed behavior of etcdctl 3.5.1.
 
 mod args;
 mod auth;
@@ -39,31 +38,31 @@ use self::{
 };
 use super::{runtime, version};
 
-/// What every command works with.
+/// The client and output settings shared by all commands.
 struct Session {
     client: Client,
     style: Style,
 }
 
 impl Session {
-    /// Prints an answer.
+    /// Prints a response.
     fn print(&self, response: &Output<'_>) -> Result<(), Exit> {
         write(&self.style.print(response)?)
     }
 }
 
-/// Writes to standard output. A reader that has gone ends the command quietly, as a pipe would.
+/// Writes to stdout. A closed pipe exits silently, as SIGPIPE would.
 fn write(bytes: &[u8]) -> Result<(), Exit> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|_| Exit::silent(FAILED))
 }
 
-/// Runs a command. `program` is how help calls it, `args` are the arguments behind it.
+/// Runs a command. `bin_name` is the name shown in help, and `args` are the arguments after it.
 pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
     let trailing_separator = args.last().is_some_and(|arg| arg == "--");
     let ctl = match args::parse(bin_name, args, std::env::vars_os()) {
         Ok(ctl) => ctl,
-        // A command without its subcommand is a question.
+        // Treat a missing subcommand as a request for help.
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             let _ = write(error.render().to_string().as_bytes());
             return ExitCode::SUCCESS;
@@ -92,7 +91,7 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
     }
 }
 
-/// A script that completes `program`, which may be a command of another one.
+/// Generates a completion script for `bin_name`, which may include a subcommand (`tripod ctl`).
 fn completion(bin_name: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
     let mut command = match bin_name.split_once(' ') {
         Some((outer, inner)) => {
@@ -143,7 +142,7 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
         Command::Snapshot(SnapshotCommand::Save(args)) => {
             snapshot::save(&session.client, &global, &args.args).await
         }
-        // Done above.
+        // Handled above.
         Command::Snapshot(_) => Ok(()),
         Command::MakeMirror(args) => mirror::run(&session, &global, args).await,
         Command::MoveLeader(args) => member::move_leader(&session, &global, &args).await,

@@ -1,6 +1,7 @@
-//! `tripod dev`: three members on loopback in one process, to try things out.
+//! `tripod dev`: a three-member development cluster on loopback, in one process.
 //!
-//! Ports and directory are fixed, so that a restart finds its data and a pasted command works.
+//! The ports and directory are fixed, so that a restart finds its data and the example commands
+//! work as printed.
 
 use std::{
     io::Write as _,
@@ -18,40 +19,41 @@ use tripod::{
 
 use super::{EXIT_FAILURE, EXIT_USAGE, logging, runtime, signals::StopSignals};
 
-/// Members of the cluster.
+/// Cluster size.
 const MEMBERS: u16 = 3;
-/// Distance of one member's ports from the next one's: 2379, 22379, 32379 are etcd's customary
-/// ports for a local cluster.
+/// Offset of each member's ports from the base port. 2379, 22379 and 32379 are the conventional
+/// ports of a local etcd cluster.
 const PORT_OFFSETS: [u16; MEMBERS as usize] = [0, 20_000, 30_000];
 /// Client port of the first member; its peer port is the next one.
 const DEFAULT_BASE_PORT: u16 = 2379;
-/// Largest base port whose last member's peer port still exists.
+/// Largest base port for which the last member's peer port is valid.
 const BASE_PORT_MAX: u16 = u16::MAX - PORT_OFFSETS[2] - 1;
-/// What to try where a port is taken. Of all its members the ports lie below those that systems hand out
-/// to outgoing connections.
+/// Alternatives to suggest if a port is in use. All derived ports are below the ephemeral port
+/// range.
 const SUGGESTED_BASE_PORTS: [u16; 2] = [2479, 2579];
-/// Ports of the members' Kubernetes API where [`DEFAULT_BASE_PORT`] is the base port; they move with that.
+/// Kubernetes API ports for [`DEFAULT_BASE_PORT`]. They shift with the base port.
 const KUBERNETES_PORTS: [u16; MEMBERS as usize] = [6443, 16_443, 21_443];
-/// The administrator's kubeconfig, beside the members' folders.
+/// Name of the admin kubeconfig link in the data directory.
 const KUBECONFIG: &str = "kubeconfig";
-/// Says with which ports the data was made: the members know each other by them.
+/// Records the base port the cluster was created with, since its peer URLs depend on it.
 const PORT_FILE: &str = "base-port";
-/// A start that takes longer says where to look.
+/// If startup takes longer than this, print the path of the log.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(10);
-/// Log files of the members go beside their data.
+/// Name of the log file in the data directory.
 const LOG_FILE: &str = "tripod.log";
 
 /// Arguments of `dev`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DevArgs {
-    /// Directory of all members' data
+    /// Data directory for all members
     #[arg(long, value_name = "DIR", default_value = "tripod-data")]
     data_dir: PathBuf,
-    /// Client port of the first member; the others are 20000 and 30000 above, peer ports one more
+    /// Client port of the first member; the others use PORT+20000 and PORT+30000, and each peer
+    /// port is the client port + 1
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT,
           value_parser = clap::value_parser!(u16).range(1..=i64::from(BASE_PORT_MAX)))]
     base_port: u16,
-    /// Write log lines to the terminal instead of DIR/tripod.log
+    /// Log to the terminal instead of DIR/tripod.log
     #[arg(long)]
     verbose: bool,
 }
@@ -71,11 +73,12 @@ pub(crate) fn run(args: DevArgs) -> ExitCode {
     }
 }
 
-/// A fixed port is not free.
+/// A required port is in use.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "port {port} on 127.0.0.1 is taken ({reason}): is another cluster or etcd running? \
-     Choose other ports, which takes a cluster of its own: --base-port {suggestion} --data-dir tripod-{suggestion}"
+    "port {port} on 127.0.0.1 is in use ({reason}); is another cluster or etcd running? To \
+     start a separate cluster on other ports, use --base-port {suggestion} --data-dir \
+     tripod-{suggestion}"
 )]
 struct PortInUse {
     port: u16,
@@ -96,14 +99,14 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         LogOutputs::parse(&args.data_dir.join(LOG_FILE).display().to_string())
     };
     logging::init(LogLevel::Info, LogFormat::Json, &outputs).context("cannot open the log")?;
-    // All at once: a member serves only when a quorum runs.
+    // Start concurrently, because a member is not ready until a quorum is running.
     let starting = configs(args)?.into_iter().map(Member::start);
     let starting = futures::future::try_join_all(starting);
     let hint = async {
         tokio::time::sleep(SLOW_START_THRESHOLD).await;
         if !args.verbose {
             let log = args.data_dir.join(LOG_FILE);
-            eprintln!("still starting; {} says what it waits for", log.display());
+            eprintln!("still starting; see {} for details", log.display());
         }
         std::future::pending::<()>().await;
     };
@@ -137,7 +140,8 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Makes `path` a link to `target`, so that what its user changes stays.
+/// Makes `path` a symlink to `target`. Unlike a copy, a link preserves the user's edits across
+/// restarts.
 fn ensure_symlink(path: &Path, target: &Path) -> std::io::Result<()> {
     if std::fs::read_link(path).is_ok_and(|existing| existing == target) {
         return Ok(());
@@ -148,7 +152,7 @@ fn ensure_symlink(path: &Path, target: &Path) -> std::io::Result<()> {
     std::os::unix::fs::symlink(target, path)
 }
 
-/// The members' data goes with their ports.
+/// Checks that existing data was created with the same base port.
 fn check_saved_port(args: &DevArgs) -> anyhow::Result<()> {
     let Ok(saved_port) = std::fs::read_to_string(args.data_dir.join(PORT_FILE)) else {
         return Ok(());
@@ -156,20 +160,20 @@ fn check_saved_port(args: &DevArgs) -> anyhow::Result<()> {
     let (saved_port, dir) = (saved_port.trim(), args.data_dir.display());
     if saved_port != args.base_port.to_string() {
         bail!(
-            "the cluster in {dir} was made with --base-port {saved_port}: start it with that, or another one with \
-             --data-dir"
+            "the cluster in {dir} was created with --base-port {saved_port}; use that port \
+             or a different --data-dir"
         );
     }
     Ok(())
 }
 
 fn print(text: &str) {
-    // Without a reader there is nobody to tell.
+    // Ignore a closed stdout.
     let mut out = std::io::stdout();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-/// Finds a taken port before any member starts, to name it together with the way out.
+/// Checks all ports before starting any member, so that the error can suggest an alternative.
 fn check_ports(base_port: u16) -> Result<(), PortInUse> {
     for offset in PORT_OFFSETS {
         for port in [base_port + offset, base_port + offset + 1] {
@@ -183,10 +187,10 @@ fn check_ports(base_port: u16) -> Result<(), PortInUse> {
     Ok(())
 }
 
-/// The port of a member's Kubernetes API, from the one that it has by default.
+/// Shifts a default Kubernetes API port by the base port's distance from its default.
 fn kubernetes_port(base_port: u16, default: u16) -> u16 {
     let shifted = i32::from(default) + i32::from(base_port) - i32::from(DEFAULT_BASE_PORT);
-    // Beyond the last port there is none, and the store serves without it.
+    // Clamp on overflow. The store still runs if the port cannot be bound.
     u16::try_from(shifted).unwrap_or(u16::MAX)
 }
 
@@ -227,7 +231,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
         .collect()
 }
 
-/// What to know and paste.
+/// Returns the startup message with endpoints and example commands.
 fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
     let urls: Vec<String> = PORT_OFFSETS.iter().map(|offset| client_url(args, *offset)).collect();
     let (first, all) = (&urls[0], urls.join(","));
@@ -241,7 +245,7 @@ fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
              kubectl create deployment web --image=nginx --replicas=3\n\n",
             std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display()
         ),
-        None => "Kubernetes' API is not served: its ports are taken (the log says which).\n\n"
+        None => "The Kubernetes API is disabled because its ports are in use; see the log.\n\n"
             .to_owned(),
     };
     format!(
@@ -282,7 +286,7 @@ mod tests {
     fn port_conflict_error_suggests_base_port() {
         let holder = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = holder.local_addr().unwrap().port();
-        // A base port whose later ports would pass the end has no cluster to check.
+        // Skip the test if no valid base port maps to the bound port.
         let Some(base_port) = [0, 20_000, 30_000]
             .into_iter()
             .filter_map(|offset| port.checked_sub(offset))

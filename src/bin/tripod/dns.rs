@@ -1,19 +1,18 @@
-//! `TRIPOD_DNS_RESOLVER`: the DNS server that `--discovery-srv` asks, instead of the system's.
+//! `TRIPOD_DNS_RESOLVER` overrides the DNS server used for `--discovery-srv`.
 //!
-//! For networks whose inner and outer names differ, and for tests. Only the look-ups of discovery
-//! go there; members and servers are dialed by the system's names.
+//! Useful for split-horizon DNS and in tests. It applies only to discovery lookups; dialing always
+//! uses the system resolver.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The variable.
 const ENV_VAR: &str = "TRIPOD_DNS_RESOLVER";
-/// Port of an address without one.
+/// Default port.
 const DNS_PORT: u16 = 53;
 
-/// The DNS server of the environment, if it names one.
+/// Returns the DNS server set in the environment, if any.
 ///
 /// # Errors
-/// A sentence, if it is no address.
+/// Returns an error message if the value is not a valid address.
 pub(super) fn resolver() -> Result<Option<SocketAddr>, String> {
     parse(&std::env::var(ENV_VAR).unwrap_or_default())
 }
@@ -23,9 +22,10 @@ fn parse(text: &str) -> Result<Option<SocketAddr>, String> {
         return Ok(None);
     }
     let with_default_port = |_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, DNS_PORT));
-    text.parse().or_else(with_default_port).map(Some).map_err(|_| {
-        format!("{ENV_VAR} is {text:?}, and must be the address of a DNS server, IP or IP:PORT")
-    })
+    text.parse()
+        .or_else(with_default_port)
+        .map(Some)
+        .map_err(|_| format!("invalid {ENV_VAR} {text:?}: expected IP or IP:PORT"))
 }
 
 #[cfg(test)]

@@ -1,14 +1,16 @@
-//! The member's flags: defaults < file < environment < command line, laid over each other.
+//! Parses a member's flags. Precedence is defaults < environment < command line.
 //!
-//! A layer is a map in the shape of etcd's YAML file; flags and variables are turned into that
-//! shape, merged, and read into [`Config`] once. So an absent flag cannot hide anything, and a
-//! flag needs one row in `table` and nothing else. (A clap struct of 150 optional fields would
-//! say the same with more words and without Go's syntax, which scripts for etcd rely on: one or
-//! two dashes, `-flag=value`, `--flag value`, `--bool`, `--bool=false`.)
+//! A layer is a map with the structure of etcd's YAML file. Flags and environment variables are
+//! converted to that structure, merged, and deserialized into [`Config`] once. An absent flag
+//! therefore never overrides anything, and a new flag needs only one entry in `table`. clap is not
+//! used because it would need a struct with 150 optional fields and does not support Go's flag
+//! syntax, which etcd scripts rely on: one or two dashes, `-flag=value`, `--flag value`, `--bool`
+//! and `--bool=false`.
 //!
-//! As in etcd a configuration file replaces environment and command line altogether.
+//! As in etcd, a configuration file replaces the environment and command line entirely.
 //!
-//! Nothing here reads the process's environment or arguments; the caller passes them.
+//! The caller passes in the arguments and environment; this module does not read them from the
+//! process.
 
 mod file;
 mod gates;
@@ -22,10 +24,10 @@ pub(crate) use help::usage;
 use serde_json::{Map, Value};
 use tripod::config::{Config, ConfigError};
 
-/// A setting layer: keys of etcd's YAML file.
+/// Settings, keyed as in etcd's YAML file.
 type Layer = Map<String, Value>;
 
-/// What a flag's value is.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Bool,
@@ -38,34 +40,34 @@ enum Kind {
     Url,
 }
 
-/// What happens to a flag.
+/// How a flag is handled.
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    /// Goes to this key of the configuration; a dot separates a nested key.
+    /// Sets this configuration key. A dot separates nested keys.
     Set(&'static str),
-    /// Has no meaning here; said once in the log.
+    /// Has no effect. The reason is logged once.
     Ignored(&'static str),
-    /// Stops the start, unless the value is one of `harmless`.
+    /// Fails startup unless the value is in `allowed`.
     Unsupported { allowed: &'static [&'static str], reason: &'static str },
 }
 
-/// One row of the table.
+/// An entry in the flag table.
 #[derive(Debug)]
 struct Flag {
-    /// Today's name first, then older spellings.
+    /// The current name, followed by deprecated aliases.
     names: &'static [&'static str],
     kind: Kind,
-    /// Default as the help text shows it.
+    /// The default value shown in the help text.
     default: &'static str,
     help: &'static str,
     action: Action,
 }
 
-/// A remark for the log, once logging is set up.
+/// A warning to log once logging is initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Notice(pub(crate) String);
 
-/// Command line, environment or file that cannot be used. The program ends with code 2.
+/// An invalid command line, environment or configuration file. The process exits with code 2.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FlagError {
     #[error("flag provided but not defined: -{name}{hint}")]
@@ -94,7 +96,7 @@ pub(crate) enum FlagError {
         #[source]
         source: std::io::Error,
     },
-    #[error("{path} is no configuration: {reason}")]
+    #[error("invalid configuration in {path}: {reason}")]
     File { path: String, reason: String },
     #[error("unknown setting {key:?} in {path}{hint}")]
     UnknownKey { key: String, path: String, hint: Hint },
@@ -102,7 +104,7 @@ pub(crate) enum FlagError {
     Config(#[from] ConfigError),
 }
 
-/// A close name, if there is one.
+/// A "did you mean" suggestion, if a similar name exists.
 #[derive(Debug)]
 pub(crate) struct Hint(Option<&'static str>);
 
@@ -112,10 +114,10 @@ impl fmt::Display for Hint {
     }
 }
 
-/// What a command line asks for.
+/// The action requested by a command line.
 #[derive(Debug)]
 pub(crate) enum Parsed {
-    /// Run with this configuration, completed and valid; say the notices first.
+    /// Log the notices, then run with this completed and validated configuration.
     Run(Box<Config>, Vec<Notice>),
     /// Print the help text.
     Help,
@@ -123,14 +125,14 @@ pub(crate) enum Parsed {
     Version,
 }
 
-/// Largest distance of a name that is still offered as what was meant.
+/// Maximum edit distance for a suggestion.
 const HINT_DISTANCE_MAX: usize = 3;
 
-/// Turns arguments (without the program's name) and environment into a configuration. `host` is
-/// asked for this machine's address if the member listens everywhere.
+/// Builds a configuration from the arguments (excluding the binary name) and environment. `host`
+/// supplies the address to advertise if the member listens on all interfaces.
 ///
 /// # Errors
-/// [`FlagError`].
+/// Fails if a setting is unknown, invalid, unsupported or conflicts with another.
 pub(crate) fn parse_with_host(
     args: &[String],
     env: impl IntoIterator<Item = (String, String)>,
@@ -151,14 +153,15 @@ pub(crate) fn parse_with_host(
     let layer = if let Some(path) = file.or(env_file) {
         if !cli_settings.is_empty() {
             notices.push(Notice(format!(
-                "command line flags and environment variables are ignored: {path} is the configuration"
+                "using configuration file {path}; command line flags and environment \
+                 variables are ignored"
             )));
         }
         file::read(&path, &mut notices)?
     } else {
         let settings = with_environment(cli_settings, env, &mut notices)?;
         let mut layer = build_layer(&settings, &mut notices)?;
-        // etcd's rule: whoever chooses where to listen must say what to advertise.
+        // As in etcd, explicit listen URLs require explicit advertise URLs.
         let has = |key| settings.iter().any(|s| s.flag.key() == Some(key));
         if has("listen-client-urls") && !has("advertise-client-urls") {
             layer.insert("advertise-client-urls".to_owned(), Value::String(String::new()));
@@ -166,7 +169,7 @@ pub(crate) fn parse_with_host(
         layer
     };
     let mut config: Config = serde_json::from_value(Value::Object(layer)).map_err(|error| {
-        FlagError::File { path: "the configuration".to_owned(), reason: error.to_string() }
+        FlagError::File { path: "the merged settings".to_owned(), reason: error.to_string() }
     })?;
     config.advertise_host(host);
     config.complete();
@@ -176,11 +179,11 @@ pub(crate) fn parse_with_host(
 
 const ENV_PREFIX: &str = "ETCD_";
 
-/// One value somebody gave.
+/// A value from a flag or environment variable.
 #[derive(Debug)]
 struct Setting {
     flag: &'static Flag,
-    /// The spelling used.
+    /// The name or alias that was used.
     name: &'static str,
     value: String,
     /// `flag -name` or the variable, for messages.
@@ -188,7 +191,7 @@ struct Setting {
 }
 
 impl Flag {
-    /// Key of the configuration it sets.
+    /// Returns the configuration key that the flag sets.
     fn key(&self) -> Option<&'static str> {
         match self.action {
             Action::Set(key) => Some(key),
@@ -201,7 +204,7 @@ fn all_flags() -> impl Iterator<Item = &'static Flag> {
     table::GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// The row and spelling of a flag name.
+/// Returns the table entry for `name` and the matching alias.
 fn find(name: &str) -> Option<(&'static Flag, &'static str)> {
     all_flags().find_map(|flag| {
         let alias = flag.names.iter().find(|candidate| **candidate == name)?;
@@ -218,7 +221,7 @@ fn hint(name: &str) -> Hint {
     Hint(closest.map(|(_, candidate)| candidate))
 }
 
-/// Edit distance, for names of a few dozen bytes.
+/// Returns the Levenshtein distance between two short names.
 fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
@@ -233,14 +236,14 @@ fn edit_distance(a: &str, b: &str) -> usize {
     row[b.len()]
 }
 
-/// A command line taken apart.
+/// A tokenized command line.
 enum Scanned {
     Settings { settings: Vec<Setting>, config_file: Option<String> },
     Help,
     Version,
 }
 
-/// Takes a command line apart by the rules of Go's flag package.
+/// Tokenizes a command line following the rules of Go's `flag` package.
 fn scan(args: &[String]) -> Result<Scanned, FlagError> {
     let mut settings = Vec::new();
     let mut config_file = None;
@@ -297,7 +300,7 @@ fn take_value<'a>(
     value.or_else(|| args.next().cloned()).ok_or_else(|| FlagError::NeedsArgument(name.to_owned()))
 }
 
-/// Puts variables before the command line's settings; the command line wins.
+/// Merges environment variables with command-line settings, which take precedence.
 fn with_environment(
     cli_settings: Vec<Setting>,
     env: Vec<(String, String)>,
@@ -325,7 +328,7 @@ fn with_environment(
     Ok(settings)
 }
 
-/// The layer that settings make. Later ones win over earlier ones of the same spelling.
+/// Builds a layer from settings. If a flag is repeated, the last value wins.
 fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
     check_alias_conflicts(settings.iter().map(|setting| (setting.name, setting.value.as_str())))?;
     let bootstrap = ["initial-cluster", "discovery", "discovery-endpoints", "discovery-srv"];
@@ -354,7 +357,7 @@ fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer,
             Action::Set("feature-gates") => {
                 gates::parse(value, &mut layer, notices).map_err(invalid)?;
             }
-            // An empty text unsets what has no default.
+            // An empty string unsets a flag that has no default.
             Action::Set(key) if flag.default.is_empty() && value.is_empty() => {
                 remove(&mut layer, key);
             }
@@ -369,7 +372,8 @@ fn build_layer(settings: &[Setting], notices: &mut Vec<Notice>) -> Result<Layer,
     Ok(layer)
 }
 
-/// Refuses a setting under two names: with different values, and where etcd 3.6 takes no two at all.
+/// Rejects a setting given under two names if the values differ, or if etcd 3.6 forbids the
+/// combination.
 fn check_alias_conflicts<'a>(
     settings: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> Result<(), FlagError> {
@@ -395,7 +399,7 @@ fn check_alias_conflicts<'a>(
     Ok(())
 }
 
-/// Reads a layer as a configuration, only to see whether it can be.
+/// Checks that a layer deserializes into a [`Config`].
 fn check(layer: Layer) -> Result<(), String> {
     serde_json::from_value::<Config>(Value::Object(layer)).map(drop).map_err(|e| e.to_string())
 }
@@ -415,7 +419,7 @@ fn insert(layer: &mut Layer, key: &str, value: Value) {
     }
 }
 
-/// Forgets `key` or `outer.inner`.
+/// Removes `key` or `outer.inner`.
 fn remove(layer: &mut Layer, key: &str) {
     match key.split_once('.') {
         None => {

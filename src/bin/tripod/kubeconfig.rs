@@ -1,4 +1,4 @@
-//! `tripod kubeconfig`: the administrator's way into Kubernetes' API.
+//! `tripod kubeconfig`: prints the admin kubeconfig.
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -7,22 +7,24 @@ use super::EXIT_FAILURE;
 /// Arguments of `kubeconfig`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KubeconfigArgs {
-    /// Data directory of a member that serves Kubernetes' API
+    /// Data directory of a member that serves the Kubernetes API
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where its users reach it, such as https://10.0.0.1:6443; else as it listens
+    /// API server URL to write into the kubeconfig, e.g. https://10.0.0.1:6443 [default: the listen
+    /// address]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
 }
 
-/// Prints it.
+/// Prints the kubeconfig to stdout.
 pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
     let path = tripod::server::kubeconfig_path(&args.data_dir);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {
             eprintln!(
-                "cannot read {}: {error}. It is written when a member starts with --orchestrator-listen",
+                "failed to read {}: {error}; the file is created when a member starts with \
+                 --orchestrator-listen",
                 path.display()
             );
             return ExitCode::from(EXIT_FAILURE);
@@ -33,7 +35,7 @@ pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
         _ => format!("{line}\n"),
     };
     let text: String = text.lines().map(line).collect();
-    // A closed pipe is no failure.
+    // Ignore a closed pipe.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
 }

@@ -1,7 +1,8 @@
-//! Log lines as etcd's zap writes them, so that tools that read etcd's log read ours.
+//! Logging in etcd's zap format, for compatibility with tools that parse etcd logs.
 //!
 //! `{"level":"info","ts":"2026-01-02T03:04:05.678Z","caller":"cli/serve.rs:42","msg":"...",...}`
-//! in JSON form; the same in tab separated columns in console form. Times are UTC.
+//! is the JSON format. The console format has the same fields in tab-separated columns. Times are
+//! UTC.
 
 use std::{
     fmt::{self, Write as _},
@@ -27,14 +28,14 @@ use tripod::config::{LogFormat, LogLevel, LogOutput, LogOutputs};
 /// Sends all events of this process to `outputs`. The first call wins; later ones do nothing.
 ///
 /// # Errors
-/// A file that cannot be opened, with its path.
+/// Fails if a log file cannot be opened.
 pub(crate) fn init(level: LogLevel, format: LogFormat, outputs: &LogOutputs) -> io::Result<()> {
     let targets = outputs.0.iter().map(Target::open).collect::<io::Result<Vec<_>>>()?;
     let layer = tracing_subscriber::fmt::layer()
         .event_format(ZapFormat(format))
         .with_writer(Outputs(Arc::new(targets)));
-    // The consensus library tells each step at `info` and each failed heartbeat of a dead peer at
-    // `error`, many times a second; our own lines say what an operator needs of it.
+    // openraft logs every step at `info` and every failed heartbeat at `error`, many times per
+    // second. Tripod logs the events that matter to operators itself.
     let filter = Targets::new()
         .with_default(level_filter(level))
         .with_target("openraft", only_at_debug(level));
@@ -47,7 +48,7 @@ fn level_filter(level: LogLevel) -> LevelFilter {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Warn => LevelFilter::WARN,
-        // What zap calls panic and fatal ends the program with an error line of its own.
+        // Fatal conditions are logged at the error level before the process exits.
         LogLevel::Error | LogLevel::Panic | LogLevel::Fatal => LevelFilter::ERROR,
     }
 }
@@ -56,7 +57,7 @@ fn only_at_debug(level: LogLevel) -> LevelFilter {
     if level == LogLevel::Debug { LevelFilter::DEBUG } else { LevelFilter::OFF }
 }
 
-/// One place lines go to.
+/// A log destination.
 enum Target {
     Stderr,
     Stdout,
@@ -78,7 +79,7 @@ impl Target {
     }
 }
 
-/// All places; each line is one write to each.
+/// Writes each line to every destination, with one write per destination.
 #[derive(Clone)]
 struct Outputs(Arc<Vec<Target>>);
 
@@ -111,7 +112,7 @@ impl<'a> MakeWriter<'a> for Outputs {
     }
 }
 
-/// zap's line.
+/// Formats events like zap.
 struct ZapFormat(LogFormat);
 
 impl<S, N> FormatEvent<S, N> for ZapFormat
@@ -157,7 +158,7 @@ where
     }
 }
 
-/// Message and fields of one event; the fields already as the inside of a JSON object.
+/// The message of an event, and its other fields encoded as comma-separated JSON members.
 #[derive(Default)]
 struct Fields {
     message: String,
@@ -215,7 +216,7 @@ fn json(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// `directory/file.rs:line`, as zap shortens it; `src` says nothing and is skipped.
+/// Shortens a source location to `directory/file.rs:line` like zap, skipping `src`.
 fn caller(file: &str, line: Option<u32>) -> String {
     let mut parts = file.rsplit('/').filter(|part| *part != "src");
     let name = parts.next().unwrap_or(file);
@@ -223,7 +224,7 @@ fn caller(file: &str, line: Option<u32>) -> String {
     line.map_or(path.clone(), |line| format!("{path}:{line}"))
 }
 
-/// ISO 8601 in UTC with milliseconds.
+/// Formats a time as ISO 8601 UTC with milliseconds.
 fn timestamp(unix_s: u64, millis: u32) -> String {
     let seconds = i64::try_from(unix_s).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);

@@ -1,12 +1,12 @@
 //! The command line: `serve`, `dev`, `center`, `node`, `kubeconfig`, `ctl`, `bench`, `certs` and
 //! `snapshot`.
 //!
-//! Called as `etcd` the program is `tripod serve`, called as `etcdctl` or `etcdutl` it is
-//! `tripod ctl`, so a link of that name stands in for each.
+//! When invoked as `etcd`, the binary acts as `tripod serve`; as `etcdctl` or `etcdutl`, it acts as
+//! `tripod ctl`. A symlink can therefore replace each of them.
 //!
-//! Exit codes: 0 done, or stopped by a signal; 1 the work failed; 2 the command line,
-//! environment or configuration file cannot be used; 128 plus the signal's number when a second
-//! signal cut a stop short.
+//! Exit codes: 0 on success or graceful shutdown; 1 on failure; 2 for an invalid command line,
+//! environment or configuration file; 128 plus the signal number if a second signal aborts
+//! shutdown.
 
 mod bench;
 mod center;
@@ -27,12 +27,13 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 
-/// The work failed.
+/// The command failed.
 const EXIT_FAILURE: u8 = 1;
-/// The command line cannot be used.
+/// The command line is invalid.
 const EXIT_USAGE: u8 = 2;
 
-/// An etcd-compatible key-value store. Without a command: a three-member cluster for development
+/// An etcd-compatible key-value store. Starts a three-member development cluster if no command is
+/// given
 #[derive(Debug, Parser)]
 #[command(name = "tripod", version = version::tripod_text(), args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -44,24 +45,24 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one member with etcd's flags (see 'tripod serve --help')
+    /// Run a member with etcd-compatible flags (see 'tripod serve --help')
     #[command(disable_help_flag = true)]
     Serve {
-        /// etcd's flags
+        /// etcd-compatible flags
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
-    /// Run a three-member cluster in this process, for development
+    /// Run a three-member development cluster in one process
     Dev(dev::DevArgs),
-    /// Make this machine a node that runs the cluster's pods under containerd (as root)
+    /// Run the node agent, which runs pods on this machine with containerd (requires root)
     Node(node::NodeArgs),
-    /// Print the administrator's kubeconfig of a member
+    /// Print a member's admin kubeconfig
     Kubeconfig(kubeconfig::KubeconfigArgs),
     Bench(bench::BenchArgs),
-    /// Clusters over several data centers, from one manifest
+    /// Plan, deploy and test clusters that span multiple data centers
     #[command(subcommand)]
     Center(center::CenterCommand),
-    /// Make and show certificates of a cluster
+    /// Create, inspect and revoke cluster certificates
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Save, inspect and restore snapshots in etcd's format (see 'tripod snapshot --help')
@@ -71,7 +72,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
-    /// Talk to a server with etcdctl's commands (see 'tripod ctl --help')
+    /// Run etcdctl-compatible client commands (see 'tripod ctl --help')
     #[command(disable_help_flag = true)]
     Ctl {
         /// etcdctl's commands and flags
@@ -89,10 +90,10 @@ fn main() -> ExitCode {
     run(&std::env::args_os().collect::<Vec<_>>())
 }
 
-/// Runs the program with its arguments, the first being its name.
+/// Runs the CLI. `args[0]` is the binary name.
 fn run(args: &[OsString]) -> ExitCode {
     let bin_name = args.first().and_then(|path| Path::new(path).file_name()?.to_str());
-    // Before anything else: its keys and values are any bytes.
+    // Dispatch `ctl` before the UTF-8 check, because keys and values may be arbitrary bytes.
     match (bin_name, args.get(1).and_then(|arg| arg.to_str())) {
         (Some("etcdutl"), _) => return ctl::run("etcdutl", &args[1..]),
         (Some("etcdctl"), _) => return ctl::run("etcdctl", &args[1..]),
@@ -113,7 +114,7 @@ fn run(args: &[OsString]) -> ExitCode {
     }
     match (bin_name, utf8_args.get(1).map(String::as_str)) {
         (Some("etcd"), _) => return serve::run("etcd", &utf8_args[1..]),
-        // Before clap, which would read Go's single-dash flags as bundles of letters.
+        // Bypass clap, which would parse Go's single-dash flags as combined short flags.
         (_, Some("serve")) => return serve::run("tripod serve", &utf8_args[2..]),
         _ => {}
     }
@@ -138,14 +139,15 @@ fn run(args: &[OsString]) -> ExitCode {
         },
         Some(Command::Center(command)) => center::run(command),
         Some(Command::Certs(command)) => certs::run(&command),
-        // Done above.
+        // Handled above.
         Some(Command::Snapshot { .. }) => ExitCode::from(EXIT_USAGE),
         Some(Command::Ctl { args }) => ctl::run("tripod ctl", &args),
         Some(Command::Serve { args }) => serve::run("tripod serve", &args),
     }
 }
 
-/// The runtime of the main thread: signals, start and stop. Members bring their own threads.
+/// Builds the main thread's runtime, which handles signals, startup and shutdown. Members run on
+/// their own threads.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }

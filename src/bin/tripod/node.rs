@@ -1,4 +1,4 @@
-//! `tripod node`: this machine becomes a node and runs the cluster's pods.
+//! `tripod node`: runs the node agent on this machine.
 
 use std::{io, net::Ipv4Addr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
@@ -14,58 +14,60 @@ use tripod_control_plane::ca;
 
 use super::{EXIT_FAILURE, logging, signals::StopSignals};
 
-/// Threads of the agent: one may wait for a disk.
+/// Number of worker threads. Two, because one may block on disk I/O.
 const THREADS: usize = 2;
-/// How simulated nodes are called.
+/// Name prefix reserved for simulated nodes.
 const SIMULATED_PREFIX: &str = "simulated-";
 
 /// Arguments of `node`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct NodeArgs {
-    /// The cluster, as 'tripod kubeconfig' prints it; without this and --server, the development cluster of this folder
+    /// Kubeconfig from 'tripod kubeconfig' [default: that of the development cluster in the current
+    /// directory]
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     kubeconfig: Option<PathBuf>,
-    /// Members of the cluster, as HOST:PORT of Kubernetes' API, instead of a kubeconfig
+    /// Kubernetes API addresses of the members, as an alternative to --kubeconfig
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', requires_all = ["token", "ca"])]
     server: Vec<String>,
-    /// With --server: a token of somebody who may add nodes
+    /// Bearer token with permission to register nodes (used with --server)
     #[arg(long, value_name = "TOKEN", env = "TRIPOD_NODE_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// With --server: the certificate of the cluster's authority
+    /// Cluster CA certificate (used with --server)
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Name of the node; else this machine's
+    /// Node name [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// This machine's address for other nodes; else the one that its packets to the cluster come from
+    /// Address advertised to other nodes [default: the source address used to reach the cluster]
     #[arg(long, value_name = "IPv4")]
     node_ip: Option<Ipv4Addr>,
-    /// A label of the node, such as topology.kubernetes.io/zone=production; again for each
+    /// Node label, e.g. topology.kubernetes.io/zone=production; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Everything that the agent keeps
+    /// Directory for the agent's state
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tripod-node")]
     data_dir: PathBuf,
-    /// containerd's socket; one is started where none answers
+    /// containerd socket; containerd is started if it is not running
     #[arg(long, value_name = "SOCKET", default_value = "/run/containerd/containerd.sock")]
     containerd: PathBuf,
-    /// Mirrors and certificates of registries, as containerd has them (a folder with HOST/hosts.toml)
+    /// containerd registry configuration directory, with mirrors and certificates in
+    /// HOST/hosts.toml
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     registries: PathBuf,
-    /// Percent of the disk in use from which images go that no container uses
+    /// Disk usage (%) above which unused images are garbage-collected
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u64).range(0..=100))]
     image_gc_high_threshold: u64,
-    /// How long such an image stays at least
+    /// Minimum time an unused image is kept before it is garbage-collected
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse)]
     minimum_image_ttl_duration: Duration,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("a label is KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Runs the agent until Ctrl-C; containers go on without it.
+/// Runs the agent until a stop signal arrives. Containers keep running after it exits.
 pub(crate) fn run(args: NodeArgs) -> ExitCode {
     match start(args) {
         Ok(()) => ExitCode::SUCCESS,
@@ -78,7 +80,7 @@ pub(crate) fn run(args: NodeArgs) -> ExitCode {
 
 fn start(args: NodeArgs) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
-        bail!("containers and their network need root: sudo tripod node");
+        bail!("managing containers and their network requires root; run 'sudo tripod node'");
     }
     logging::init(LogLevel::Info, LogFormat::Console, &LogOutputs::default())
         .context("cannot open the log")?;
@@ -90,7 +92,7 @@ fn start(args: NodeArgs) -> anyhow::Result<()> {
         tokio::select! {
             result = tripod_agent::run(options, Arc::new(TlsSecurity)) => result.map_err(Into::into),
             signal = signals.wait() => {
-                tracing::info!(signal, "the agent ends; its pods go on");
+                tracing::info!(signal, "stopping agent; pods keep running");
                 Ok(())
             }
         }
@@ -102,17 +104,15 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         rustix::system::uname().nodename().to_string_lossy().to_lowercase().replace('_', "-")
     });
     if name.starts_with(SIMULATED_PREFIX) {
-        bail!(
-            "--name {name}: names that begin with {SIMULATED_PREFIX} are those of simulated nodes"
-        );
+        bail!("--name {name}: the prefix {SIMULATED_PREFIX} is reserved for simulated nodes");
     }
     let access = if args.server.is_empty() {
         let dev_kubeconfig = || std::path::Path::new("tripod-data").join("kubeconfig");
         let file = args.kubeconfig.unwrap_or_else(dev_kubeconfig);
         if !file.exists() {
             bail!(
-                "{} is not there: start this where 'tripod' runs, or give --kubeconfig FILE ('tripod kubeconfig' at a \
-                 member prints it)",
+                "{} not found; run this in the development cluster's directory, or pass \
+                 --kubeconfig FILE (generate it with 'tripod kubeconfig' on a member)",
                 file.display()
             );
         }
@@ -140,7 +140,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
     })
 }
 
-/// Keys and encrypted connections, as the store has them.
+/// Provides the agent's key generation and TLS dialing, using the store's TLS stack.
 #[derive(Debug)]
 struct TlsSecurity;
 

@@ -1,4 +1,5 @@
-//! `tripod serve`: one member with etcd's flags, environment and file.
+//! `tripod serve`: runs one member, configured by etcd-compatible flags, environment variables or
+//! file.
 
 use std::{
     io::Write as _,
@@ -20,7 +21,7 @@ use super::{
     systemd, version,
 };
 
-/// Runs `serve` with `args`, the arguments behind the command. `program` is how help calls it.
+/// Runs `serve` with the arguments that follow it. `bin_name` is the name shown in help.
 pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
     match flags::parse_with_host(args, std::env::vars_os().filter_map(utf8), default_host) {
         Ok(Parsed::Run(mut config, notices)) => match dns::resolver() {
@@ -42,23 +43,23 @@ pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
     }
 }
 
-/// Variables that are no UTF-8 cannot be ours.
+/// Skips variables that are not UTF-8, since they cannot be valid settings.
 fn utf8((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {
     Some((name.into_string().ok()?, value.into_string().ok()?))
 }
 
-/// The address that this machine's packets to the world come from: etcd's default host. A
-/// connected UDP socket has one, without a packet being sent.
+/// Returns the source address of the default route, like etcd's default host. Connecting a UDP
+/// socket selects it without sending a packet.
 fn default_host() -> Option<IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
-    // Documentation's address: routed by default, answered by nobody.
+    // A reserved documentation address (TEST-NET-1), which matches the default route.
     socket.connect(("192.0.2.1", 9)).ok()?;
     let host = socket.local_addr().ok()?.ip();
     (!host.is_unspecified()).then_some(host)
 }
 
 fn print(text: &str) -> ExitCode {
-    // A closed pipe behind `--help | head` is no failure.
+    // Ignore a closed pipe, as in `--help | head`.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
 }
@@ -85,16 +86,17 @@ fn run_member(config: Config, notices: &[Notice]) -> ExitCode {
     ExitCode::from(if is_usage { EXIT_USAGE } else { EXIT_FAILURE })
 }
 
-/// Connections are files. The lower limit is there for programs that use `select`; we do not.
+/// Raises the soft open file limit to the hard limit. The low default exists only for `select`,
+/// which Tripod does not use.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::debug!(%error, "the limit of open files stays as it is");
+        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 
-/// Starts the member and keeps it until a signal, or until it fails by itself.
+/// Runs the member until it fails or a stop signal arrives.
 async fn serve(config: Config) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
     let name = config.name.clone();
@@ -108,7 +110,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         version = version::ETCD_VERSION,
         "starting member"
     );
-    // In the order in which a member listens.
+    // Same order as the member's listeners.
     let secure: Vec<bool> = [&config.listen_client_urls, &config.listen_client_http_urls]
         .into_iter()
         .flat_map(|urls| urls.iter())
@@ -122,7 +124,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             return Ok(());
         }
     };
-    // Both lines are etcd's: scripts wait for them, those of 3.4 for the first.
+    // Scripts wait for these two etcd log lines; those written for 3.4 wait for the first.
     tracing::info!(cluster_version = version::ETCD_VERSION, "enabled capabilities for version");
     tracing::info!(name, "ready to serve client requests");
     systemd::notify_ready();

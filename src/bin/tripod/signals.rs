@@ -1,25 +1,25 @@
-//! Stopping on SIGTERM and SIGINT, and when the terminal closes.
+//! Graceful shutdown on SIGTERM, SIGINT and SIGHUP.
 
 use std::{fs, io};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Exit code of a process that a second signal aborts, before the signal's number is added.
+/// Added to the signal number to form the exit code of an aborted shutdown.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// The stop signals.
 pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// None where it was to be ignored from the start, as `nohup` has it.
+    /// `None` if SIGHUP was ignored at startup, as under `nohup`.
     hangup: Option<Signal>,
 }
 
 impl StopSignals {
-    /// Takes them over from the system's default.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// The system refuses the handlers.
+    /// Fails if a handler cannot be installed.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -31,7 +31,7 @@ impl StopSignals {
         })
     }
 
-    /// Waits for one of them and returns its name.
+    /// Waits for a stop signal and returns its name.
     pub(crate) async fn wait(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "terminated",
@@ -40,14 +40,14 @@ impl StopSignals {
         }
     }
 
-    /// Runs `stop` to its end, unless another signal arrives: then the process ends at once. A terminal that closes may
-    /// say so more than once, and does not count.
+    /// Runs `stop` to completion, but exits immediately on a second signal. SIGHUP is excluded,
+    /// because a closing terminal may send it more than once.
     pub(crate) async fn abortable(&mut self, stop: impl Future<Output = ()>) {
         self.hangup = None;
         tokio::select! {
             () = stop => {}
             name = self.wait() => {
-                tracing::warn!(signal = name, "second signal, stopping at once");
+                tracing::warn!(signal = name, "received second signal, exiting immediately");
                 let number = if name == "interrupt" { 2 } else { 15 };
                 std::process::exit(SIGNAL_EXIT_BASE + number);
             }
@@ -59,7 +59,7 @@ async fn recv(signal: &mut Option<Signal>) -> Option<()> {
     signal.as_mut()?.recv().await
 }
 
-/// What the system says of a process: whether SIGHUP, the first signal, is among those that it ignores.
+/// Returns whether SIGHUP (bit 0) is set in the `SigIgn` mask of a `/proc/PID/status` file.
 fn ignores_hangup(status: &str) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     ignored.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))

@@ -1,4 +1,4 @@
-//! Telling systemd that the member serves: etcd's own unit has `Type=notify`.
+//! systemd readiness notification, required because etcd's unit uses `Type=notify`.
 //!
 //! Source: sd_notify(3).
 
@@ -14,13 +14,13 @@ use std::{
     },
 };
 
-/// Says "ready" to whoever asked for it in `NOTIFY_SOCKET`.
+/// Sends `READY=1` to `NOTIFY_SOCKET`, if it is set.
 pub(super) fn notify_ready() {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };
     if let Err(error) = notify(&socket, b"READY=1") {
-        tracing::warn!(%error, "systemd was not told that this member is ready");
+        tracing::warn!(%error, "failed to notify systemd of readiness");
     }
 }
 

@@ -1,8 +1,8 @@
-//! Version texts.
+//! Version strings.
 
 pub(crate) use tripod::version::ETCD as ETCD_VERSION;
 
-/// What `etcd --version` prints: the first line is read by test suites, the others by people.
+/// Returns the output of `etcd --version`. Test suites parse the first line.
 pub(crate) fn etcd_text() -> String {
     let (os, arch) = (std::env::consts::OS, go_arch(std::env::consts::ARCH));
     format!(
@@ -12,12 +12,12 @@ pub(crate) fn etcd_text() -> String {
     )
 }
 
-/// What `tripod --version` prints behind the program's name.
+/// Returns the text that follows the binary name in `tripod --version`.
 pub(crate) fn tripod_text() -> String {
     format!("{} (etcd {ETCD_VERSION} interface)", env!("CARGO_PKG_VERSION"))
 }
 
-/// Go's name of a processor.
+/// Maps a Rust architecture name to its `GOARCH` equivalent.
 fn go_arch(rust: &str) -> &str {
     match rust {
         "x86_64" => "amd64",

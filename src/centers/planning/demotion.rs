@@ -1,23 +1,23 @@
-//! The votes of a center that stays lost: they go to nobody, until it is back.
+//! Decides when to demote the voters of a failed center to learners.
 //!
-//! After two of five voters are lost the other three all have to run. Without the lost votes a majority of the three is
-//! enough, and one more may fail.
+//! With two of five voters down, quorum needs all of the remaining three. Once the two are demoted,
+//! it needs only two of three, so the cluster tolerates another failure.
 
 use std::{collections::BTreeMap, time::Duration};
 
 /// A voter as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Its center; empty where it has none.
+    /// The member's center, or empty if not configured.
     pub center: String,
-    /// Since when it has not answered; zero while it does.
+    /// How long the member has been unreachable; zero if it is reachable.
     pub unreachable_for: Duration,
 }
 
-/// The voters that lose their votes for now: all of a center whose voters have all been silent for `patience`, and only if
-/// more members may fail without them. The leader itself is one of `voters`.
+/// Returns the voters of every center that has been entirely unreachable for `timeout`, provided
+/// that demoting them improves fault tolerance. `voters` includes the leader.
 #[must_use]
 pub fn voters_to_demote(voters: &[Voter], timeout: Duration) -> Vec<u64> {
     let mut centers: BTreeMap<&str, Vec<&Voter>> = BTreeMap::new();
@@ -55,12 +55,12 @@ mod tests {
         assert_eq!(demoted([90, 90, 0, 0, 0]), [1, 2]);
         assert!(demoted([90, 30, 0, 0, 0]).is_empty(), "not for long enough");
         assert!(demoted([90, 0, 0, 0, 0]).is_empty(), "half a center");
-        assert!(demoted([0, 0, 0, 0, 90]).is_empty(), "three of four are as many as three of five");
+        assert!(demoted([0, 0, 0, 0, 90]).is_empty(), "quorum would still be three");
         assert!(demoted([0, 0, 0, 0, 0]).is_empty());
         assert_eq!(
             demoted([90, 90, 0, 0, 90]),
             [1, 2, 5],
-            "no leader could do it then, but it would help"
+            "would help, although there is no quorum to commit it"
         );
         assert!(
             super::voters_to_demote(&[voter(1, "", 90), voter(2, "", 0)], second).is_empty(),

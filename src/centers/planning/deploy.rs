@@ -1,9 +1,10 @@
-//! What each machine needs to run its member: a configuration, a systemd unit, and how to install them.
+//! Renders each machine's files: a configuration, systemd units and an install script.
 //!
-//! All paths in the configuration are relative: everything of a member lies in one folder, `/var/lib/tripod` on its
-//! machine. So the same files run where they are written, which is what `tripod center up` does with them.
+//! All paths in the configuration are relative to the member's directory, which is
+//! `/var/lib/tripod` once installed. The files therefore also work in place, which `tripod center
+//! up` relies on.
 //!
-//! Certificates are made elsewhere; here are only their names.
+//! This module only names the certificate files; it does not generate them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,51 +12,51 @@ use serde::Serialize;
 
 use crate::centers::planning::manifest::{Center, Manifest, Member};
 
-/// Where clients reach a member, as in etcd.
+/// The client port, as in etcd.
 pub const CLIENT_PORT: u16 = 2379;
-/// Where other members reach it, as in etcd.
+/// The peer port, as in etcd.
 pub const PEER_PORT: u16 = 2380;
-/// Where it serves Kubernetes' API.
+/// The Kubernetes API port.
 pub const KUBERNETES_PORT: u16 = 6443;
 
-/// The member's configuration, in its folder.
+/// The member's configuration file.
 pub const CONFIG_FILE: &str = "tripod.yaml";
-/// Its systemd unit.
+/// The member's systemd unit.
 pub const UNIT_FILE: &str = "tripod.service";
-/// The unit of the agent that runs pods beside it, where the manifest wants Kubernetes.
+/// The node agent's systemd unit, rendered if the manifest enables Kubernetes.
 pub const NODE_UNIT_FILE: &str = "tripod-node.service";
-/// A script that installs them.
+/// The install script.
 pub const INSTALL_FILE: &str = "install.sh";
-/// The authority's certificate.
+/// The CA certificate.
 pub const CA_FILE: &str = "ca.pem";
 /// The member's certificate.
 pub const CERT_FILE: &str = "member.pem";
-/// Its key.
+/// The member's private key.
 pub const KEY_FILE: &str = "member-key.pem";
 
 /// etcd's defaults, in milliseconds; distant sites need more.
 const HEARTBEAT_MS_MIN: u64 = 100;
 const ELECTION_TIMEOUT_MS_MIN: u64 = 1_000;
-/// Heartbeats, or round trips, after which a leader counts as lost.
+/// The election timeout, in heartbeat intervals.
 const HEARTBEATS_PER_ELECTION: u64 = 10;
 
-/// One machine's folder.
+/// The rendered files of one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// Name of the member, and of the folder.
+    /// Name of the member and of its directory.
     pub member: String,
-    /// Where the machine is reached.
+    /// The machine's IP address.
     pub address: IpAddr,
-    /// File names and what is in them.
+    /// File names and contents.
     pub files: Vec<(&'static str, String)>,
 }
 
-/// It is there once the member has served.
+/// Marker file that is created when the member first becomes ready.
 const READY_MARKER_FILE: &str = "/var/lib/tripod/served";
-/// The line of members that join a cluster.
+/// The configuration line for members that join an existing cluster.
 pub const JOIN_EXISTING_LINE: &str = "initial-cluster-state: existing\n";
 
-/// Milliseconds between heartbeats: never less than a message takes there and back.
+/// Returns the heartbeat interval in milliseconds, which is at least the longest round-trip time.
 #[must_use]
 pub fn heartbeat_ms(manifest: &Manifest) -> u64 {
     let rtts = &manifest.round_trip_ms.value;
@@ -70,14 +71,15 @@ pub fn heartbeat_ms(manifest: &Manifest) -> u64 {
     longest.max(HEARTBEAT_MS_MIN)
 }
 
-/// Milliseconds without a heartbeat after which a member asks for votes. The same everywhere: a lease that a leader
-/// trusts for longer than the others honour it would be no lease.
+/// Returns the election timeout in milliseconds. It must be equal on all members, or a leader could
+/// rely on its lease for longer than the followers honor it.
 #[must_use]
 pub fn election_timeout_ms(manifest: &Manifest) -> u64 {
     (heartbeat_ms(manifest) * HEARTBEATS_PER_ELECTION).max(ELECTION_TIMEOUT_MS_MIN)
 }
 
-/// Client URLs for applications, in the order in which the centers should lead: the first is the nearest to the leader.
+/// Returns the client URLs in leader preference order, so that those closest to the leader come
+/// first.
 #[must_use]
 pub fn endpoints(manifest: &Manifest) -> Vec<String> {
     let order = manifest.preference();
@@ -86,13 +88,14 @@ pub fn endpoints(manifest: &Manifest) -> Vec<String> {
     members.iter().map(|(_, member)| client_url(manifest, member)).collect()
 }
 
-/// Where clients reach a member.
+/// Returns a member's client URL.
 #[must_use]
 pub fn client_url(manifest: &Manifest, member: &Member) -> String {
     url(manifest, member, CLIENT_PORT)
 }
 
-/// The folder of every machine. Members of `joining` join a cluster that runs; the others found one at their first start.
+/// Renders the files of every machine. Members in `joining` join an existing cluster; the others
+/// bootstrap a new one.
 #[must_use]
 pub fn machines(manifest: &Manifest, joining: &[String]) -> Vec<Machine> {
     let machine = |(center, member): (&Center, &Member)| {
@@ -118,7 +121,7 @@ fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
     format!("{scheme}://{}", SocketAddr::new(member.address, port))
 }
 
-/// `NAME=URL,...` of voters or of learners.
+/// Formats the voters or the learners as `NAME=URL,...`.
 fn peers(manifest: &Manifest, are_learners: bool) -> String {
     let members = manifest.members().filter(|(_, member)| member.learner == are_learners);
     let peers =
@@ -128,7 +131,7 @@ fn peers(manifest: &Manifest, are_learners: bool) -> String {
 
 fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     let (client, peer) = (client_url(manifest, member), url(manifest, member, PEER_PORT));
-    // Quoted, since a center may be called 1 or no.
+    // Quoted so that YAML does not parse names like `1` or `no` as non-strings.
     let preference = manifest.preference();
     let preference: Vec<String> = preference.iter().map(|name| format!("\"{name}\"")).collect();
     let mut text = format!(
@@ -183,13 +186,13 @@ fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
     text
 }
 
-/// A choice as the configuration spells it.
+/// Returns an enum variant's name as spelled in the configuration file.
 fn variant_name(variant: &impl Serialize) -> String {
     let value = serde_json::to_value(variant).ok();
     value.as_ref().and_then(|value| value.as_str()).unwrap_or_default().to_owned()
 }
 
-/// The agent that runs pods on the same machine.
+/// Renders the node agent's systemd unit.
 fn node_unit(center: &Center, member: &Member) -> String {
     format!(
         "# /etc/systemd/system/{NODE_UNIT_FILE}\n\
@@ -252,7 +255,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
         let restart = "systemctl restart --no-block tripod-node\n";
         (format!(" {NODE_UNIT_FILE}"), " tripod-node", restart)
     } else {
-        // It may have been otherwise.
+        // An earlier manifest may have enabled Kubernetes.
         (String::new(), "", "systemctl disable --now tripod-node 2>/dev/null || true\n")
     };
     let secrets =

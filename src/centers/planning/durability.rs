@@ -1,26 +1,28 @@
-//! How safe a write is before it is answered, and who has to have it for that.
+//! Write durability levels, and the members that must persist a write to satisfy them.
 //!
-//! Raft answers once a majority of the voters has a write on disk. With most of them in one city, the loss of that
-//! city can take the last answered writes with it. A write with [`Durability::Site`] is answered only when the remote
-//! members hold it, too: more than half of them, so that each group of them that could one day go on alone has it, and
-//! members of two sites in any case, whoever leads.
+//! Raft acknowledges a write once a majority of the voters has persisted it. If that majority is in
+//! one site, losing the site can lose the latest acknowledged writes. A [`Durability::Site`] write
+//! also waits for a majority of the remote members, so any remote majority that takes over has it.
+//! It is always persisted in two sites, wherever the leader is.
 //!
-//! Which members these are is kept in the log. Their list changes by one member at a time, and only once more than half
-//! of the next list has everything that was committed before: so whatever was confirmed by one list stays with the next.
+//! The set of remote members that acknowledge writes (the ack set) is stored in the log. It changes
+//! by one member at a time, and only once a majority of the new set has all previously committed
+//! entries, so acknowledged writes survive the change.
 
-/// A member as the membership has it.
+/// A member's location according to the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberLocation<'a> {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Its center; empty where it has not said yet.
+    /// The member's center, or empty if it is not published yet.
     pub center: &'a str,
-    /// Its site; the same.
+    /// The member's site, or empty if it is not published yet.
     pub site: &'a str,
 }
 
-/// The members outside the home site, learners included. Whoever has not said where he stands is none of them: he may be
-/// at home. Empty where all stand in one site, or nobody knows which one is home.
+/// Returns the members outside the primary site, including learners. Members with an unknown
+/// location are excluded. The result is empty if there is only one site or the primary site is
+/// unknown.
 #[must_use]
 pub fn remote_members(order: &[String], members: &[MemberLocation<'_>]) -> Vec<u64> {
     let Some(primary) = primary_site(order, members) else { return Vec::new() };
@@ -29,7 +31,7 @@ pub fn remote_members(order: &[String], members: &[MemberLocation<'_>]) -> Vec<u
     members.iter().filter(is_remote).map(|member| member.id).collect()
 }
 
-/// The site of the first center of `order` that has members: those of the others may have left, or not said it yet.
+/// Returns the site of the first center in `order` that has a member with a known location.
 fn primary_site<'a>(order: &[String], members: &[MemberLocation<'a>]) -> Option<&'a str> {
     let is_in_center = |center: &&String, member: &&MemberLocation<'_>| {
         member.center == *center && !member.site.is_empty()
@@ -38,7 +40,7 @@ fn primary_site<'a>(order: &[String], members: &[MemberLocation<'a>]) -> Option<
     order.iter().find_map(find_member).map(|member| member.site)
 }
 
-/// The members outside the site of one of them; nobody while it has not said where it stands.
+/// Returns the members in other sites than `member_id`, or none if its site is unknown.
 #[must_use]
 pub fn members_in_other_sites(member_id: u64, members: &[MemberLocation<'_>]) -> Vec<u64> {
     let site =
@@ -49,14 +51,16 @@ pub fn members_in_other_sites(member_id: u64, members: &[MemberLocation<'_>]) ->
     members.iter().filter(is_in_other_site).map(|member| member.id).collect()
 }
 
-/// How many of `members` must have a write.
+/// Returns the majority of `members`.
 #[must_use]
 pub fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// The next list of members that confirm writes, where `list` is not as it should be and may change now. `remote` are
-/// the members outside the home site; `has_all` says who has everything that was committed when both became what they are.
+/// Returns the next ack set, if `current` differs from `remote` and can safely change now.
+///
+/// `remote` lists the members outside the primary site. `is_caught_up` reports whether a member has
+/// every entry that was committed when either list last changed.
 #[must_use]
 pub fn next_ack_set(
     current: &[u64],
@@ -65,7 +69,7 @@ pub fn next_ack_set(
 ) -> Option<Vec<u64>> {
     let remaining = current.iter().filter(|id| remote.contains(id)).count();
     if remaining < majority(current.len()) {
-        // It can confirm nothing any more, so nothing can be lost by beginning anew.
+        // The current set has lost its majority, so it is safe to replace it entirely.
         let replacement: Vec<u64> = remote.iter().copied().filter(|id| is_caught_up(*id)).collect();
         return (!replacement.is_empty()).then_some(replacement);
     }
@@ -103,7 +107,7 @@ mod tests {
         assert_eq!(
             remote_members(&order, &starting),
             [3],
-            "whoever has not said it may be at home"
+            "a member with an unknown location is not remote"
         );
         assert!(remote_members(&[], &all).is_empty());
         let unpublished = [all[0], all[2], member(5, "", "")];
@@ -124,31 +128,32 @@ mod tests {
         let next = |current: &[u64], remote: &[u64], caught_up: &[u64]| {
             next_ack_set(current, remote, |id| caught_up.contains(&id))
         };
-        assert_eq!(next(&[], &[1, 2, 3], &[]), None, "nobody is ready");
-        assert_eq!(next(&[], &[1, 2, 3], &[1, 3]), Some(vec![1, 3]), "nothing was promised yet");
+        assert_eq!(next(&[], &[1, 2, 3], &[]), None, "no member is caught up");
+        assert_eq!(next(&[], &[1, 2, 3], &[1, 3]), Some(vec![1, 3]), "initial set");
         assert_eq!(next(&[1], &[1, 2, 3], &[1]), None);
         assert_eq!(next(&[1], &[1, 2, 3], &[1, 2, 3]), Some(vec![1, 2]), "one at a time");
-        assert_eq!(next(&[1, 2], &[1, 2, 3], &[3]), None, "1 and 3 might go on without the rest");
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3], &[]), None, "missing ones count");
-        assert_eq!(next(&[1, 2, 3], &[2, 3], &[3]), None, "2 alone could not tell");
+        assert_eq!(next(&[1, 2], &[1, 2, 3], &[3]), None, "no caught-up majority");
+        assert_eq!(next(&[1, 2, 3], &[1, 2, 3], &[]), None, "lagging members stay in the set");
+        assert_eq!(next(&[1, 2, 3], &[2, 3], &[3]), None, "member 2 is not caught up");
         assert_eq!(next(&[1, 2, 3], &[2, 3], &[2, 3]), Some(vec![2, 3]));
         assert_eq!(next(&[1, 2, 3], &[], &[]), None);
         assert_eq!(next(&[1, 2, 3], &[4], &[4]), Some(vec![4]), "another site");
     }
 
     proptest! {
-        /// Members fail, catch up, come and go, and now and then a write is confirmed. Whatever group of more than half of
-        /// the list goes on alone, one of it has every confirmed write.
+        /// Members lag, catch up, join and leave while writes are acknowledged. Every majority of
+        /// the ack set must contain a member that has all acknowledged writes.
         #[test]
         fn acknowledged_writes_survive_ack_set_changes(steps in vec((0..4_u8, 0..6_u64), 1..200)) {
             let (mut ack_set, mut remote) = (Vec::new(), vec![0, 1, 2]);
-            // What each member has, the last write, the last confirmed one, and where the list began.
+            // Each member's index, the last write, the last acknowledged write, and the index of
+            // the last change.
             let (mut matched, mut last, mut confirmed, mut changed_at) = ([0_u64; 6], 0, 0, 0);
             for (action, id) in steps {
                 match action {
                     0 => last += 1,
                     1 => matched[usize::try_from(id).unwrap()] = last,
-                    // Ids never come back in truth; here a member that does has what it had.
+                    // Real IDs are never reused. Here, a member that rejoins keeps its data.
                     2 => {
                         if remote.contains(&id) {
                             remote.retain(|other| *other != id);
@@ -167,7 +172,7 @@ mod tests {
                 let replicas = |ack_set: &[u64], index| {
                     ack_set.iter().filter(|id| matched[usize::try_from(**id).unwrap()] >= index).count()
                 };
-                // Whoever has left acknowledges nothing.
+                // Removed members do not acknowledge writes.
                 let present: Vec<u64> = ack_set.iter().copied().filter(|id| remote.contains(id)).collect();
                 if !ack_set.is_empty() && replicas(&present, last) >= majority(ack_set.len()) {
                     confirmed = last;

@@ -1,7 +1,7 @@
-//! The manifest: which members stand in which center, and how far apart these are.
+//! The cluster manifest: centers, their members and the latencies between them.
 //!
-//! Whatever a manifest says is either taken as it stands or refused with its line; nothing is guessed. What is
-//! allowed but unwise, such as an even number of voters, is for [`plan`](crate::centers::planning::plan) to show.
+//! Invalid input is rejected with its line number and is never corrected silently. Valid but unwise
+//! layouts, such as an even number of voters, show up in the [`plan`](super::plan).
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
@@ -14,51 +14,55 @@ use crate::{
     durability::{Durability, WhenSiteLost},
 };
 
-/// The cluster's authority, in its folder: whoever has it can join the cluster.
+/// Subdirectory for the cluster CA. Its key is sufficient to join the cluster.
 pub const CA_DIR: &str = "authority";
-/// A certificate for clients, and the variables that `etcdctl` and `tripod ctl` read.
+/// Subdirectory for the client certificate and the environment variables for `etcdctl` and `tripod
+/// ctl`.
 pub const CLIENT_DIR: &str = "client";
-/// One for browsers and curl, without a name: with authentication on a name is refused there, as in etcd.
+/// Subdirectory for the browser and curl certificate. It has no common name because, as in etcd,
+/// the HTTP gateway rejects one when authentication is enabled.
 pub const BROWSER_DIR: &str = "browser";
 
-/// Longest name of a cluster, center, site or member, in bytes: names become labels and host names.
+/// Maximum length of a cluster, center, site or member name. Names are used as labels and host
+/// names.
 const NAME_BYTES_MAX: usize = 63;
-/// Most members: beyond it every write costs more than it gains.
+/// Maximum number of members. More would slow down writes for little benefit.
 const MEMBERS_MAX: usize = 15;
-/// Most centers.
+/// Maximum number of centers.
 const CENTERS_MAX: usize = 9;
-/// Longest round trip, in milliseconds.
+/// Maximum round-trip time, in milliseconds.
 const ROUND_TRIP_MS_MAX: f64 = 2_000.0;
 
 /// A cluster over several data centers.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Manifest {
-    /// Name of the cluster. Keeps it apart from others at the same addresses.
+    /// Name of the cluster. Distinguishes it from other clusters at the same addresses.
     #[schemars(with = "String")]
     pub cluster: Spanned<String>,
     /// The data centers.
     #[schemars(with = "Vec<Center>")]
     pub centers: Vec<Spanned<Center>>,
-    /// How long a message and its answer take.
+    /// Network round-trip times.
     #[schemars(with = "RoundTrips")]
     pub round_trip_ms: Spanned<RoundTrips>,
-    /// Seconds after which a center that is lost as a whole has no votes until it is back, so that one more member may
-    /// fail; 0 never.
+    /// Seconds after which the voters of an unreachable center are demoted to learners until it
+    /// recovers, which restores fault tolerance. 0 disables demotion.
     /// Disabled by default, because it can leave the cluster without a quorum after a second failure.
     #[serde(default)]
     pub lost_center_seconds: u32,
-    /// What writes wait for that do not say it themselves: a quorum, or the other site, too.
+    /// Default write durability: `quorum`, or `site` to also wait for the remote site.
     #[serde(default)]
     #[schemars(with = "Option<Durability>")]
     pub durability: Option<Spanned<Durability>>,
-    /// What becomes of writes for the other site while it does not confirm any.
+    /// How site-durable writes behave while the remote site is unavailable.
     #[serde(default)]
     pub when_site_lost: WhenSiteLost,
-    /// Kubernetes' API on every member, and each machine a node that can run pods.
+    /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
     pub kubernetes: bool,
-    /// Certificates everywhere, for members and clients. Without them whoever reaches the ports may do everything.
+    /// Enables mutual TLS for peers and clients. Without it, anyone who can reach the ports has
+    /// full access.
     #[serde(default = "default_tls")]
     pub tls: bool,
 }
@@ -71,45 +75,45 @@ fn default_tls() -> bool {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Center {
-    /// Its name, unique in the cluster.
+    /// Name of the center, unique in the cluster.
     pub name: String,
-    /// The city it stands in. Centers of one site can be lost together.
+    /// The city that the center is in. Centers in one site can fail together.
     pub site: String,
-    /// What it is for; decides who leads.
+    /// The center's role, which determines leader preference.
     pub role: Role,
-    /// What runs there.
+    /// The members in this center.
     #[schemars(with = "Vec<Member>")]
     pub members: Vec<Spanned<Member>>,
 }
 
-/// What a center is for. The order is that in which they should lead.
+/// The role of a center, in order of leader preference.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize, JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// The users are here.
+    /// The primary center, which serves the applications.
     Production,
-    /// Takes over when production is lost; in the same city.
+    /// The same-city recovery center, which takes over if production fails.
     LocalRecovery,
-    /// Takes over last; in another city.
+    /// The recovery center in another city, which takes over last.
     RemoteRecovery,
 }
 
-/// One member, on a machine of its own.
+/// A member. Each runs on its own machine.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Member {
-    /// Its name, unique in the cluster.
+    /// Name of the member, unique in the cluster.
     pub name: String,
-    /// Where the other members and clients reach its machine.
+    /// The IP address that peers and clients connect to.
     pub address: IpAddr,
-    /// It has all data but no vote: nobody waits for it.
+    /// Whether the member is a learner, which replicates all data but does not count toward quorum.
     #[serde(default)]
     pub learner: bool,
 }
 
-/// How long a message and its answer take, in milliseconds, as `ping` measures it.
+/// Round-trip times in milliseconds, as measured by `ping`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct RoundTrips {
@@ -121,13 +125,13 @@ pub struct RoundTrips {
     pub between_sites: f64,
 }
 
-/// Why a manifest is refused, and where.
+/// A manifest parse or validation error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 pub struct ManifestError {
-    /// Counted from 1; 0 where it is not known.
+    /// The 1-based line number, or 0 if unknown.
     pub line: u64,
-    /// What is wrong, and what to do.
+    /// The problem and how to fix it.
     pub message: String,
 }
 
@@ -146,10 +150,10 @@ fn invalid<T>(location: Location, message: impl Into<String>) -> Result<T, Manif
 }
 
 impl Manifest {
-    /// Reads and checks a manifest.
+    /// Parses and validates a manifest.
     ///
     /// # Errors
-    /// [`ManifestError`], with the first fault from the top.
+    /// Returns the first [`ManifestError`] found.
     pub fn parse(text: &str) -> Result<Self, ManifestError> {
         let manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
             let plain = error.without_snippet();
@@ -160,25 +164,25 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The schema of the file, for editors that check YAML.
+    /// Returns the manifest's JSON Schema, for editor validation.
     #[must_use]
     pub fn schema() -> String {
         let schema = schemars::schema_for!(Self);
         serde_json::to_string_pretty(&schema).expect("a schema is JSON")
     }
 
-    /// All centers, in the order of the file.
+    /// Returns all centers in file order.
     pub fn centers(&self) -> impl Iterator<Item = &Center> {
         self.centers.iter().map(|center| &center.value)
     }
 
-    /// All members with their centers, in the order of the file.
+    /// Returns all members with their centers, in file order.
     pub fn members(&self) -> impl Iterator<Item = (&Center, &Member)> {
         self.centers()
             .flat_map(|center| center.members.iter().map(move |member| (center, &member.value)))
     }
 
-    /// The names of the sites, each once, in the order of the file.
+    /// Returns the distinct site names in file order.
     #[must_use]
     pub fn sites(&self) -> Vec<&str> {
         let mut sites: Vec<&str> = Vec::new();
@@ -190,7 +194,7 @@ impl Manifest {
         sites
     }
 
-    /// Names of the centers in the order in which they should lead.
+    /// Returns the center names in leader preference order.
     #[must_use]
     pub fn preference(&self) -> Vec<&str> {
         let mut centers: Vec<&Center> = self.centers().collect();
@@ -198,26 +202,28 @@ impl Manifest {
         centers.iter().map(|center| center.name.as_str()).collect()
     }
 
-    /// What writes wait for that do not say it themselves.
+    /// Returns the default write durability.
     #[must_use]
     pub fn durability(&self) -> Durability {
         self.durability.as_ref().map(|level| level.value).unwrap_or_default()
     }
 
-    /// Whether writes that wait for another site go on without these members: more than half of those outside the home
-    /// site have to be left.
+    /// Returns whether site-durable writes still succeed without the lost members. They need a
+    /// majority of the members outside the primary site.
     #[must_use]
     pub fn has_remote_quorum_without(&self, is_lost: impl Fn(&Center, &Member) -> bool) -> bool {
         self.remote_fault_tolerance(is_lost).is_some()
     }
 
-    /// Whether all writes that say nothing else stop while the other site confirms none.
+    /// Returns whether writes with the default durability stop while the remote site is
+    /// unavailable.
     #[must_use]
     pub fn requires_remote_quorum(&self) -> bool {
         self.durability() == Durability::Site && self.when_site_lost != WhenSiteLost::FallBack
     }
 
-    /// How many more members may be lost while the rest still confirms writes for another site.
+    /// Returns how many more remote members can fail before site-durable writes stop, or `None` if
+    /// they already have.
     pub(crate) fn remote_fault_tolerance(
         &self,
         is_lost: impl Fn(&Center, &Member) -> bool,
@@ -228,7 +234,7 @@ impl Manifest {
         remaining.checked_sub(majority(remote().count()))
     }
 
-    /// Milliseconds for a message between two centers and its answer.
+    /// Returns the round-trip time between two centers, in milliseconds.
     #[must_use]
     pub fn round_trip_ms(&self, a: &Center, b: &Center) -> f64 {
         let rtts = &self.round_trip_ms.value;
@@ -246,7 +252,7 @@ impl Manifest {
         self.validate_round_trips()?;
         let root = self.cluster.referenced;
         if self.centers.is_empty() || self.centers.len() > CENTERS_MAX {
-            return invalid(root, format!("a cluster has 1 to {CENTERS_MAX} centers"));
+            return invalid(root, format!("a cluster must have 1 to {CENTERS_MAX} centers"));
         }
         let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
         let mut production: Option<&str> = None;
@@ -254,15 +260,12 @@ impl Manifest {
             validate_name("a center", &center.name, *location)?;
             validate_name("a site", &center.site, *location)?;
             if !names.insert(("center", center.name.as_str())) {
-                return invalid(
-                    *location,
-                    format!("there are two centers {}: rename one", center.name),
-                );
+                return invalid(*location, format!("duplicate center name {}", center.name));
             }
             if center.role == Role::Production
                 && let Some(first) = production.replace(&center.name)
             {
-                let reason = "are both the production center: one leads, the other recovers";
+                let reason = "both have the role production: only one center may";
                 return invalid(*location, format!("{first} and {} {reason}", center.name));
             }
             if center.members.is_empty() {
@@ -271,24 +274,21 @@ impl Manifest {
             for Spanned { value: member, referenced: location, .. } in &center.members {
                 validate_name("a member", &member.name, *location)?;
                 if [CA_DIR, CLIENT_DIR, BROWSER_DIR].contains(&member.name.as_str()) {
-                    let reason = "has another use in the folder of the cluster: take another name";
+                    let reason = "the name is reserved for a subdirectory: choose another name";
                     return invalid(*location, format!("member {}: {reason}", member.name));
                 }
                 if !names.insert(("member", member.name.as_str())) {
-                    return invalid(
-                        *location,
-                        format!("there are two members {}: rename one", member.name),
-                    );
+                    return invalid(*location, format!("duplicate member name {}", member.name));
                 }
                 if member.address.is_unspecified() || member.address.is_multicast() {
-                    let reason = "is no address at which a machine is reached";
+                    let reason = "is not a unicast address";
                     return invalid(
                         *location,
                         format!("member {}: {} {reason}", member.name, member.address),
                     );
                 }
                 if !addresses.insert(member.address) {
-                    let reason = "has another member already: each needs a machine of its own";
+                    let reason = "is already in use: each member needs its own machine";
                     return invalid(
                         *location,
                         format!("member {}: {} {reason}", member.name, member.address),
@@ -297,20 +297,20 @@ impl Manifest {
             }
         }
         if production.is_none() {
-            return invalid(root, "no center has the role production: say where the users are");
+            return invalid(root, "no center has the role production: exactly one must");
         }
         if self.members().count() > MEMBERS_MAX {
-            return invalid(root, format!("a cluster has at most {MEMBERS_MAX} members"));
+            return invalid(root, format!("a cluster can have at most {MEMBERS_MAX} members"));
         }
         if let Some(Spanned { value: Durability::Site, referenced: location, .. }) =
             &self.durability
             && self.sites().len() < 2
         {
-            let reason = "durability: site needs members in two sites, and all stand in one";
+            let reason = "durability: site requires members in at least two sites";
             return invalid(*location, reason);
         }
         if self.members().all(|(_, member)| member.learner) {
-            return invalid(root, "all members are learners: nobody could decide anything");
+            return invalid(root, "all members are learners: at least one must be a voter");
         }
         Ok(())
     }
@@ -324,12 +324,13 @@ impl Manifest {
         ];
         for (name, ms) in all {
             if !(ms > 0.0 && ms <= ROUND_TRIP_MS_MAX) {
-                let reason = format!("{name}: {ms} is no round trip in milliseconds");
+                let reason = format!("{name}: {ms} is not a valid round-trip time in milliseconds");
                 return invalid(*location, format!("{reason}: measure it with ping"));
             }
         }
         if rtts.within_center > rtts.within_site || rtts.within_site > rtts.between_sites {
-            let reason = "round trips grow from within-center over within-site to between-sites";
+            let reason =
+                "round-trip times must satisfy within-center <= within-site <= between-sites";
             return invalid(*location, reason);
         }
         Ok(())
@@ -347,15 +348,15 @@ fn validate_name(subject: &str, name: &str, location: Location) -> Result<(), Ma
     if is_valid {
         return Ok(());
     }
-    let rule = "lower-case letters, digits and '-' within, at most 63";
-    invalid(location, format!("{name:?} is no name for {subject}: use {rule}"))
+    let rule = "at most 63 lowercase letters, digits and '-', with no '-' at either end";
+    invalid(location, format!("{name:?} is not a valid name for {subject}: use {rule}"))
 }
 
-/// Without the place at its end, which the refusal tells in front.
+/// Strips the trailing location from a parser error, since [`ManifestError`] prints it first.
 fn strip_location(text: &str) -> String {
     let text = text.lines().next().unwrap_or_default();
     let text = text.split(" at line ").next().unwrap_or(text);
-    // Advice for whoever calls the library.
+    // Drop the hint meant for users of the YAML library.
     let text = text.split(", set DuplicateKeyPolicy").next().unwrap_or(text);
     text.strip_prefix("error: ").unwrap_or(text).to_owned()
 }
@@ -364,7 +365,7 @@ fn strip_location(text: &str) -> String {
 pub(crate) mod tests {
     use super::*;
 
-    /// The example that the documents use.
+    /// The example manifest from the documentation.
     pub(crate) const CITY: &str = include_str!("../../../examples/three-center/city.yaml");
 
     #[test]
@@ -409,7 +410,7 @@ pub(crate) mod tests {
                 "role: local-recovery",
                 "role: production",
                 "name: recovery",
-                "are both the production",
+                "both have the role production",
             ),
             ("role: production", "role: main", "role: production", "main"),
             ("role: production", "role: local-recovery", "cluster: city", "no center has the role"),

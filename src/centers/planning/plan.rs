@@ -1,10 +1,10 @@
-//! What each failure costs, before anything is deployed.
+//! Predicts the RTO and RPO of each failure before the cluster is deployed.
 //!
-//! A pure enumeration over the manifest: every single fault and every pair, against the rules by which Raft elects
-//! and commits and by which [`preference`](crate::centers::planning::preference) places the leader. `tripod center drill` measures the
-//! same figures on a running cluster.
+//! The plan enumerates every single fault and every pair of faults, and applies Raft's election and
+//! commit rules and the leader [`preference`](super::preference). `tripod center drill` measures
+//! the same figures on a running cluster.
 //!
-//! Left out: the time that disks take, which each write pays besides, and clients that stand in a lost center.
+//! Disk latency and clients inside a failed center are not modeled.
 
 mod faults;
 mod page;
@@ -19,91 +19,92 @@ use crate::{
     durability::{Durability, WhenSiteLost},
 };
 
-/// A leader is elected after one election timeout at least, and after this many at most: openraft honours the old
-/// leader for a lease and campaigns a random time after it (docs/decisions/0013).
+/// Upper bound of the time to an election, in election timeouts; the lower bound is 1. openraft
+/// waits for the old leader's lease to expire and then for a random delay (docs/decisions/0013).
 const ELECTION_TIMEOUTS_MAX: f64 = 1.4;
-/// Election timeouts for which what was forwarded to a lost leader waits for its successor.
+/// How long proposals forwarded to a failed leader wait for its successor, in election timeouts.
 const FAILOVER_GRACE: f64 = 0.2;
-/// Messages and answers from the first question to the first write: pre-vote, vote, and an entry of the new term.
+/// Round trips in an election: pre-vote, vote and the first entry of the new term.
 const ELECTION_ROUNDS: f64 = 3.0;
 
-/// Messages and answers until a member writes through a new leader: a connection in either direction, with TLS, where its log
-/// goes on, and the write.
+/// Round trips until a member can write through a new leader: a TLS connection in each direction,
+/// log matching and the write itself.
 const CONNECT_ROUNDS: f64 = 10.0;
 
-/// What a cluster is in for.
+/// The predicted behavior of a cluster under failures.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
     /// Name of the cluster.
     pub cluster: String,
-    /// Members that vote.
+    /// Number of voters.
     pub voters: usize,
-    /// Members that only keep the data.
+    /// Number of learners.
     pub learners: usize,
-    /// Without any fault.
+    /// The outcome with no faults.
     #[serde(rename = "usual")]
     pub baseline: Outcome,
     /// Single faults first, then pairs.
     pub rows: Vec<Row>,
-    /// What is different for writes that wait for another site, where there is one.
+    /// A note on site-durable writes, if there are several sites.
     pub site_writes: Option<String>,
 }
 
-/// One fault or two at a time, and what comes of it.
+/// A scenario of one or two faults and its outcome.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Row {
-    /// What is lost.
+    /// The simultaneous faults.
     pub faults: Vec<Fault>,
-    /// What is left.
+    /// The predicted outcome.
     pub outcome: Outcome,
 }
 
-/// How a cluster goes on.
+/// The state of the cluster after failover.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
-    /// Who leads, and so whether writes are possible.
+    /// The leader, or `None` if quorum is lost.
     pub leader: Option<Leader>,
-    /// Milliseconds without a write, at least and at most; zero where the leader stays. `None` where no leader is
-    /// left, or all writes wait for a site that confirms none: until the fault ends, or for good.
+    /// RTO: the minimum and maximum write downtime in milliseconds, which is zero if the leader is
+    /// unchanged. `None` if writes stop until the fault is repaired, because quorum or a required
+    /// remote site is lost.
     pub pause_ms: Option<(f64, f64)>,
-    /// What acknowledged writes may be gone.
+    /// RPO: the acknowledged writes that may be lost.
     pub lost: DataLoss,
-    /// Whichever members fail besides, so many of them stop no write.
+    /// Number of additional member failures that the cluster is guaranteed to tolerate.
     pub tolerates: usize,
 }
 
-/// Who leads, and what that means for writes.
+/// The leader and its write latency.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Leader {
-    /// The member.
+    /// The leader's name.
     pub member: String,
-    /// Its center.
+    /// The leader's center.
     pub center: String,
-    /// Milliseconds that a write takes on the way, for a client beside the leader.
+    /// Network latency of a write in milliseconds, for a client next to the leader.
     pub write_ms: f64,
 }
 
-/// Acknowledged writes that a fault takes with it.
+/// The acknowledged writes lost in a failure (RPO).
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DataLoss {
-    /// None.
+    /// No writes are lost.
     Nothing,
-    /// None, but they can be read again only once enough members are back.
+    /// No writes are lost, but they are unavailable until enough members recover.
     #[serde(rename = "untilBack")]
     Unavailable,
-    /// If those members never come back: what was written in the last milliseconds.
+    /// If the failed members never recover, the writes of this many milliseconds are lost.
     LastMs(f64),
-    /// If those members never come back: everything.
+    /// If the failed members never recover, all data is lost.
     Everything,
 }
 
 impl Plan {
-    /// Works out all rows. Under 100 ms for the largest manifest that is taken.
+    /// Computes the plan. Takes under 100 ms for the largest valid manifest.
     #[must_use]
     pub fn new(manifest: &Manifest) -> Self {
         let topology = Topology::new(manifest);
@@ -132,7 +133,7 @@ impl Plan {
         }
     }
 
-    /// What comes of any number of faults at once.
+    /// Returns the outcome of any number of simultaneous faults.
     #[must_use]
     pub fn simulate(manifest: &Manifest, faults: &[Fault]) -> Outcome {
         let topology = Topology::new(manifest);
@@ -141,9 +142,11 @@ impl Plan {
         outcome(manifest, &topology, &degraded)
     }
 
-    /// Milliseconds without a write, at least and at most, while a leader hands over of its own accord: two round trips to
-    /// a quorum, and members hear of the new one with its next heartbeat. The last one to write again is the most distant
-    /// voter, which has to connect first.
+    /// Returns the minimum and maximum write downtime of a planned leadership transfer, in
+    /// milliseconds.
+    ///
+    /// The transfer takes two quorum round trips, and members learn of the new leader with its next
+    /// heartbeat. The most distant voter resumes last because it must connect first.
     #[must_use]
     pub fn leader_transfer_ms(manifest: &Manifest) -> (f64, f64) {
         let topology = Topology::new(manifest);
@@ -153,40 +156,43 @@ impl Plan {
         (transfer_ms, transfer_ms + deploy::heartbeat_ms(manifest) as f64 + connecting)
     }
 
-    /// Rows of a single fault.
+    /// Returns the single-fault rows.
     pub fn single_faults(&self) -> impl Iterator<Item = &Row> {
         self.rows.iter().filter(|row| row.faults.len() == 1)
     }
 
-    /// The row of exactly these faults.
+    /// Returns the row for exactly these faults.
     #[must_use]
     pub fn row(&self, faults: &[Fault]) -> Option<&Row> {
         self.rows.iter().find(|row| row.faults == faults)
     }
 }
 
-/// The rows are of writes that wait for a quorum; this is of those that wait for another site, too.
+/// Describes site-durable writes. The rows describe quorum writes.
 fn site_writes(manifest: &Manifest, baseline: &Outcome) -> String {
     let quorum_ms = baseline.leader.as_ref().map_or(0.0, |leader| leader.write_ms);
     let write_ms = quorum_ms.max(manifest.round_trip_ms.value.between_sites);
     let behavior = match manifest.when_site_lost {
         WhenSiteLost::Fail => "they fail",
         WhenSiteLost::Block => "they wait",
-        WhenSiteLost::FallBack => "they are as safe as the table says",
+        WhenSiteLost::FallBack => "they fall back to quorum durability",
     };
     let subject = match manifest.durability() {
-        Durability::Site => "Writes wait for the other site, too (durability: site): they take",
-        _ => "Writes that ask for the other site, too (tripod-durability: site), take",
+        Durability::Site => {
+            "All writes also wait for the remote site (durability: site). They take"
+        }
+        _ => "Site-durable writes (tripod-durability: site) take",
     };
     let time = text::format_ms(write_ms);
     format!(
-        "{subject} {time}, and no lost site takes them with it. While the other site is away {behavior}."
+        "{subject} {time} and have RPO 0 if a site fails. While the remote site is \
+         unavailable, {behavior}."
     )
 }
 
 fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outcome {
     let baseline = before.best_leader();
-    // A leader that still has its quorum stays: nobody else is elected.
+    // A leader that still has a quorum stays in place, with no election.
     let leader =
         baseline.filter(|&baseline| degraded.can_lead(baseline)).or_else(|| degraded.best_leader());
     let Some(index) = leader else {
@@ -202,12 +208,13 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
         (0.0, 0.0)
     } else {
         let timeout = deploy::election_timeout_ms(manifest) as f64;
-        // What was forwarded waits a little for the successor, and the most distant member connects to it first.
+        // Forwarded proposals wait briefly for the new leader, and the most distant member must
+        // connect to it.
         let forwarded = timeout * FAILOVER_GRACE + CONNECT_ROUNDS * degraded.farthest_ms(index);
         (timeout, timeout * ELECTION_TIMEOUTS_MAX + ELECTION_ROUNDS * write_ms + forwarded)
     };
     let (center, member) =
-        manifest.members().nth(index).expect("the world has the manifest's members");
+        manifest.members().nth(index).expect("the topology has the manifest's members");
     let (member, center) = (member.name.clone(), center.name.clone());
     let outcome = Outcome {
         leader: Some(Leader { member, center, write_ms }),
@@ -220,14 +227,14 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     }
     match manifest.remote_fault_tolerance(|_, member| !degraded.reaches(index, &member.name)) {
         Some(tolerance) => Outcome { tolerates: outcome.tolerates.min(tolerance), ..outcome },
-        // A quorum writes, and nobody hears that it is done.
+        // A quorum still commits writes, but they are never acknowledged.
         None => Outcome { pause_ms: None, lost: DataLoss::Unavailable, tolerates: 0, ..outcome },
     }
 }
 
-/// What is gone where nobody can lead any more.
+/// Returns the data loss when no leader can be elected.
 fn data_loss(before: &Topology, degraded: &Topology) -> DataLoss {
-    // Whatever was acknowledged is on a majority, so somebody who has it runs unless a majority is lost.
+    // Every acknowledged write is on a majority, so it survives unless a majority is lost.
     if !degraded.has_lost_majority() {
         return DataLoss::Unavailable;
     }
@@ -252,7 +259,7 @@ mod tests {
         Fault::Lost(FailureDomain::Center(name.to_owned()))
     }
 
-    /// Voters in production, recovery and remote center.
+    /// Builds a manifest with this many voters in the production, recovery and remote centers.
     fn layout(voters: [usize; 3]) -> Manifest {
         let roles = [("production", "a"), ("local-recovery", "a"), ("remote-recovery", "b")];
         let mut text = "cluster: c\ncenters:\n".to_owned();
@@ -271,11 +278,11 @@ mod tests {
         Manifest::parse(&text).unwrap()
     }
 
-    /// Of published deployments: TiDB's 2-2-1, and what was found by enumerating the others by hand.
+    /// 2-2-1 is TiDB's published layout. The other expectations were enumerated by hand.
     #[test]
     fn predicts_latency_and_fault_tolerance_per_layout() {
-        // Write in milliseconds and members that may fail besides: healthy, production lost, recovery lost,
-        // remote lost.
+        // Write latency and fault tolerance when healthy, and without the production, recovery and
+        // remote center.
         type Cost = Option<(f64, usize)>;
         let cases: [([usize; 3], [Cost; 4]); 6] = [
             ([2, 2, 1], [Some((1.0, 2)), Some((30.0, 0)), Some((30.0, 0)), Some((1.0, 1))]),
@@ -335,11 +342,11 @@ mod tests {
             plan.row(std::slice::from_ref(fault)).unwrap().outcome.pause_ms
         };
         let r1 = Fault::Lost(FailureDomain::Member("r1".to_owned()));
-        assert_eq!(pause("durability: site\n", &r1), None, "two of two have to confirm");
+        assert_eq!(pause("durability: site\n", &r1), None, "both remote members must acknowledge");
         assert_eq!(pause("durability: site\nwhen-site-lost: fall-back\n", &r1), Some((0.0, 0.0)));
         assert_eq!(pause("", &r1), Some((0.0, 0.0)));
         let full = Plan::new(&Manifest::parse(&format!("{CITY}durability: site\n")).unwrap());
-        assert_eq!(full.baseline.tolerates, 1, "of three members two have to confirm");
+        assert_eq!(full.baseline.tolerates, 1, "two of three remote members must acknowledge");
     }
 
     #[test]
@@ -352,7 +359,7 @@ mod tests {
         assert_eq!(plan.row(&[site("beijing")]).unwrap().outcome.lost, DataLoss::Nothing);
         let partition = Fault::partition("production", "recovery");
         let both = plan.row(&[partition, Fault::partition("production", "remote")]).unwrap();
-        assert_eq!(both.outcome.leader.as_ref().unwrap().center, "recovery", "the others go on");
+        assert_eq!(both.outcome.leader.as_ref().unwrap().center, "recovery", "fails over");
     }
 
     #[test]
@@ -361,7 +368,7 @@ mod tests {
         let started = Instant::now();
         let plan = Plan::new(&largest);
         assert!(plan.rows.len() > 300, "{}", plan.rows.len());
-        // Unoptimized, and beside other tests.
+        // Allows for a debug build that runs alongside other tests.
         assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     }
 }

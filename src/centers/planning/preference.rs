@@ -1,36 +1,37 @@
-//! Who should lead: a member of the most preferred center that can.
+//! Leader preference: keeps the leader in the most preferred center that is healthy.
 //!
-//! A plain decision about what the leader sees. Elections stay fair, with equal timeouts: after a disaster the
-//! remote member may alone have the last write, so it must be able to win. The leader then goes home by itself,
-//! by a transfer, which costs a moment and no election.
+//! Elections are not biased and all timeouts are equal, because after a disaster a remote member
+//! may be the only one with the latest write. The elected leader then transfers leadership to a
+//! preferred center, which avoids an election timeout.
 
 use std::time::Duration;
 
-/// How long a member must have answered and kept up before it is trusted with leading.
+/// How long a member must be responsive and caught up before it receives leadership.
 pub const STABLE_MIN: Duration = Duration::from_secs(5);
-/// Time between two transfers, so that two centers with a bad line between them don't pass it to and fro.
+/// Minimum time between transfers, which prevents flapping over an unstable link.
 pub const TRANSFER_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// Another voter as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Its center.
+    /// The member's center.
     pub center: String,
-    /// Since when it has answered and kept up without a break.
+    /// How long the member has been continuously responsive and caught up.
     pub stable_for: Duration,
 }
 
-/// The place of a center among those that should lead; centers that are not named come last.
+/// Returns the position of `center` in the preference order. Unlisted centers rank last.
 #[must_use]
 pub fn rank(order: &[String], center: &str) -> usize {
     order.iter().position(|name| name == center).unwrap_or(order.len())
 }
 
-/// The voter to hand over to; `None` where the leader is in its place. `order` has the centers that should lead, the
-/// first before all others; centers that it does not name come last. `since_last` is the time since leadership was
-/// last handed over by this decision, if it was.
+/// Returns the voter to transfer leadership to, or `None` if the leader should stay.
+///
+/// `order` lists the centers from most to least preferred. `since_last` is the time since the last
+/// such transfer, if any.
 #[must_use]
 pub fn successor(
     order: &[String],
@@ -82,7 +83,7 @@ mod tests {
         assert_eq!(
             successor("nowhere", &[recovery], None),
             Some(1),
-            "a center without a rank is the last"
+            "an unlisted center ranks last"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Leader election among the holders of leases.
+//! Lease-based leader election.
 
 use bytes::Bytes;
 use tripod_storage::{
@@ -21,23 +21,24 @@ pub struct LeaderKey {
     pub name: Bytes,
     /// The leader's key.
     pub key: Bytes,
-    /// Revision that made it.
+    /// Create revision of the key.
     pub revision: Revision,
-    /// Lease it is attached to.
+    /// Lease attached to the key.
     pub lease: LeaseId,
 }
 
 impl Client {
-    /// Waits until the holder of `lease` leads the election `name`; 0 makes a lease of 60 seconds
-    /// that nobody renews. The leader publishes `value`. The header is that of the step which put
-    /// the key.
+    /// Campaigns in the election `name` and waits until elected, with `value` as the leader's
+    /// value.
     ///
-    /// Dropping the call while it waits gives the place up.
+    /// A `lease` of 0 grants a 60-second lease that is not kept alive. The returned header is from
+    /// the write that created the key. Dropping the future withdraws the candidacy.
     ///
     /// # Errors
-    /// [`Error::NotElected`] if the lease or the key went away while waiting,
-    /// [`Rejected::LeaseNotFound`](tripod_storage::Rejected::LeaseNotFound), the availability
-    /// errors: after [`Error::Timeout`] the place may be taken all the same, until the lease ends.
+    /// Returns [`Error::NotElected`] if the lease or key disappears while waiting, and
+    /// [`Rejected::LeaseNotFound`](tripod_storage::Rejected::LeaseNotFound) for an unknown lease.
+    /// Also fails if the cluster is unavailable. After [`Error::Timeout`], the key may exist until
+    /// the lease expires.
     ///
     /// Source: etcd `CampaignRequest`.
     pub async fn campaign(
@@ -67,10 +68,11 @@ impl Client {
         Ok((enqueued.header, leader))
     }
 
-    /// Changes the value that a leader, or somebody who waits, has published.
+    /// Updates the value of a leader or candidate without a new election.
     ///
     /// # Errors
-    /// [`Error::NotElected`] if the key is gone or another one's, the availability errors.
+    /// Returns [`Error::NotElected`] if the key was deleted or recreated. Also fails if the cluster
+    /// is unavailable.
     ///
     /// Source: etcd `ProclaimRequest`.
     pub async fn proclaim(&self, leader: &LeaderKey, value: Bytes) -> ClientResult<()> {
@@ -89,10 +91,11 @@ impl Client {
         if response.succeeded { Ok((header, ())) } else { Err(Error::NotElected) }
     }
 
-    /// The leader's pair.
+    /// Returns the key and value of the election's current leader.
     ///
     /// # Errors
-    /// [`Error::NoElectionLeader`], the availability errors.
+    /// Returns [`Error::NoElectionLeader`] if there is no leader. Also fails if the cluster is
+    /// unavailable.
     ///
     /// Source: etcd `LeaderRequest`.
     pub async fn election_leader(&self, name: &[u8]) -> ClientResult<KeyValue> {
@@ -101,50 +104,49 @@ impl Client {
         Ok((header, first))
     }
 
-    /// Gives leadership, or the wait for it, up. Somebody else's key stays; that is no error.
+    /// Gives up leadership or candidacy. Does nothing if the key was deleted or recreated.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     ///
     /// Source: etcd `ResignRequest`.
     pub async fn resign(&self, leader: &LeaderKey) -> ClientResult<()> {
-        // As etcd, which makes a session even here.
+        // etcd creates a session even to resign.
         self.lease_or_new(leader.lease).await?;
         let (header, _) = self.delete_if_created_at(&leader.key, leader.revision).await?;
         Ok((header, ()))
     }
 
-    /// Follows the leaders of an election and what they publish.
+    /// Observes the leaders of an election and their proclaimed values.
     #[must_use]
     pub fn observe(&self, name: &[u8]) -> ElectionObserver {
         ElectionObserver { client: self.clone(), prefix: queue_prefix(name), leader_watch: None }
     }
 }
 
-/// The leaders of an election as they come (etcd's `Observe`).
+/// A stream of an election's leader changes (etcd `Observe`).
 #[derive(Debug)]
 pub struct ElectionObserver {
     client: Client,
     prefix: Bytes,
-    /// Changes of the present leader's key.
+    /// Watch on the current leader's key.
     leader_watch: Option<Watcher>,
 }
 
 impl ElectionObserver {
-    /// The present leader's pair at first; then each change of it, and each new leader.
+    /// Returns the current leader on the first call, and then waits for new values and new leaders.
     ///
-    /// Values that a leader published in quick succession all come; between two leaders nothing
-    /// is told.
+    /// Every proclaimed value is delivered. Nothing is reported while there is no leader.
     ///
     /// # Errors
-    /// The availability errors.
+    /// Fails if the cluster is unavailable.
     pub async fn next(&mut self) -> Result<Vec<(Header, KeyValue)>, Error> {
         loop {
             let Some(watcher) = &mut self.leader_watch else { return self.find_leader().await };
             let events = match watcher.next().await {
                 Ok(WatchUpdate::Events(events)) => events,
                 Ok(WatchUpdate::Progress(_)) => continue,
-                // Looks at the present state again.
+                // Reread the current leader.
                 Err(WatchError::Compacted { .. }) => {
                     self.leader_watch = None;
                     continue;
@@ -159,7 +161,7 @@ impl ElectionObserver {
                     self.leader_watch = None;
                     break;
                 }
-                // As of the event, whatever was written since.
+                // The header carries the event's revision, not the current one.
                 changes
                     .push((Header { revision: event.kv.mod_revision, ..current_header }, event.kv));
             }
@@ -169,7 +171,7 @@ impl ElectionObserver {
         }
     }
 
-    /// Waits until there is a leader and follows it.
+    /// Waits for a leader and starts watching its key.
     async fn find_leader(&mut self) -> Result<Vec<(Header, KeyValue)>, Error> {
         loop {
             let (header, response) = self.client.range(queue_head(&self.prefix), false).await?;
@@ -187,7 +189,8 @@ impl ElectionObserver {
         }
     }
 
-    /// The first key put under the prefix from revision `from` on; none to look again.
+    /// Waits for the first put under the prefix at or after `from`. Returns `None` if that revision
+    /// was compacted.
     async fn first_put(&self, from: Revision) -> Result<Option<(Header, KeyValue)>, Error> {
         let mut watcher = self.client.watch(WatchRequest {
             key: self.prefix.clone(),

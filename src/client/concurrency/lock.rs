@@ -1,4 +1,4 @@
-//! Mutual exclusion among the holders of leases.
+//! Lease-based distributed locks.
 
 use bytes::Bytes;
 use tripod_storage::{LeaseId, command::DeleteRange};
@@ -9,17 +9,18 @@ use super::{
 };
 
 impl Client {
-    /// Waits until the lock `name` belongs to `lease`; 0 makes a lease of 60 seconds that nobody
-    /// renews. Answers the key that proves it: the lock is held for as long as the key exists,
-    /// so compare its creation revision in the transactions that the lock guards.
+    /// Acquires the lock `name` for `lease` and returns the ownership key.
     ///
-    /// Asking again with a lease that holds or waits takes the same place. Dropping the call
-    /// while it waits gives the place up.
+    /// The lock is held while the key exists, so compare its create revision in the transactions
+    /// that the lock guards. A `lease` of 0 grants a 60-second lease that is not kept alive.
+    /// Calling again with the same lease reuses its queue position. Dropping the future leaves the
+    /// queue.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if the lease or the key went away while waiting,
-    /// [`Rejected::LeaseNotFound`](tripod_storage::Rejected::LeaseNotFound), the availability
-    /// errors. After [`Error::Timeout`] the place may be taken all the same: ask again, or revoke the lease.
+    /// Returns [`Error::LockLost`] if the lease or key disappears while waiting, and
+    /// [`Rejected::LeaseNotFound`](tripod_storage::Rejected::LeaseNotFound) for an unknown lease.
+    /// Also fails if the cluster is unavailable. After [`Error::Timeout`] the key may exist, so
+    /// retry or revoke the lease.
     ///
     /// Source: etcd `LockRequest`.
     pub async fn lock(&self, name: &[u8], lease: LeaseId) -> ClientResult<Bytes> {
@@ -33,7 +34,7 @@ impl Client {
         self.wait_for_turn(&entry).await?;
         let (header, current) = self.get_entry(&entry).await?;
         if current.is_none() {
-            // What is there now, if anything, is not this call's to delete.
+            // If the key exists again, it belongs to another call.
             guard.disarm();
             return Err(Error::LockLost);
         }
@@ -41,10 +42,10 @@ impl Client {
         Ok((header, entry.key))
     }
 
-    /// Gives a lock's key back: a plain deletion of whatever key it is.
+    /// Releases a lock by deleting `key`. The key is not checked to be a lock key.
     ///
     /// # Errors
-    /// As [`Client::delete_range`].
+    /// Same as [`Client::delete_range`].
     ///
     /// Source: etcd `UnlockRequest`.
     pub async fn unlock(&self, key: Bytes) -> ClientResult<()> {

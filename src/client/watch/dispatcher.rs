@@ -1,15 +1,15 @@
 //! Fan-out of applied events to watchers: one dispatcher for each front-end thread.
 //!
-//! The dispatcher is a cursor over the state machine's ring of recent events. When entries are applied
-//! it wakes once, matches what is new against its watchers and drops deliveries into the
-//! mailboxes of the streams concerned, waking each of them once. The events of a revision, and
-//! their encoding, are shared by all who receive them. A stream that has nothing else to say may
-//! take them at once instead ([`DirectSender`](super::mailbox::Direct)), without being woken.
+//! The dispatcher is a cursor over the state machine's ring of recent events. After entries are
+//! applied, it matches the new events against its watchers, queues them in the streams' mailboxes
+//! and wakes each stream once. Recipients share the events and their encoding. Events for an idle
+//! stream can be written directly ([`DirectSender`](super::mailbox::DirectSender)) without waking
+//! it.
 //!
 //! Invariants:
-//! - every event below `cursor` has been delivered to every registered watcher that wants it;
-//! - a watcher whose mailbox is full is unregistered and told from which revision it lags; it then
-//!   reads history. So memory is bounded and no event is skipped.
+//! - every event below `cursor` has been delivered to every matching registered watcher;
+//! - a watcher with a full mailbox is unregistered and catches up from history, so memory is
+//!   bounded and no event is skipped.
 
 use std::{
     collections::HashMap,
@@ -33,15 +33,14 @@ use super::mailbox::{Delivery, EventBatch, Mailbox, SharedEvent, SharedEvents};
 
 pub use tripod_storage::watch::Filters;
 
-/// Room for watchers of one event that a dispatcher keeps.
+/// Capacity retained by the buffer of matched watchers.
 const MATCHED_CAPACITY: usize = 4096;
-/// Deliveries of one page that go around the mailboxes: the streams' connections send them before
-/// they count against any other limit.
+/// Maximum direct deliveries per page. They bypass the mailbox limits, so they need their own.
 const DIRECT_MAX: usize = 1 << 16;
-/// Events taken from the ring under one read lock.
+/// Maximum events read from the ring per lock acquisition.
 const DISPATCH_EVENTS_MAX: usize = 4096;
 
-/// Names a registered watcher inside one dispatcher.
+/// Identifies a watcher's registration within a dispatcher.
 pub type WatcherKey = u64;
 
 #[derive(Debug)]
@@ -50,16 +49,16 @@ struct Registration {
     watch_id: i64,
     options: WatchOptions,
     from: Revision,
-    /// No event since it was asked last.
+    /// Whether no event was delivered since the last `take_idle`.
     is_idle: bool,
 }
 
-/// What a watcher wants of the events in its range.
+/// Per-watcher delivery options.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchOptions {
-    /// Kinds to leave out.
+    /// Event types to omit.
     pub filters: Filters,
-    /// The version before each event too.
+    /// Whether to include the previous key-value pair.
     pub prev_kv: bool,
 }
 
@@ -68,33 +67,33 @@ struct State {
     watchers: WatcherSet<WatcherKey>,
     registered: HashMap<WatcherKey, Registration>,
     next_key: WatcherKey,
-    /// Watchers of the event at hand; empty but for its room.
+    /// Reusable buffer for the watchers that match an event.
     matched: Vec<WatcherKey>,
     /// First revision not dispatched yet.
     cursor: Revision,
-    /// Has events kept; there while there are watchers.
+    /// Makes the state machine record events. Present while there are watchers.
     listener: Option<Listener>,
 }
 
-/// See the module's text.
+/// Delivers applied events to the watchers of one thread.
 #[derive(Debug)]
 pub struct Dispatcher {
     node: RaftNode,
     /// Held while events move from the ring to mailboxes, so that none is delivered twice.
     dispatching: Mutex<()>,
     state: Mutex<State>,
-    /// For metrics.
+    /// Counters for metrics.
     counts: DispatcherCounts,
-    /// Signalled when there is a watcher again: without one the dispatcher sleeps, so that writes of a
-    /// store that nobody watches wake no front-end thread.
+    /// Signaled when the first watcher registers. The dispatcher sleeps until then, so unwatched
+    /// writes wake no front-end thread.
     watcher_added: Notify,
     /// Bytes in all mailboxes.
     mailbox_bytes: Arc<AtomicUsize>,
 }
 
 impl Dispatcher {
-    /// A dispatcher that starts at the node's present revision. [`Dispatcher::run`] must be polled for
-    /// deliveries to happen.
+    /// Creates a dispatcher at the current revision. It delivers events only while
+    /// [`Dispatcher::run`] is polled.
     #[must_use]
     pub fn new(node: RaftNode) -> Arc<Self> {
         let cursor = node.state().read().revision() + 1;
@@ -119,13 +118,13 @@ impl Dispatcher {
         })
     }
 
-    /// A mailbox for one stream.
+    /// Creates a mailbox for a new stream.
     #[must_use]
     pub fn mailbox(&self) -> Arc<Mailbox> {
         Arc::new(Mailbox::new(Arc::clone(&self.mailbox_bytes)))
     }
 
-    /// Dispatches until the node stops.
+    /// Dispatches events until the member stops.
     pub async fn run(self: Arc<Self>) {
         let mut applied = self.node.applied();
         loop {
@@ -139,7 +138,7 @@ impl Dispatcher {
         }
     }
 
-    /// Whether there is nobody to dispatch for; nobody needs events then.
+    /// Stops listening for events and returns true if there are no watchers.
     fn pause_if_unused(&self) -> bool {
         let mut state = self.state.lock();
         let is_unused = state.registered.is_empty();
@@ -149,11 +148,11 @@ impl Dispatcher {
         is_unused
     }
 
-    /// Registers a watcher for events from `from` on, if the dispatcher has not dispatched `from` yet;
-    /// otherwise answers how far it is, and the caller reads history first.
+    /// Registers a watcher for events at or after revision `from`.
     ///
     /// # Errors
-    /// The dispatcher's cursor: the first revision it has yet to dispatch.
+    /// If `from` was already dispatched, returns the next revision to dispatch. The caller must
+    /// catch up from history first.
     pub fn register(
         &self,
         mailbox: &Arc<Mailbox>,
@@ -168,7 +167,7 @@ impl Dispatcher {
         };
         let mut state = self.state.lock();
         if state.registered.is_empty() {
-            // The dispatcher may have slept through these; nobody here has waited for them.
+            // Skip the revisions applied while there were no watchers.
             state.cursor = state.cursor.max(newest + 1);
             state.listener = Some(listener);
             self.watcher_added.notify_one();
@@ -185,14 +184,14 @@ impl Dispatcher {
         Ok(key)
     }
 
-    /// Forgets a watcher; deliveries already in the mailbox stay there.
+    /// Removes a watcher. Deliveries already in its mailbox remain.
     pub fn unregister(&self, key: WatcherKey) {
         let mut state = self.state.lock();
         state.registered.remove(&key);
         state.watchers.remove(&key);
     }
 
-    /// Whether a watcher had no event since this was asked last.
+    /// Returns whether the watcher has had no events since the previous call.
     pub fn take_idle(&self, key: WatcherKey) -> bool {
         let mut state = self.state.lock();
         state
@@ -201,8 +200,8 @@ impl Dispatcher {
             .is_none_or(|watcher| std::mem::replace(&mut watcher.is_idle, true))
     }
 
-    /// The store's revision, if all events up to it are out of the dispatcher and out of `mailbox`,
-    /// which means that its stream has seen them. `None` while something waits there.
+    /// Dispatches pending events and returns the revision that the stream has fully received, or
+    /// `None` if `mailbox` is not empty.
     pub fn progress(&self, mailbox: &Mailbox) -> Option<Revision> {
         self.dispatch_all();
         let state = self.state.lock();
@@ -214,7 +213,7 @@ impl Dispatcher {
         while self.dispatch() {}
     }
 
-    /// Takes one page of events from the ring; true when there may be more.
+    /// Dispatches one page of events. Returns true if there may be more.
     fn dispatch(&self) -> bool {
         let from = self.state.lock().cursor;
         let (events, newest) = {
@@ -227,7 +226,7 @@ impl Dispatcher {
             return true;
         };
         if events.is_empty() {
-            // Revisions without events do not exist but after an installed snapshot.
+            // Revisions without events occur only after a snapshot is installed.
             state.cursor = state.cursor.max(newest + 1);
             return false;
         }
@@ -238,34 +237,34 @@ impl Dispatcher {
     }
 }
 
-/// What a dispatcher and the streams on it count.
+/// Counters shared by a dispatcher and its streams.
 #[derive(Debug, Default)]
 pub(super) struct DispatcherCounts {
     pub(super) streams: AtomicU64,
     pub(super) watchers: AtomicU64,
-    /// Events put into mailboxes, and taken out.
+    /// Events added to mailboxes.
     queued: AtomicU64,
     pub(super) dequeued: AtomicU64,
-    /// Bytes of the keys that are watched.
+    /// Total size of the watched keys.
     pub(super) key_bytes: AtomicUsize,
-    /// Events handed to clients.
+    /// Events sent to clients.
     pub(super) sent: AtomicU64,
 }
 
-/// A dispatcher as read for metrics.
+/// A point-in-time copy of a dispatcher's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DispatcherStats {
     /// Watch streams.
     pub streams: u64,
-    /// Watchers on them.
+    /// Watchers across all streams.
     pub watchers: u64,
-    /// Those that read history because they are behind.
+    /// Watchers that are catching up from history.
     pub unsynced: u64,
-    /// Events handed to clients.
+    /// Events sent to clients.
     pub sent: u64,
-    /// Events that wait in mailboxes.
+    /// Events queued in mailboxes.
     pub pending: u64,
-    /// Revisions the dispatcher has yet to look at; 0 while nobody watches.
+    /// Revisions not yet dispatched, or 0 if there are no watchers.
     pub lag: u64,
 }
 
@@ -274,7 +273,7 @@ impl Dispatcher {
         &self.counts
     }
 
-    /// Counters and backlog.
+    /// Returns the current counters and backlog.
     #[must_use]
     pub fn stats(&self) -> DispatcherStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -299,10 +298,10 @@ impl Dispatcher {
 }
 
 impl State {
-    /// The ring has moved on without this dispatcher: every watcher must read history from the cursor.
+    /// Moves every watcher to history, because the ring no longer contains the cursor.
     fn mark_all_lagging(&mut self, cursor: Revision) {
         let mut registered: Vec<_> = self.registered.drain().collect();
-        // The oldest first, whatever the table's order.
+        // Sort by registration order for determinism.
         registered.sort_unstable_by_key(|(key, _)| *key);
         for (key, watcher) in registered {
             self.watchers.remove(&key);
@@ -326,7 +325,7 @@ impl State {
         delivered
     }
 
-    /// `events` share one revision.
+    /// Delivers the events of a single revision.
     fn deliver_revision(
         &mut self,
         events: &[Arc<Event>],
@@ -368,7 +367,7 @@ impl State {
         }
     }
 
-    /// Hands one watcher those of the events that it wants.
+    /// Delivers the events that pass a watcher's filters.
     fn deliver_to(
         &mut self,
         key: WatcherKey,
@@ -419,13 +418,13 @@ impl State {
     }
 }
 
-/// What became of a page of events.
+/// Delivery counts for one page of events.
 #[derive(Debug, Default)]
 struct DeliveryCounts {
-    /// Deliveries that went around the mailboxes.
+    /// Deliveries that bypassed the mailboxes.
     direct: usize,
-    /// Events in them.
+    /// Events in those deliveries.
     sent: u64,
-    /// Events that went into mailboxes.
+    /// Events queued in mailboxes.
     queued: u64,
 }

@@ -1,10 +1,10 @@
-//! What the dispatcher leaves for one stream: a bounded mailbox, and the short way around it.
+//! The bounded queue between the dispatcher and a watch stream, and the fast path that bypasses it.
 //!
 //! Invariants:
-//! - a mailbox holds at most [`MAILBOX_DELIVERIES_MAX`] deliveries and [`MAILBOX_BYTES_MAX`], and
-//!   all mailboxes of a dispatcher together little more than [`MAILBOXES_BYTES_MAX`];
-//! - events go around it only while it is empty and its stream has nothing to say, so that the
-//!   client sees them in order.
+//! - a mailbox holds at most [`MAILBOX_DELIVERIES_MAX`] deliveries and [`MAILBOX_BYTES_MAX`] bytes,
+//!   and a dispatcher's mailboxes total little more than [`MAILBOXES_BYTES_MAX`];
+//! - events bypass the mailbox only while it is empty and its stream is idle, which preserves
+//!   ordering.
 
 use std::{
     cell::OnceCell,
@@ -23,25 +23,25 @@ use tripod_storage::{Revision, command::Event};
 
 use super::dispatcher::WatcherKey;
 
-/// Deliveries that wait in one stream's mailbox before its watchers fall back to history.
+/// Maximum deliveries in a mailbox before its watchers fall back to history.
 pub const MAILBOX_DELIVERIES_MAX: usize = 1024;
-/// Bytes that wait in one stream's mailbox before that; one delivery of any size has room.
+/// Maximum bytes in a mailbox. A single delivery of any size is always accepted.
 pub const MAILBOX_BYTES_MAX: usize = 4 << 20;
-/// Bytes in all mailboxes of a dispatcher above which each may hold [`PRESSURE_BYTES_MAX`].
+/// Total bytes in a dispatcher's mailboxes above which each is limited to [`PRESSURE_BYTES_MAX`].
 pub const MAILBOXES_BYTES_MAX: usize = 256 << 20;
-/// Bytes in one mailbox while those of its dispatcher together hold too much.
+/// Maximum bytes in a mailbox under memory pressure.
 pub const PRESSURE_BYTES_MAX: usize = 16 << 10;
-/// What a delivery costs beside the events it keeps, in bytes.
+/// Memory overhead of a delivery, excluding its events.
 const DELIVERY_OVERHEAD_BYTES: usize = 256;
-/// Room that an empty mailbox keeps.
+/// Capacity retained by an empty mailbox.
 const IDLE_CAPACITY: usize = 16;
 
-/// An event with room for its encoding, so that a thousand watchers encode it once.
+/// An event with a cached encoding shared by all watchers.
 #[derive(Debug)]
 pub struct SharedEvent {
     /// The event.
     pub event: Arc<Event>,
-    /// Encoding without `prev_kv`, made by the first transport that needs it.
+    /// The encoding without `prev_kv`, computed on first use.
     pub wire: OnceLock<Bytes>,
 }
 
@@ -51,24 +51,24 @@ impl From<Arc<Event>> for SharedEvent {
     }
 }
 
-/// Events of one revision, in order, shared by the watchers that receive exactly these.
+/// The ordered events of one revision, shared by all watchers that receive the same set.
 pub type SharedEvents = Arc<[Arc<SharedEvent>]>;
 
 /// Events of one revision for one watcher.
 #[derive(Debug)]
 pub struct Delivery {
-    /// The watcher's id on its stream.
+    /// The watcher's ID on its stream.
     pub watch_id: i64,
-    /// The registration it is for: an id may be given to another watcher meanwhile.
+    /// The target registration, needed because a watch ID can be reused.
     pub key: WatcherKey,
     /// The revision all events share.
     pub revision: Revision,
-    /// In the order of their sub-revisions.
+    /// The events, ordered by sub-revision.
     pub events: SharedEvents,
 }
 
 impl Delivery {
-    /// Bytes it keeps from being freed. Events are shared, and counted once for each mailbox.
+    /// Returns the memory that this delivery retains. Shared events count once per mailbox.
     fn bytes(&self) -> usize {
         let event =
             |shared: &Arc<SharedEvent>| shared.event.kv.key.len() + shared.event.kv.value.len();
@@ -76,67 +76,66 @@ impl Delivery {
     }
 }
 
-/// Events on offer to many streams, with room for what their encodings have in common.
+/// Events being sent to many streams, with a cache for the common parts of the encoding.
 #[derive(Debug)]
 pub struct EventBatch<'e> {
     /// The revision all events share.
     pub revision: Revision,
-    /// In the order of their sub-revisions.
+    /// The events, ordered by sub-revision.
     pub events: &'e SharedEvents,
-    /// What comes before and after the watcher's id, made by the first stream.
+    /// The encoded bytes before and after the watch ID, computed on first use.
     pub wire: OnceCell<(Bytes, Bytes)>,
 }
 
 impl<'e> EventBatch<'e> {
-    /// An offer nobody has encoded yet.
+    /// Creates a batch with an empty encoding cache.
     #[must_use]
     pub fn new(revision: Revision, events: &'e SharedEvents) -> Self {
         Self { revision, events, wire: OnceCell::new() }
     }
 }
 
-/// A short way to a stream's client, for events that come while the stream has nothing else to
-/// say. It is used on the thread that runs the dispatcher only.
+/// Writes events directly to an idle stream's connection. Used only on the dispatcher's thread.
 pub trait DirectSender: Send + Sync + std::fmt::Debug {
-    /// Sends the events on behalf of a watcher; `false` if there is no room, and nothing was sent.
+    /// Sends the events for a watcher. Returns `false` and sends nothing if there is no capacity.
     fn send(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool;
 }
 
-/// Something for a stream.
+/// An entry in a [`Mailbox`].
 #[derive(Debug)]
 pub enum MailboxItem {
-    /// Events.
+    /// Events for one watcher.
     Delivery(Delivery),
-    /// A watcher was unregistered, after everything before this.
+    /// The watcher fell behind and was unregistered. Its earlier deliveries precede this item.
     Lagging {
-        /// The watcher's id on its stream.
+        /// The watcher's ID on its stream.
         watch_id: i64,
         /// The registration that ended.
         key: WatcherKey,
-        /// The first revision it misses.
+        /// The first undelivered revision.
         from: Revision,
     },
 }
 
-/// Where a stream receives what the dispatcher has for it.
+/// A stream's queue of dispatched events.
 #[derive(Debug)]
 pub struct Mailbox {
     inbox: Mutex<Inbox>,
     /// Bytes in all mailboxes of the dispatcher.
     total_bytes: Arc<AtomicUsize>,
-    /// The stream waits for events and for nothing else; never while something waits here.
+    /// Whether the stream is waiting only for events. Never true while the mailbox has items.
     idle: AtomicBool,
     direct: OnceLock<Box<dyn DirectSender>>,
-    /// The stream to wake after a dispatch that left something here.
+    /// Wakes the stream after a dispatch has queued items.
     waker: AtomicWaker,
 }
 
-/// What waits in a [`Mailbox`].
+/// The contents of a [`Mailbox`].
 #[derive(Debug, Default)]
 struct Inbox {
     /// In dispatch order.
     items: VecDeque<MailboxItem>,
-    /// Of the deliveries in it.
+    /// Total size of the queued deliveries.
     bytes: usize,
 }
 
@@ -151,17 +150,17 @@ impl Mailbox {
         }
     }
 
-    /// Gives the stream a short way to its client. The first one stays.
+    /// Installs the fast path. Later calls have no effect.
     pub fn set_direct(&self, direct: Box<dyn DirectSender>) {
         let _ = self.direct.set(direct);
     }
 
-    /// The stream has something to say, so that events must wait their turn here.
+    /// Marks the stream as having pending output, which disables the fast path.
     pub fn set_busy(&self) {
         self.idle.store(false, Ordering::Release);
     }
 
-    /// The stream has nothing left to say.
+    /// Marks the stream as idle, which enables the fast path if the mailbox is empty.
     pub fn set_idle(&self) {
         if self.direct.get().is_some() {
             let inbox = self.inbox.lock();
@@ -169,13 +168,13 @@ impl Mailbox {
         }
     }
 
-    /// Sends events around the mailbox; `false` if they have to go through it.
+    /// Tries the fast path. Returns `false` if the events must be queued.
     pub(super) fn send_directly(&self, watch_id: i64, batch: &EventBatch<'_>) -> bool {
         self.idle.load(Ordering::Acquire)
             && self.direct.get().is_some_and(|direct| direct.send(watch_id, batch))
     }
 
-    /// The stream to wake from now on. Look into the mailbox after this, not before.
+    /// Registers the stream's waker. Call this before checking the mailbox to avoid a lost wakeup.
     pub fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
@@ -185,7 +184,7 @@ impl Mailbox {
         self.waker.wake();
     }
 
-    /// Takes what has waited longest.
+    /// Removes and returns the oldest item.
     pub fn pop(&self) -> Option<MailboxItem> {
         let mut inbox = self.inbox.lock();
         let item = inbox.items.pop_front()?;
@@ -200,8 +199,8 @@ impl Mailbox {
         Some(item)
     }
 
-    /// Leaves a delivery, or word that its watcher lags where there is no room: `false`. The
-    /// second answer is whether the mailbox was empty.
+    /// Queues a delivery, or a `Lagging` marker if the mailbox is full. Returns `(is_queued,
+    /// was_empty)`.
     pub(super) fn push(&self, delivery: Delivery) -> (bool, bool) {
         let bytes = delivery.bytes();
         let mut inbox = self.inbox.lock();
@@ -257,7 +256,7 @@ mod tests {
         Delivery { watch_id: 1, key: 1, revision, events }
     }
 
-    /// Fills a mailbox until it refuses; how many deliveries it took.
+    /// Fills a mailbox and returns the number of accepted deliveries.
     fn fill(mailbox: &Mailbox, value_bytes: usize) -> usize {
         (1..).take_while(|revision| mailbox.push(delivery(*revision, value_bytes)).0).count()
     }
@@ -270,7 +269,7 @@ mod tests {
         let large = Mailbox::new(Arc::clone(&total_bytes));
         assert_eq!(fill(&large, 1 << 20), MAILBOX_BYTES_MAX / (1 << 20) - 1);
         let huge = Mailbox::new(Arc::clone(&total_bytes));
-        assert_eq!(fill(&huge, 2 * MAILBOX_BYTES_MAX), 1, "one delivery of any size has room");
+        assert_eq!(fill(&huge, 2 * MAILBOX_BYTES_MAX), 1, "a single delivery always fits");
     }
 
     #[test]
@@ -305,7 +304,7 @@ mod tests {
             }
         }
         let Some(MailboxItem::Lagging { from, .. }) = mailbox.pop() else {
-            panic!("no word of it")
+            panic!("expected a lag marker")
         };
         assert_eq!((from, seen), (seen + 1, count as Revision));
         assert!(mailbox.is_empty());

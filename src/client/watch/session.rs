@@ -1,11 +1,11 @@
 //! One watch stream: many watchers, their history, live events, progress and cancellation.
 //!
-//! Messages come out in the order etcd keeps: `Created` before any event of that watcher, then
-//! its events by revision without a gap, then at most one `Canceled`.
+//! As in etcd, each watcher gets `Created`, then its events in revision order without gaps, then at
+//! most one `Canceled`.
 //!
-//! A stream whose client is slow holds little: what its bounded mailbox took, and then its
-//! watchers read history a page at a time, when the client has room again. Once that history is
-//! compacted they are canceled with the compact revision.
+//! A slow client uses bounded memory. Once its mailbox is full, its watchers read history one page
+//! at a time as the client consumes it. If that history is compacted, they are canceled with the
+//! compact revision.
 //!
 //! Source: etcd watch API guarantees, <https://etcd.io/docs/latest/learning/api/#watch-api>.
 
@@ -32,80 +32,81 @@ use super::{
     mailbox::{Delivery, DirectSender, Mailbox, MailboxItem, SharedEvent, SharedEvents},
 };
 
-/// Watchers on one stream; creating more is refused.
+/// Maximum number of watchers per stream.
 pub const WATCHERS_PER_STREAM_MAX: usize = 100_000;
-/// Bytes of watched keys that one thread's streams hold together.
+/// Maximum total size of the keys watched by one thread's streams.
 const KEYS_BYTES_MAX: usize = 64 << 20;
-/// Events read from history for one watcher before the others get their turn.
+/// Events read from history for one watcher before moving on to the next.
 const HISTORY_PAGE_EVENTS: usize = 1000;
-/// The id in answers that concern no watcher.
+/// The watch ID of responses that do not belong to a watcher.
 pub const NO_WATCHER: i64 = -1;
 
-/// What to watch (etcd `WatchCreateRequest`).
+/// The parameters of a watch (etcd `WatchCreateRequest`).
 #[derive(Clone, Debug, Default)]
 pub struct WatchRequest {
-    /// First key; empty means the very first possible key.
+    /// The key, or the start of the range. Empty means the smallest possible key.
     pub key: Bytes,
-    /// Exclusive end; empty: one key; `\0`: no end.
+    /// Exclusive end of the range. Empty watches only `key`, and `\0` watches all keys from `key`.
     pub range_end: Bytes,
-    /// First revision to see; 0: what comes after now.
+    /// First revision to deliver, or 0 to start after the current revision.
     pub start_revision: Revision,
-    /// Id to use, 0: the stream picks one.
+    /// The watch ID, or 0 to have one assigned.
     pub watch_id: i64,
-    /// Answer with the version before each event.
+    /// Include the previous key-value pair in each event.
     pub prev_kv: bool,
-    /// Tell the revision now and then while nothing happens.
+    /// Send periodic progress notifications while there are no events.
     pub progress_notify: bool,
-    /// Kinds of events to leave out.
+    /// Event types to omit.
     pub filters: Filters,
-    /// The client can put together answers split by size.
+    /// Allow large responses to be split into fragments.
     pub fragment: bool,
 }
 
-/// One answer on a watch stream.
+/// A response on a watch stream.
 #[derive(Debug)]
 pub enum Message {
-    /// The watcher exists and will deliver from its start revision on.
+    /// The watcher was created.
     Created {
-        /// Its id.
+        /// The watcher's ID.
         watch_id: i64,
         /// Current revision.
         revision: Revision,
     },
-    /// The watcher could not be made.
+    /// The create request was rejected.
     Rejected {
         /// Current revision.
         revision: Revision,
-        /// etcd's text.
+        /// The cancel reason, as etcd words it.
         reason: &'static str,
     },
-    /// The watcher ended: by request, or because its history is compacted.
+    /// The watcher was canceled by the client or by a compaction.
     Canceled {
-        /// Its id.
+        /// The watcher's ID.
         watch_id: i64,
-        /// Current revision; 0 (left out on the wire) after a compaction.
+        /// Current revision, or 0 after a compaction.
         revision: Revision,
-        /// Revision to resume at or above, 0 when canceled by request.
+        /// Oldest revision to resume from, or 0 if the client canceled.
         compact_revision: Revision,
     },
-    /// Events of one watcher, whole revisions, in order.
+    /// Events for one watcher. A revision is never split.
     Events {
-        /// The watcher.
+        /// The watcher's ID.
         watch_id: i64,
-        /// For the header: the events' revision if live, the current one from history.
+        /// Header revision: that of the events if they are live, or the current one if they are
+        /// from history.
         revision: Revision,
-        /// In order.
+        /// The events in order.
         events: SharedEvents,
-        /// Versions before, in parallel to `events`; empty unless asked for.
+        /// The previous pair of each event. Empty unless requested.
         prev_kvs: Vec<Option<KeyValue>>,
-        /// The client takes fragments.
+        /// Whether the client accepts fragments.
         fragment: bool,
     },
     /// Everything up to `revision` has been sent.
     Progress {
-        /// The watcher, or [`NO_WATCHER`] for the whole stream.
+        /// The watcher's ID, or [`NO_WATCHER`] for the whole stream.
         watch_id: i64,
-        /// See above.
+        /// The last revision that is fully delivered.
         revision: Revision,
     },
 }
@@ -114,9 +115,9 @@ pub enum Message {
 enum Position {
     /// Registered with the dispatcher.
     Live { key: WatcherKey, from: Revision },
-    /// Reading history; this revision is next.
+    /// Catching up from history, starting at revision `next`.
     History { next: Revision },
-    /// Ended because its history is compacted. It keeps its id until the client cancels it, as in etcd.
+    /// Canceled by compaction. As in etcd, the ID stays in use until the client cancels it.
     Compacted,
 }
 
@@ -125,7 +126,8 @@ struct Watcher {
     range: KeyRange,
     request: WatchRequest,
     position: Position,
-    /// No event from history since the last progress tick; the dispatcher knows of the others.
+    /// Whether no historical event was sent since the last progress tick. The dispatcher tracks
+    /// live events.
     is_idle: bool,
 }
 
@@ -148,24 +150,25 @@ pub struct Session {
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     outbox: VecDeque<Message>,
-    /// Requests for progress that wait for every watcher to be up to date.
+    /// Progress requests waiting for all watchers to catch up.
     progress_requests: u32,
     progress_interval: Duration,
     next_progress: Instant,
-    /// Set to `next_progress`, once the stream had nothing to do.
+    /// Fires at `next_progress`. Created when the stream first becomes idle.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Watchers told to the dispatcher's counts.
+    /// The watcher count last reported to the dispatcher's gauge.
     reported_watchers: usize,
-    /// Watcher whose history was read last: the next one gets the next turn.
+    /// The watcher that last read history, for round-robin scheduling.
     last_read: i64,
-    /// On whose behalf watchers are made.
+    /// The identity used to authorize new watchers.
     caller: Caller,
-    /// See [`reserved`].
+    /// Whether reserved keys are protected. See [`reserved`].
     protect_reserved: bool,
 }
 
 impl Session {
-    /// An empty stream. `progress_interval` is etcd's `--watch-progress-notify-interval`.
+    /// Creates a stream without watchers. `progress_interval` is etcd's
+    /// `--watch-progress-notify-interval`.
     #[must_use]
     pub fn new(
         node: RaftNode,
@@ -192,29 +195,29 @@ impl Session {
         }
     }
 
-    /// Keeps the orchestrator's secrets from callers without proof from now on, if `reserves`.
+    /// Sets whether anonymous callers are denied new watches on the orchestrator's secrets.
     pub(crate) fn set_protect_reserved(&mut self, protect_reserved: bool) {
         self.protect_reserved = protect_reserved;
     }
 
-    /// Events may go this way to the client while the stream has nothing else to say.
+    /// Installs the fast path used while the stream is idle.
     pub fn set_direct_sender(&self, direct: Box<dyn DirectSender>) {
         self.mailbox.set_direct(direct);
     }
 
-    /// Leaves an answer in the stream, before all events to come.
+    /// Queues a response ahead of all future events.
     fn enqueue(&mut self, message: Message) {
         self.mailbox.set_busy();
         self.outbox.push_back(message);
     }
 
-    /// Later watchers are made on behalf of `caller`; those there are stay.
+    /// Sets the identity for new watchers. Existing watchers are unaffected.
     pub fn set_caller(&mut self, caller: Caller) {
         self.caller = caller;
     }
 
-    /// Makes a watcher, or leaves the reason why not in the stream. Who may read the range now
-    /// may watch it for as long as he listens, as in etcd.
+    /// Creates a watcher, or queues a rejection. As in etcd, permissions are checked only at
+    /// creation.
     pub fn create(&mut self, mut request: WatchRequest) {
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
@@ -277,7 +280,7 @@ impl Session {
         self.next_id - 1
     }
 
-    /// Ends a watcher; an unknown id has no answer, as in etcd.
+    /// Cancels a watcher. As in etcd, an unknown ID gets no response.
     pub fn cancel(&mut self, watch_id: i64) {
         let Some(watcher) = self.watchers.remove(&watch_id) else { return };
         self.dispatcher.counts().key_bytes.fetch_sub(watcher.key_bytes(), Ordering::Relaxed);
@@ -288,24 +291,24 @@ impl Session {
         self.enqueue(Message::Canceled { watch_id, revision, compact_revision: 0 });
     }
 
-    /// Asks for a stream-wide progress message once every watcher is up to date: one for each call.
+    /// Requests one stream-wide progress notification, sent once all watchers have caught up.
     pub fn request_progress(&mut self) {
         self.mailbox.set_busy();
         self.progress_requests = self.progress_requests.saturating_add(1);
-        // Now if it can be: watchers that come or go after this have no part in it.
+        // Respond now if possible, so that later creates and cancels do not affect the result.
         self.try_send_progress();
     }
 
-    /// The next answer. Cancel safe.
+    /// Waits for the next response. Cancel safe.
     pub async fn next(&mut self) -> Message {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// The next answer. One task at a time may wait for it.
+    /// Polls for the next response. Only one task may poll at a time.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Message> {
-        // What the dispatcher dispatches from here on comes after what is said here.
+        // Disable the fast path so that new events cannot overtake the message returned here.
         self.mailbox.set_busy();
-        // Before the look into the mailbox, so that nothing falls between the two.
+        // Register before checking the mailbox to avoid a lost wakeup.
         self.mailbox.register(context.waker());
         loop {
             self.drain_mailbox();
@@ -317,7 +320,7 @@ impl Session {
                 return Poll::Ready(message);
             }
             if self.sync_next_watcher() {
-                // Others first: this asks to be polled again after them.
+                // Yield to other tasks and schedule another poll.
                 let _ = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }
@@ -338,7 +341,6 @@ impl Session {
         }
     }
 
-    /// Tells the dispatcher's counts how many watchers there are.
     fn update_watcher_gauge(&mut self) {
         let count = self.watchers.len();
         if count != self.reported_watchers {
@@ -349,8 +351,7 @@ impl Session {
         }
     }
 
-    /// Moves what the dispatcher left in the mailbox into the outbox, once that is empty. Leaves an empty
-    /// mailbox or something in the outbox.
+    /// Processes mailbox items until the outbox has a message or the mailbox is empty.
     fn drain_mailbox(&mut self) {
         while self.outbox.is_empty() {
             match self.mailbox.pop() {
@@ -377,7 +378,7 @@ impl Session {
 
     fn deliver(&mut self, delivery: Delivery) {
         let Delivery { watch_id, key, revision, events } = delivery;
-        // Of a watcher canceled meanwhile, whose id another one may have.
+        // Drop deliveries for a canceled watcher, whose ID may have been reused.
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return };
         if !watcher.is_registered_as(key) {
             return;
@@ -402,7 +403,7 @@ impl Session {
         }
     }
 
-    /// One page of history for the next watcher that needs it; false when none does.
+    /// Reads one page of history for the next unsynced watcher. Returns false if there is none.
     fn sync_next_watcher(&mut self) -> bool {
         let unsynced = |(id, watcher): (&i64, &Watcher)| match watcher.position {
             Position::History { next } => Some((*id, next)),
@@ -421,7 +422,8 @@ impl Session {
         true
     }
 
-    /// A watcher that has read all of history joins the others at once: before its next turn there may be more of it.
+    /// Registers a watcher as soon as it has caught up, since it could fall behind again before its
+    /// next turn.
     fn go_live_if_caught_up(&mut self, watch_id: i64, next: Revision, revision: Revision) {
         if next > revision {
             self.go_live(watch_id, next);
@@ -470,13 +472,14 @@ impl Session {
         }
     }
 
-    /// Answers one pending progress request if every watcher is live, started and drained.
+    /// Responds to one pending progress request if every watcher is live, started and drained.
+    /// Returns whether to poll again.
     fn try_send_progress(&mut self) -> bool {
         if self.progress_requests == 0 {
             return false;
         }
         if self.watchers.is_empty() {
-            // Later etcd releases answer nothing on a stream without watchers.
+            // Recent etcd releases do not respond on a stream without watchers.
             self.progress_requests = 0;
             return false;
         }
@@ -529,7 +532,7 @@ impl Drop for Session {
     }
 }
 
-/// The range a request means, or etcd's reason to refuse it.
+/// Returns the request's key range, or etcd's reason for rejecting it.
 fn watch_range(request: &WatchRequest) -> Result<KeyRange, &'static str> {
     if request.start_revision < 0 {
         return Err("mvcc: required revision has been compacted");
@@ -541,10 +544,11 @@ fn watch_range(request: &WatchRequest) -> Result<KeyRange, &'static str> {
     Ok(KeyRange { key: request.key.clone(), end: request.range_end.clone() })
 }
 
-/// etcd's reason, as its gRPC library prints an error.
-/// [`Error::Reserved`](crate::client::Error::Reserved), as a watch is told.
-const RESERVED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: this range has secrets \
-                        of Kubernetes' API in it: use kubectl, or ask with a client certificate or as a user";
+/// The cancel reason for [`Error::Reserved`](crate::client::Error::Reserved), formatted like a
+/// grpc-go error.
+const RESERVED_REASON: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied: the range \
+ contains Kubernetes secrets; use kubectl, or authenticate with a client certificate or as \
+ a user";
 
 fn denial_reason(rejected: &Rejected) -> &'static str {
     match rejected {
@@ -561,7 +565,7 @@ fn denial_reason(rejected: &Rejected) -> &'static str {
     }
 }
 
-/// The version before each event; absent where it was created, or is compacted.
+/// Returns the previous pair of each event, or `None` if the key is new or the pair was compacted.
 fn prev_kvs(node: &RaftNode, events: &[Arc<SharedEvent>]) -> Vec<Option<KeyValue>> {
     let prev_kv = |shared: &Arc<SharedEvent>| {
         let prev = node.state().read().event_prev_kv(&shared.event);

@@ -1,4 +1,4 @@
-//! Watches whose dispatcher wakes late: what happened meanwhile is there all the same.
+//! Tests that a delayed dispatcher loses no events.
 
 use super::*;
 use crate::Tripod;
@@ -10,7 +10,7 @@ fn watch(key: &'static str, start_revision: Revision) -> WatchRequest {
 #[tokio::test]
 async fn registered_watcher_survives_compaction_before_dispatch() {
     let store = Tripod::builder().in_memory().start().await.unwrap();
-    // A client of its own, whose dispatcher sleeps until it is run below.
+    // A forked client's dispatcher does not run until it is spawned below.
     let client = store.client().fork();
     let (mut live, mut earlier) = (client.watch(watch("k", 0)), client.watch(watch("k", 2)));
     let mut last = 0;
@@ -33,7 +33,11 @@ async fn registered_watcher_survives_compaction_before_dispatch() {
         assert_eq!(seen, ["1", "2", "3"], "{name}");
     }
     let result = late.next().await;
-    assert_eq!(result, Err(WatchError::Compacted { compact_revision: last }), "began too late");
+    assert_eq!(
+        result,
+        Err(WatchError::Compacted { compact_revision: last }),
+        "created after the compaction"
+    );
     dispatcher.abort();
     drop((live, earlier, late, client));
     store.shutdown().await.unwrap();

@@ -1,4 +1,4 @@
-//! Discovery against a DNS server of a few lines on loopback.
+//! Tests discovery against a minimal DNS server on loopback.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +13,7 @@ use super::*;
 const SRV: u16 = 33;
 const A: u16 = 1;
 
-/// A DNS server that knows some names; ends when dropped.
+/// A DNS server for a fixed zone. It stops when dropped.
 struct Server {
     address: SocketAddr,
     task: JoinHandle<()>,
@@ -48,7 +48,7 @@ fn a_record(name: &str, address: [u8; 4]) -> (String, u16, Vec<u8>) {
     (name.to_owned(), A, Ipv4Addr::from(address).octets().to_vec())
 }
 
-/// The answer to one question; NXDOMAIN for a name that is not in the zone.
+/// Builds the response to a query. Returns NXDOMAIN for names outside the zone.
 fn respond(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
     let mut offset = 12;
     let mut labels = Vec::new();
@@ -126,7 +126,7 @@ async fn discovers_initial_cluster_and_local_member() {
         )
     };
     let cases = [
-        // By name, by address, in cleartext.
+        // Match by host name, by address, and without TLS.
         ("https://m2.example.test:2380", cluster("0", "own", "1")),
         ("https://10.0.0.1:2380", cluster("own", "0", "1")),
         ("http://10.0.0.3:2381", cluster("0", "1", "own")),
@@ -140,7 +140,7 @@ async fn discovers_initial_cluster_and_local_member() {
     blue.discovery_srv_name = "blue".to_owned();
     let got = initial_cluster(&blue).await.unwrap();
     assert_eq!(got.to_string(), "own=http://m1.example.test:7");
-    // Another scheme or port is another member.
+    // A different scheme, port or address does not match.
     for advertised in ["http://10.0.0.1:2380", "https://10.0.0.1:2379", "https://10.0.0.9:2380"] {
         let error = initial_cluster(&config(&server, "own", advertised)).await.unwrap_err();
         let text = error.to_string();
@@ -173,7 +173,7 @@ async fn discovers_tls_and_plaintext_endpoints() {
     assert_eq!(got, ["http://s3.example.test:9"]);
 }
 
-/// A server that has more to say than a datagram holds, and says so.
+/// The response exceeds one datagram, so the server sets the truncation bit.
 #[tokio::test]
 async fn retries_truncated_response_over_tcp() {
     const COUNT: u16 = 40;

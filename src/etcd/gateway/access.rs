@@ -1,12 +1,14 @@
-//! Who may ask from where: the Host header and cross-origin requests.
+//! Host header and cross-origin checks.
 //!
-//! `--host-whitelist` names the hosts a cleartext request may be for, against DNS rebinding
-//! (CVE-2018-1099): a page of another host that resolves to this server sends its own name.
-//! `--cors` names the origins whose pages may read answers. Both are `*` by default, as in etcd.
-//! There is no cookie and no HTTP login. The one thing that a browser says by itself is its certificate:
-//! a connection that has one takes requests of this server's own pages alone, and of origins that `--cors`
-//! names. So a foreign page can do no more than a program without credentials. Where the store holds the keys of a
-//! Kubernetes cluster that is too much, and all connections are taken like that.
+//! `--host-whitelist` lists the hosts allowed in cleartext requests. It defends against DNS
+//! rebinding (CVE-2018-1099), where the browser sends the attacker's host name. `--cors` lists the
+//! origins that may read responses. Both default to `*`, as in etcd.
+//!
+//! The server uses neither cookies nor HTTP authentication, so a client certificate is the only
+//! credential a browser sends automatically. Connections with one accept only same-origin requests
+//! and origins listed in `--cors`, which leaves a cross-origin page with anonymous access at most.
+//! If the store backs a Kubernetes cluster, even that is unsafe and the check applies to all
+//! connections.
 
 use std::net::IpAddr;
 
@@ -18,7 +20,7 @@ use hyper::{
 use super::response;
 use crate::net::transport::service::HttpBody;
 
-/// The name in a Host header, without its port.
+/// Strips the port from a Host header value.
 fn host_name(host: &str) -> &str {
     if let Some(rest) = host.strip_prefix('[') {
         return rest.split_once(']').map_or(host, |(name, _)| name);
@@ -29,12 +31,12 @@ fn host_name(host: &str) -> &str {
     }
 }
 
-/// Whether a list leaves nobody out.
+/// Returns whether the allowlist permits everything.
 pub(super) fn allows_any(list: &[String]) -> bool {
     list.is_empty() || list.iter().any(|entry| entry == "*")
 }
 
-/// The refusal of a request for a host that is not in the list.
+/// Returns an error response if the request's host is not in `whitelist`.
 pub(super) fn reject_host(headers: &HeaderMap, whitelist: &[String]) -> Option<Response<HttpBody>> {
     if allows_any(whitelist) {
         return None;
@@ -46,30 +48,32 @@ pub(super) fn reject_host(headers: &HeaderMap, whitelist: &[String]) -> Option<R
         return None;
     }
     let text = format!(
-        "the Host header {name:?} is none of this server's names; ask by one of them, use https, \
-         or start the server with --host-whitelist {name:?}"
+        "host {name:?} is not allowed; use an allowed host name, use https, or start the \
+         server with --host-whitelist {name:?}"
     );
     Some(response::text(StatusCode::MISDIRECTED_REQUEST, &text))
 }
 
-/// The refusal of a handshake from a page whose origin may not read answers. Programs send no origin.
+/// Returns an error response if a WebSocket handshake's origin is not allowed. Non-browser clients
+/// send no origin.
 pub(super) fn reject_origin(headers: &HeaderMap, allowed: &[String]) -> Option<Response<HttpBody>> {
     let origin = headers.get(header::ORIGIN)?;
     if allows_any(allowed) || allowed.iter().any(|entry| entry.as_bytes() == origin.as_bytes()) {
         return None;
     }
-    let text = "pages of this origin may not open websockets here; see --cors";
+    let text = "websocket connections from this origin are not allowed; see --cors";
     Some(response::text(StatusCode::FORBIDDEN, text))
 }
 
-/// A name that nobody else can have lead to this machine: an address, or one without a domain.
+/// Returns whether `name` is safe from DNS rebinding: an IP address, a single label or
+/// `*.localhost`.
 fn is_local_host(name: &str) -> bool {
     name.parse::<IpAddr>().is_ok() || !name.contains('.') || name.ends_with(".localhost")
 }
 
-/// The refusal of a foreign page where being there is a credential: on a connection with a client's certificate, which the
-/// browser shows for any page, and where the store holds the keys of a Kubernetes cluster, which a developer runs on his own
-/// machine without any users. Whoever looks at the page has not asked for it.
+/// Returns an error response for a cross-origin browser request, to prevent CSRF. This is needed
+/// when the connection has a client certificate, which browsers present for any page, and when the
+/// store backs a Kubernetes cluster, which developers often run locally without authentication.
 pub(crate) fn reject_cross_origin<B>(
     request: &Request<B>,
     allowed: &[String],
@@ -87,11 +91,11 @@ pub(crate) fn reject_cross_origin<B>(
     let host = request.uri().authority().map(|name| name.as_str().as_bytes()).or(host);
     let host = String::from_utf8_lossy(host.unwrap_or_default());
     let scheme: &[u8] = if is_tls { b"https://" } else { b"http://" };
-    // Browsers name no origin where a page only reads what it takes for its own server.
+    // Browsers omit `Origin` on same-origin reads.
     let is_same_origin = origin.is_none_or(|origin| {
         origin.strip_prefix(scheme).is_some_and(|name| name == host.as_bytes())
     });
-    // Without TLS any name may lead here (DNS rebinding).
+    // Without TLS, any host name may resolve to this server (DNS rebinding).
     let is_trusted = is_same_origin && (is_tls || is_local_host(host_name(&host)));
     let request_origin = [scheme, host.as_bytes()].concat();
     if is_trusted
@@ -99,11 +103,11 @@ pub(crate) fn reject_cross_origin<B>(
     {
         return None;
     }
-    let text = "pages of this origin may not ask here; see --cors";
+    let text = "requests from this origin are not allowed; see --cors";
     Some(response::text(StatusCode::FORBIDDEN, text))
 }
 
-/// Leaves the cross-origin headers on an answer only where the origin may read it.
+/// Keeps the CORS headers only if `origin` is allowed.
 pub(super) fn apply_cors(
     response: &mut Response<HttpBody>,
     origin: Option<&HeaderValue>,

@@ -1,4 +1,4 @@
-//! Reading request bodies, bounded.
+//! Reads request bodies with size and time limits.
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::Body as _;
@@ -6,18 +6,18 @@ use hyper::body::Body as _;
 use super::{BODY_TIMEOUT, DISCARD_BYTES_MAX};
 use crate::net::transport::{body::next_chunk, service::HttpBody};
 
-/// Why a body could not be read.
+/// An error reading a request body.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::etcd) enum BodyError {
-    /// It has more bytes than allowed; this many were announced or arrived.
-    #[error("the body is too large: {0} bytes or more")]
+    /// The body exceeds the limit. Holds the number of bytes declared or received so far.
+    #[error("request body is too large: at least {0} bytes")]
     TooLarge(usize),
     /// The connection failed.
     #[error(transparent)]
     Io(std::io::Error),
 }
 
-/// Reads a body for as long as a client may take over it.
+/// Runs `read` with the request body timeout.
 pub(in crate::etcd) async fn with_timeout<T>(
     read: impl Future<Output = Result<T, BodyError>>,
 ) -> Result<T, BodyError> {
@@ -25,7 +25,7 @@ pub(in crate::etcd) async fn with_timeout<T>(
     tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(timed_out)?
 }
 
-/// Reads a whole body of at most `limit` bytes; one that arrives in one piece is not copied.
+/// Reads a body of at most `limit` bytes. A single-chunk body is not copied.
 pub(in crate::etcd) async fn collect(
     body: &mut HttpBody,
     limit: usize,
@@ -54,14 +54,14 @@ pub(in crate::etcd) async fn collect(
     Ok(if buffer.is_empty() { first } else { buffer.freeze() })
 }
 
-/// Reads and forgets what is left of a body, so that a client still sending gets its answer.
+/// Drains the rest of a body so that a client that is still sending receives the response.
 pub(in crate::etcd) async fn discard(body: &mut HttpBody) {
-    // What is wrong with the request is known already.
+    // The request has already failed, so further errors are irrelevant.
     let _: Result<(), BodyError> = with_timeout(skip(body)).await;
 }
 
-/// Reads and forgets a body that says nothing, to its end: a request whose body breaks off is none, and
-/// must change nothing.
+/// Reads and drops an unused body. Errors are returned because a truncated request must have no
+/// effect.
 pub(in crate::etcd) async fn skip(body: &mut HttpBody) -> Result<(), BodyError> {
     let mut dropped = 0;
     while let Some(chunk) = next_chunk(body).await.map_err(BodyError::Io)? {

@@ -1,4 +1,4 @@
-//! What headers say about a call.
+//! Builds a call context from HTTP headers.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader"
 const DURABILITY: HeaderName = HeaderName::from_static("tripod-durability");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The context of a call: what the transport knows of the connection, and the headers that
-/// the gateway passes on. A `Token` header has no meaning here.
+/// Combines the connection's context with the headers that the gateway forwards. A bare `Token`
+/// header is ignored.
 ///
 /// # Errors
-/// `InvalidArgument` for a `Grpc-Timeout` that is none.
+/// Returns `InvalidArgument` for a malformed `Grpc-Timeout`.
 pub(in crate::etcd) fn from_headers(
     headers: &HeaderMap,
     connection: CallContext,
@@ -45,7 +45,7 @@ pub(in crate::etcd) fn from_headers(
     })
 }
 
-/// gRPC's notation of a time span: digits and a unit.
+/// Parses a gRPC timeout: digits followed by a unit.
 fn parse_timeout(value: &[u8]) -> Option<Duration> {
     let (unit, digits) = value.split_last()?;
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {

@@ -1,16 +1,16 @@
-//! Forms and query strings, as Go 1.16 reads them.
+//! Form and query string parsing, compatible with Go 1.16.
 
 use bytes::Bytes;
 
-/// Names and values in order.
+/// Name-value pairs in input order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::etcd) struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Form {
-    /// Adds the pairs of `text`; `&` and `;` part them.
+    /// Appends the pairs in `text`, which are separated by `&` or `;`.
     ///
     /// # Errors
-    /// Go's text for the first broken escape; the other pairs are taken.
+    /// Returns Go's message for the first invalid escape. Valid pairs are still added.
     pub(in crate::etcd) fn add(&mut self, text: &[u8]) -> Result<(), String> {
         let mut first_error = Ok(());
         for pair in text.split(|&byte| byte == b'&' || byte == b';') {
@@ -28,27 +28,27 @@ impl Form {
         first_error
     }
 
-    /// The first value of `name`.
+    /// Returns the first value of `name`.
     pub(in crate::etcd) fn first(&self, name: &str) -> Option<&[u8]> {
         let found = self.0.iter().find(|(key, _)| key == name.as_bytes());
         found.map(|(_, value)| &value[..])
     }
 
-    /// The first value of `name`; empty where there is none.
+    /// Returns the first value of `name`, or an empty value if it is missing.
     pub(in crate::etcd) fn value(&self, name: &str) -> Bytes {
         Bytes::copy_from_slice(self.first(name).unwrap_or_default())
     }
 
-    /// All names, in order.
+    /// Returns all names in input order.
     pub(in crate::etcd) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(|(name, _)| &name[..])
     }
 }
 
-/// Resolves `%xx`, and `+` if `plus` says so.
+/// Decodes `%xx` escapes, and `+` if `plus_as_space` is set.
 ///
 /// # Errors
-/// Go's text for a broken escape.
+/// Returns Go's message for an invalid escape.
 pub(in crate::etcd) fn unescape(text: &[u8], plus_as_space: bool) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -75,10 +75,10 @@ pub(in crate::etcd) fn unescape(text: &[u8], plus_as_space: bool) -> Result<Vec<
     Ok(out)
 }
 
-/// Whether a body of this content type is a form; an absent type is none.
+/// Returns whether `content_type` denotes a URL-encoded form. An empty type does not.
 ///
 /// # Errors
-/// Go's text for a malformed one.
+/// Returns Go's message for a malformed content type.
 pub(in crate::etcd) fn is_form(content_type: &[u8]) -> Result<bool, &'static str> {
     if content_type.is_empty() {
         return Ok(false);
@@ -101,7 +101,7 @@ pub(in crate::etcd) fn is_form(content_type: &[u8]) -> Result<bool, &'static str
     Ok(kind == b"application/x-www-form-urlencoded")
 }
 
-/// Parameters of a content type: `; name=value` each; one semicolon may be left over.
+/// Validates `; name=value` parameters. One trailing semicolon is allowed.
 fn check_params(mut rest: &[u8]) -> Result<(), &'static str> {
     let mut names: Vec<Vec<u8>> = Vec::new();
     loop {
@@ -142,7 +142,7 @@ fn param(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     None
 }
 
-/// The token at the front, and the rest.
+/// Splits `text` into its leading token and the remainder.
 fn token(text: &[u8]) -> (&[u8], &[u8]) {
     let is_token = |byte: &u8| byte.is_ascii_graphic() && !b"()<>@,;:\\\"/[]?=".contains(byte);
     text.split_at(text.iter().position(|byte| !is_token(byte)).unwrap_or(text.len()))

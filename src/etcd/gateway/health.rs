@@ -1,6 +1,6 @@
-//! `/health`, `/livez` and `/readyz`: what load balancers and supervisors ask.
+//! The `/health`, `/livez` and `/readyz` endpoints.
 //!
-//! Source: etcd 3.5.1's answers for `/health`; `etcdhttp/health.go` of 3.5.11 and later for the
+//! Source: responses of etcd 3.5.1 for `/health`; `etcdhttp/health.go` of 3.5.11 and later for the
 //! probes.
 
 use std::{collections::HashSet, rc::Rc};
@@ -14,42 +14,43 @@ use crate::{
     net::transport::service::{HttpBody, Status},
 };
 
-/// What the plain endpoints must know about this node. The composition root implements it.
+/// Member state needed by the health and version endpoints. The server implements it.
 pub trait HealthSource: 'static {
-    /// The alarms raised by any member, one entry for each member and kind.
+    /// Returns the cluster's active alarms, one per member and kind.
     fn alarms(&self) -> Vec<AlarmType>;
 
-    /// This node knows a leader.
+    /// Returns whether this member knows of a leader.
     fn has_leader(&self) -> bool;
 
-    /// Resolves when a linearizable read would be answered, or fails with the reason. Bounded in
-    /// time by the implementation: etcd gives it 5 s and two election timeouts.
+    /// Checks that a linearizable read succeeds. The implementation applies the timeout; etcd uses
+    /// 5 s plus two election timeouts.
     fn linearizable_read(&self) -> LocalBoxFuture<'static, Result<(), Status>>;
 
-    /// Resolves when a serializable read would be answered, or fails with the reason.
+    /// Checks that a serializable read succeeds.
     fn serializable_read(&self) -> LocalBoxFuture<'static, Result<(), Status>>;
 
-    /// This node does not vote.
+    /// Returns whether this member is a learner.
     fn is_learner(&self) -> bool;
 
-    /// Counts an answer of `/health`.
+    /// Records the result of a `/health` request.
     fn record_health(&self, _healthy: bool) {}
 
-    /// Counts a check of the probe `livez` or `readyz`.
+    /// Records the result of a `livez` or `readyz` check.
     fn record_check(&self, _probe: &'static str, _check: &'static str, _passed: bool) {}
 
-    /// Authentication is on; the gateway then refuses certificates that name a user.
+    /// Returns whether authentication is enabled. If so, the gateway rejects certificates with a
+    /// common name.
     fn auth_enabled(&self) -> bool {
         false
     }
 
-    /// The version all members have agreed on, `None` before they did.
+    /// Returns the cluster version, or `None` until the members have agreed on one.
     fn cluster_version(&self) -> Option<Rc<str>> {
         Some(SERVER_VERSION.into())
     }
 }
 
-/// Answers `/health`.
+/// Serves `/health`.
 pub(super) async fn health(
     method: &Method,
     uri: &Uri,
@@ -73,7 +74,7 @@ pub(super) async fn health(
     }
 }
 
-/// The first thing that is wrong with the node, if any.
+/// Returns the first reason why the member is unhealthy, if any.
 async fn unhealthy_reason(query: Option<&str>, member: &dyn HealthSource) -> Option<String> {
     let excluded: HashSet<String> = query_values(query, "exclude").collect();
     let is_included = |alarm: &AlarmType| !excluded.contains(alarm.as_str_name());
@@ -94,7 +95,7 @@ async fn unhealthy_reason(query: Option<&str>, member: &dyn HealthSource) -> Opt
     read.await.err().map(|status| format!("RANGE ERROR:{status}"))
 }
 
-/// One question a probe asks.
+/// A single check within a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     DataCorruption,
@@ -132,7 +133,7 @@ impl Check {
 pub(super) struct Probe {
     name: &'static str,
     checks: &'static [Check],
-    /// One check by its own path: `exclude` means nothing there.
+    /// Whether the path selects a single check, in which case `exclude` is ignored.
     is_single: bool,
 }
 
@@ -141,7 +142,7 @@ const READYZ: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 impl Probe {
-    /// The probe at `path`: `/livez`, `/readyz`, or one check of theirs, `/readyz/NAME`.
+    /// Looks up the probe for `/livez`, `/readyz` or a single check such as `/readyz/NAME`.
     pub(super) fn find(path: &str) -> Option<Self> {
         let (name, checks, rest) = if let Some(rest) = path.strip_prefix("/livez") {
             ("livez", LIVEZ, rest)
@@ -156,7 +157,7 @@ impl Probe {
         Some(Self { name, checks: &checks[index..=index], is_single: true })
     }
 
-    /// Runs the checks that are not excluded. Every failure is told; successes only when asked.
+    /// Runs the checks that are not excluded. Results are listed on failure or with `?verbose`.
     pub(super) async fn serve(
         self,
         method: &Method,

@@ -1,4 +1,4 @@
-//! What the URLs of `--listen-metrics-urls` serve: metrics and health, nothing else.
+//! The handler for `--listen-metrics-urls`.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use hyper::{Request, Response, StatusCode, header};
 use super::{HealthSource, Observer, health, observe, response};
 use crate::net::transport::service::{CallContext, HttpBody, HttpHandler};
 
-/// Answers metrics and health. Without the headers for pages of other origins, as in etcd.
+/// Serves only metrics and health. As in etcd, responses have no CORS headers.
 #[derive(Clone)]
 pub struct Monitor {
     health: Rc<dyn HealthSource>,
@@ -16,7 +16,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// A monitor of the node that both speak for.
+    /// Creates a handler from a member's health and metrics sources.
     pub fn new(health: Rc<dyn HealthSource>, observer: Rc<dyn Observer>) -> Self {
         Self { health, observer }
     }

@@ -1,7 +1,7 @@
-//! `/metrics` and `/debug`: what monitoring asks.
+//! The `/metrics` and `/debug` endpoints.
 //!
-//! `/debug/vars` and, with `--enable-pprof`, `/debug/pprof/` say what this program can know of
-//! itself cheaply; there are no Go profiles here.
+//! `/debug/vars` and, with `--enable-pprof`, `/debug/pprof/` report process statistics that are
+//! cheap to collect. They do not serve Go profiles.
 
 use futures::future::LocalBoxFuture;
 use hyper::{
@@ -12,25 +12,25 @@ use hyper::{
 use super::response;
 use crate::{metrics::CONTENT_TYPE, net::transport::service::HttpBody};
 
-/// Where the endpoints have their numbers from. The composition root implements it.
+/// The data source of the metrics and debug endpoints. The server implements it.
 pub trait Observer: 'static {
-    /// All metrics in the Prometheus text format, packed with gzip if `packed`.
+    /// Renders all metrics in the Prometheus text format, compressed if `gzip` is set.
     fn metrics(&self, gzip: bool) -> LocalBoxFuture<'static, Vec<u8>>;
 
-    /// A JSON document of variables.
+    /// Renders the JSON document for `/debug/vars`.
     fn variables(&self) -> String;
 
-    /// The report of this name; `None` where there is none. `index` lists them.
+    /// Renders the report `name`, or returns `None` if it is unknown. `index` lists the reports.
     fn profile(&self, name: &str) -> LocalBoxFuture<'static, Option<String>>;
 
-    /// `--enable-pprof`.
+    /// Returns whether `--enable-pprof` is set.
     fn has_profiles(&self) -> bool;
 }
 
 const VARS: &str = "/debug/vars";
 const PROFILES: &str = "/debug/pprof";
 
-/// Answers `/metrics`, as etcd for every method; packed for those who can unpack, as Prometheus.
+/// Serves `/metrics` for any HTTP method, as etcd does, with gzip if the client accepts it.
 pub(super) async fn metrics(
     observer: &dyn Observer,
     request_headers: &HeaderMap,
@@ -45,8 +45,8 @@ pub(super) async fn metrics(
     response
 }
 
-/// Whether a client takes answers packed with gzip. Source: RFC 9110, section 12.5.3; `*` is left to
-/// mean nothing, as in Prometheus' own library.
+/// Returns whether the client accepts gzip (RFC 9110, section 12.5.3). `*` is ignored, as in the
+/// Prometheus client library.
 fn accepts_gzip(request_headers: &HeaderMap) -> bool {
     let lists = request_headers
         .get_all(header::ACCEPT_ENCODING)
@@ -59,7 +59,7 @@ fn accepts_gzip(request_headers: &HeaderMap) -> bool {
     })
 }
 
-/// Answers paths below `/debug/`; `None` for those that do not exist.
+/// Serves paths under `/debug/`. Returns `None` for unknown paths.
 pub(super) async fn debug(observer: &dyn Observer, path: &str) -> Option<Response<HttpBody>> {
     if path == VARS {
         return Some(response::json(StatusCode::OK, observer.variables()));
@@ -79,8 +79,8 @@ pub(super) async fn debug(observer: &dyn Observer, path: &str) -> Option<Respons
         Some(report) => response::no_sniff(response::plain(StatusCode::OK, report)),
         None => {
             let text = format!(
-                "404 page not found: there is no profile {name:?} here, see {PROFILES}/; \
-                 for CPU profiles use perf record"
+                "404 page not found: unknown profile {name:?}, see {PROFILES}/; for CPU \
+                 profiles use perf record"
             );
             response::text(StatusCode::NOT_FOUND, &text)
         }

@@ -1,17 +1,17 @@
-//! Paths that are not spelt as the routes are: old prefixes, escapes, stray slashes and dots.
+//! Path normalization: legacy prefixes, escapes, repeated slashes and dot segments.
 
 use std::borrow::Cow;
 
-/// What to do with a path.
+/// The result of resolving a path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Target<'a> {
     /// Serve this path.
     Path(Cow<'a, str>),
-    /// Send the client to this path.
+    /// Redirect to this path.
     Redirect(String),
 }
 
-/// Resolves a path that no route matched as it stands.
+/// Resolves a path that matched no route verbatim.
 pub(super) fn resolve(path: &str) -> Target<'_> {
     let mut path = percent_decode(path);
     if let Some(rest) = path.strip_prefix("/v3beta/") {
@@ -20,7 +20,8 @@ pub(super) fn resolve(path: &str) -> Target<'_> {
     let clean = clean(&path);
     if clean != *path || path == "/v3" {
         let slash = if path == "/v3" { "/" } else { "" };
-        // Decoded, it might lead to another host, or end early; what could not be decoded stays as it was.
+        // Escape a decoded path again, or it could redirect to another host or be truncated. An
+        // undecodable path is kept as is.
         let is_decoded = matches!(path, Cow::Owned(_));
         let clean = if is_decoded { escape(clean.as_bytes()) } else { clean };
         return Target::Redirect(format!("{clean}{slash}"));
@@ -28,7 +29,7 @@ pub(super) fn resolve(path: &str) -> Target<'_> {
     Target::Path(path)
 }
 
-/// The path without empty, `.` and `..` segments; a slash at the end stays.
+/// Removes empty, `.` and `..` segments, keeping a trailing slash.
 fn clean(path: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in path.split('/') {
@@ -49,7 +50,7 @@ fn clean(path: &str) -> String {
     clean
 }
 
-/// A path as a redirect names it.
+/// Percent-encodes a path for a `Location` header.
 pub(in crate::etcd) fn escape(path: &[u8]) -> String {
     let mut location = String::with_capacity(path.len());
     for &byte in path {
@@ -62,8 +63,8 @@ pub(in crate::etcd) fn escape(path: &[u8]) -> String {
     location
 }
 
-/// Resolves `%xx`. Text that is no UTF-8 afterwards, or a bad escape, stays as it was: no
-/// route has such a path.
+/// Decodes `%xx` escapes. Returns `text` unchanged on an invalid escape or invalid UTF-8, since no
+/// route matches such a path.
 pub(super) fn percent_decode(text: &str) -> Cow<'_, str> {
     // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
     percent_encoding::percent_decode_str(text)
@@ -73,7 +74,7 @@ pub(super) fn percent_decode(text: &str) -> Cow<'_, str> {
         .unwrap_or(Cow::Borrowed(text))
 }
 
-/// The values of `name` in a query string, decoded.
+/// Returns the decoded values of `name` in a query string.
 pub(super) fn query_values<'a>(
     query: Option<&'a str>,
     name: &'a str,

@@ -1,8 +1,8 @@
-//! The requests in a body that goes on: one JSON document after the other.
+//! Reads a streaming request body as a sequence of JSON documents.
 //!
 //! Invariants:
-//! - a document has a longest length, and a time from its first byte to its last;
-//! - between documents the client may be silent: that is what such a body is for.
+//! - each document has a size limit, and a timeout that starts at its first byte;
+//! - the client may be idle between documents.
 
 use std::{borrow::BorrowMut, time::Duration};
 
@@ -14,28 +14,28 @@ use crate::{
     net::transport::{body::next_chunk, service::HttpBody},
 };
 
-/// The documents of a body.
+/// A reader of the JSON documents in a body.
 pub(super) struct Requests<B> {
     pub(super) body: B,
-    /// Time for a document that has begun; none where something else bounds it.
+    /// Timeout per document, or `None` if the caller enforces one.
     pub(super) timeout: Option<Duration>,
     documents: Documents,
     bytes_max: usize,
-    /// When the document that has begun must be complete.
+    /// Deadline of the partially received document.
     deadline: Option<Instant>,
 }
 
 impl<B: BorrowMut<HttpBody>> Requests<B> {
-    /// Documents of at most `bytes_max` bytes.
+    /// Creates a reader for documents of at most `bytes_max` bytes.
     pub(super) fn new(body: B, bytes_max: usize) -> Self {
         let documents = Documents::new(bytes_max);
         Self { body, timeout: None, documents, bytes_max, deadline: None }
     }
 
-    /// Reads the next document; `None` at the end of the body.
+    /// Reads the next document, or returns `None` at the end of the body.
     ///
     /// # Errors
-    /// [`JsonError`] for what is none, is too long, or does not come to its end.
+    /// Returns [`JsonError`] if the document is malformed, too large or incomplete.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, JsonError> {
         loop {
             if let Some(document) = self.documents.next_document()? {
@@ -50,10 +50,10 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
         }
     }
 
-    /// Reads the next document as a message of type `input`, encoded for the wire.
+    /// Reads the next document and transcodes it to a protobuf message of type `input`.
     ///
     /// # Errors
-    /// As [`Requests::next`], and for what is no such message.
+    /// Fails like [`Requests::next`], or if the document does not match the message type.
     pub(super) async fn next_request(
         &mut self,
         input: MessageId,
@@ -62,12 +62,12 @@ impl<B: BorrowMut<HttpBody>> Requests<B> {
         Ok(Some(Schema::etcd().decode(input, &document)?.wire.into()))
     }
 
-    /// Lets go of what has come of a document that nobody will read.
+    /// Frees any partially received document.
     pub(super) fn clear(&mut self) {
         self.documents = Documents::new(self.bytes_max);
     }
 
-    /// The next bytes; `None` when the time of a document is over.
+    /// Reads the next chunk, or returns `None` if the document's deadline passes.
     async fn read_chunk(&mut self) -> Option<Result<Option<Bytes>, std::io::Error>> {
         let active_timeout = self.timeout.filter(|_| self.documents.has_partial());
         let read = next_chunk(self.body.borrow_mut());

@@ -1,4 +1,4 @@
-//! Answers and the headers that all of them carry.
+//! HTTP response constructors and common headers.
 
 use std::{convert::Infallible, io};
 
@@ -18,14 +18,14 @@ const METADATA_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Headers of one answer, at most; saves the map from growing.
+/// Maximum number of headers in a response, used to preallocate the map.
 const HEADERS_MAX: usize = 8;
 
 fn never(error: Infallible) -> io::Error {
     match error {}
 }
 
-/// An answer with the CORS headers and this body.
+/// Builds a response with the CORS headers.
 pub(in crate::etcd) fn with_body(status: StatusCode, body: HttpBody) -> Response<HttpBody> {
     let mut headers = HeaderMap::with_capacity(HEADERS_MAX);
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
@@ -43,7 +43,7 @@ pub(in crate::etcd) fn with_body(status: StatusCode, body: HttpBody) -> Response
     response
 }
 
-/// An answer with this body and no content type.
+/// Builds a response with a complete body and no content type.
 pub(in crate::etcd) fn full(status: StatusCode, body: impl Into<Bytes>) -> Response<HttpBody> {
     with_body(status, Full::new(body.into()).map_err(never).boxed_unsync())
 }
@@ -57,64 +57,64 @@ fn with_header(
     response
 }
 
-/// No body, no content type.
+/// Builds a response without a body or content type.
 pub(in crate::etcd) fn empty(status: StatusCode) -> Response<HttpBody> {
     full(status, Bytes::new())
 }
 
-/// A JSON document that no call made.
+/// Builds a JSON response without gRPC metadata.
 pub(in crate::etcd) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<HttpBody> {
     with_header(full(status, body), header::CONTENT_TYPE, JSON)
 }
 
-/// The result of a unary call.
+/// Builds the response to a successful unary call.
 pub(in crate::etcd) fn result(body: impl Into<Bytes>) -> Response<HttpBody> {
     with_metadata(json(StatusCode::OK, body))
 }
 
-/// Adds the header that tells the metadata of a successful call.
+/// Adds the gRPC metadata header of a successful call.
 pub(in crate::etcd) fn with_metadata(response: Response<HttpBody>) -> Response<HttpBody> {
     with_header(response, METADATA_CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
 }
 
-/// The failure of a call.
+/// Builds the response to a failed call.
 pub(in crate::etcd) fn failure(status: &Status) -> Response<HttpBody> {
     json(http_status(status.code), json_body(status))
 }
 
-/// The body of a streaming call; its length is not known.
+/// Builds a JSON response of unknown length for a streaming call.
 pub(in crate::etcd) fn stream(status: StatusCode, body: HttpBody) -> Response<HttpBody> {
     with_header(with_body(status, body), header::CONTENT_TYPE, JSON)
 }
 
-/// The same for an answer that goes on until somebody ends it.
+/// Marks a response as a long-lived stream.
 pub(in crate::etcd) fn long_lived(mut response: Response<HttpBody>) -> Response<HttpBody> {
     response.extensions_mut().insert(LongRunning);
     response
 }
 
-/// A line of text as Go's `http.Error` sends it.
+/// Builds a one-line text response like Go's `http.Error`.
 pub(in crate::etcd) fn text(status: StatusCode, line: &str) -> Response<HttpBody> {
     no_sniff(plain(status, format!("{line}\n")))
 }
 
-/// Plain text.
+/// Builds a plain-text response.
 pub(in crate::etcd) fn plain(status: StatusCode, body: String) -> Response<HttpBody> {
     with_header(full(status, body), header::CONTENT_TYPE, PLAIN)
 }
 
-/// Tells browsers to believe the content type.
+/// Disables MIME sniffing in browsers.
 pub(in crate::etcd) fn no_sniff(response: Response<HttpBody>) -> Response<HttpBody> {
     with_header(response, header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"))
 }
 
-/// The refusal of all methods but GET.
+/// Builds a 405 response for a GET-only endpoint.
 pub(in crate::etcd) fn only_get() -> Response<HttpBody> {
     let response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     with_header(response, header::ALLOW, HeaderValue::from_static("GET"))
 }
 
-/// A redirect to the tidy form of a path.
+/// Builds a permanent redirect to the canonical form of a path.
 pub(in crate::etcd) fn redirect(method: &Method, location: &str) -> Response<HttpBody> {
     let Ok(target) = HeaderValue::from_str(location) else {
         return text(StatusCode::NOT_FOUND, "404 page not found");
@@ -131,7 +131,7 @@ pub(in crate::etcd) fn redirect(method: &Method, location: &str) -> Response<Htt
     with_header(response, header::LOCATION, target)
 }
 
-/// The failure of a request that is no call yet.
+/// Returns the status for a malformed request.
 pub(in crate::etcd) fn invalid(message: impl Into<String>) -> Status {
     Status::new(Code::InvalidArgument, message)
 }

@@ -1,4 +1,4 @@
-//! Which path is which RPC.
+//! Maps HTTP paths to RPCs.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -7,7 +7,7 @@ use crate::etcd::{
     json::{Method, Schema},
 };
 
-/// One RPC behind a path.
+/// The RPC that serves an HTTP path.
 pub(super) struct Route {
     /// gRPC path.
     pub(super) method_path: &'static str,
@@ -24,7 +24,7 @@ impl Routes {
             let mut routes = HashMap::new();
             for entry in METHODS {
                 let method = Schema::etcd().method(entry.path);
-                let method = method.expect("every method is one of the wire definitions");
+                let method = method.expect("every method has a descriptor");
                 for path in entry.gateway {
                     routes.insert(*path, Route { method_path: entry.path, method: method.clone() });
                 }

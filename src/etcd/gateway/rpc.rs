@@ -1,4 +1,4 @@
-//! Unary calls, and the checks that come before any call.
+//! Unary gateway calls, and the checks shared by all calls.
 
 use std::{borrow::BorrowMut, future::Future, time::Duration};
 
@@ -19,14 +19,15 @@ use crate::{
     net::transport::service::{CallContext, Code, HttpBody, Status, Websocket},
 };
 
-/// Bytes of JSON from which an answer may be one of those that services bound.
+/// JSON size from which the underlying response may hold a memory permit.
 const LARGE_RESPONSE_BYTES: usize = 2 << 20;
-/// Answer to a certificate with a common name while authentication is on. Source: etcd 3.5.
+/// Error for a client certificate with a common name while authentication is enabled. Source: etcd
+/// 3.5.
 const COMMON_NAME_ERROR: &str = "CommonName of client sending a request against gateway will \
                                    be ignored and not used as expected";
 
 impl Gateway {
-    /// Answers a request to an RPC.
+    /// Handles an HTTP request routed to an RPC.
     pub(super) fn call(
         &self,
         route: &'static Route,
@@ -57,7 +58,8 @@ impl Gateway {
         })
     }
 
-    /// The refusal of a client whose certificate names a user: he is none here.
+    /// Rejects a certificate with a common name, because the gateway does not authenticate by
+    /// certificate.
     pub(super) fn reject_common_name(&self, context: &CallContext) -> Option<Response<HttpBody>> {
         let has_common_name = context.common_name().is_some_and(|name| !name.is_empty());
         (has_common_name && self.health.auth_enabled())
@@ -71,7 +73,7 @@ impl Gateway {
         context: CallContext,
     ) -> Result<Bytes, Status> {
         let request = self.single_request(route, &mut body, &context).await?;
-        // Nothing more is read from it.
+        // Release the body early.
         drop(body);
         if self.services.method(route.method_path).is_none() {
             return Err(unknown_method(route));
@@ -84,11 +86,11 @@ impl Gateway {
         if json.len() < LARGE_RESPONSE_BYTES {
             return Ok(json.into());
         }
-        // What the service's bytes stand for is in use until the text is sent.
+        // Keep the protobuf bytes, and with them their memory permit, until the JSON is sent.
         Ok(Bytes::from_owner(JsonBody { json, _response: response }))
     }
 
-    /// Reads and translates the one request of a call that takes one.
+    /// Reads the request of a call without client streaming and transcodes it to protobuf.
     pub(super) async fn single_request(
         &self,
         route: &Route,
@@ -115,7 +117,7 @@ impl Gateway {
         Ok(request.into())
     }
 
-    /// The first document of a body without end.
+    /// Reads the first JSON document of an open-ended body.
     async fn first_document(&self, body: &mut HttpBody) -> Result<Bytes, Status> {
         let mut requests = self.requests(body);
         requests.timeout = Some(self.config.body_timeout);
@@ -127,18 +129,18 @@ impl Gateway {
         }
     }
 
-    /// The documents in a body, each as long as a request may be.
+    /// Returns a reader of the JSON documents in `body` that enforces the request size limit.
     pub(super) fn requests<B: BorrowMut<HttpBody>>(&self, body: B) -> Requests<B> {
         Requests::new(body, self.config.json_bytes_max())
     }
 
-    /// Time for what a call needs of its request before it starts. A websocket's client may keep
-    /// it waiting until it has begun to send a document.
+    /// Returns the timeout for reading the first request. A WebSocket has none until the client
+    /// starts sending a document.
     pub(super) fn body_timeout(&self, context: &CallContext) -> Option<Duration> {
         (context.websocket != Websocket::Open).then_some(self.config.body_timeout)
     }
 
-    /// Refuses what gRPC would refuse to receive.
+    /// Enforces gRPC's maximum message size.
     pub(in crate::etcd) fn check_size(&self, request: &[u8]) -> Result<(), Status> {
         if request.len() > self.config.wire_bytes_max() {
             return Err(self.too_large(request.len()));
@@ -153,7 +155,7 @@ impl Gateway {
     }
 }
 
-/// The text of an answer, and the answer.
+/// A JSON response that keeps its protobuf source alive.
 struct JsonBody {
     json: Vec<u8>,
     _response: Bytes,
@@ -165,7 +167,7 @@ impl AsRef<[u8]> for JsonBody {
     }
 }
 
-/// Bounds a call's duration.
+/// Fails `call` with `DeadlineExceeded` after `timeout`.
 pub(in crate::etcd) async fn with_deadline<T>(
     timeout: Option<Duration>,
     call: impl Future<Output = Result<T, Status>>,
@@ -179,7 +181,7 @@ pub(in crate::etcd) async fn with_deadline<T>(
     }
 }
 
-/// The refusal of an RPC that this server does not have.
+/// Returns the status for an unimplemented RPC.
 pub(super) fn unknown_method(route: &Route) -> Status {
     let path = route.method_path.trim_start_matches('/');
     let (service, method) = path.split_once('/').unwrap_or((path, ""));
@@ -187,7 +189,7 @@ pub(super) fn unknown_method(route: &Route) -> Status {
     Status::new(Code::Unimplemented, text)
 }
 
-/// A service answered with bytes that are no message of its type.
+/// Returns the status for a service response that cannot be decoded.
 pub(in crate::etcd) fn malformed(error: impl std::fmt::Display) -> Status {
     Status::new(Code::Internal, error.to_string())
 }

@@ -1,8 +1,8 @@
 //! Streaming calls: watch, lease keep-alive, snapshot.
 //!
-//! The call runs as a task of the thread's `LocalSet`: it owns the service's future and the
-//! request body. The HTTP answer owns the receiving end; when it goes, the task ends. Nothing is
-//! sent, not even headers, before the service's first message or the end of the call.
+//! Each call runs as a task on the thread's `LocalSet`, which owns the service future and the
+//! request body. The HTTP response owns the receiver, and dropping it ends the task. Nothing is
+//! sent, not even headers, until the first message or the end of the call.
 
 use std::{
     io,
@@ -34,7 +34,7 @@ use crate::{
 };
 
 impl Gateway {
-    /// Runs a streaming call and answers with its first message, or with its failure.
+    /// Starts a streaming call and responds once it yields a message or ends.
     pub(super) async fn stream(
         &self,
         route: &'static Route,
@@ -74,7 +74,7 @@ impl Gateway {
         }
     }
 
-    /// The request of a call that takes one.
+    /// Reads the request of a call without client streaming.
     async fn open_request(
         &self,
         route: &Route,
@@ -85,8 +85,8 @@ impl Gateway {
         Ok((Some(request), None))
     }
 
-    /// The first request of a call that takes many, read before the call starts: a malformed
-    /// one fails the call with 3.5's odd code 2. A body without any request starts the call too.
+    /// Reads the first request of a client-streaming call before starting it. As in etcd 3.5, a
+    /// malformed request fails with code 2 (`Unknown`). An empty body also starts the call.
     async fn open_requests(
         &self,
         route: &Route,
@@ -138,7 +138,7 @@ impl Gateway {
     }
 }
 
-/// One streaming call on its way.
+/// An in-flight streaming call.
 struct Call {
     gateway: Gateway,
     route: &'static Route,
@@ -146,7 +146,7 @@ struct Call {
 }
 
 impl Call {
-    /// Runs the call to its end and reports it, or drops it when the client is gone.
+    /// Runs the call and reports its result, or cancels it if the client disconnects.
     async fn run(
         self,
         first: Option<Bytes>,
@@ -171,7 +171,7 @@ impl Call {
             () = result_tx.closed() => return,
             result = with_deadline(timeout, call) => result,
         };
-        // The receiver may have gone in this very moment; then nobody wants to know.
+        // The receiver may have just been dropped.
         let _ = result_tx.send(result);
     }
 
@@ -188,9 +188,9 @@ impl Call {
         services.streaming(self.route.method_path, requests, responses, self.context.clone())
     }
 
-    /// Hands the requests to the service. A malformed request closes the request side, as
-    /// the end of the body does; only one that gRPC would not receive ends the call, and that is
-    /// the only way this future ends.
+    /// Forwards requests to the service. A malformed request closes the request side, like the end
+    /// of the body. This future resolves only if a request exceeds the size limit, which fails the
+    /// call.
     async fn feed(
         &self,
         first: Option<Bytes>,
@@ -226,7 +226,7 @@ impl Call {
     }
 }
 
-/// The responses of a call and how it ended.
+/// The responses and final status of a call.
 struct Messages {
     received: mpsc::Receiver<Bytes>,
     end: Completion,
@@ -252,7 +252,7 @@ impl Messages {
         }
     }
 
-    /// The next response; after the last one the end of the call, and then nothing but `Ok`.
+    /// Yields each response, then the final status, then `End(Ok(()))` forever.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
         if let Poll::Ready(Some(wire)) = self.received.poll_recv(cx) {
             self.record_sent(&wire);
@@ -263,7 +263,7 @@ impl Messages {
             let end = ready!(Pin::new(end).poll(cx)).unwrap_or_else(|_| dropped());
             self.end = Completion::Ready(end);
         }
-        // The call is over; what it sent last may have come after the look above.
+        // The call has ended, but its last message may have arrived after the poll above.
         if let Ok(wire) = self.received.try_recv() {
             self.record_sent(&wire);
             return Poll::Ready(Next::Message(wire));
@@ -275,17 +275,16 @@ impl Messages {
     }
 }
 
-/// The body of the answer: a line of JSON for each message, and a piece of the body for each line.
-/// Clients that read chunk by chunk take each chunk for a document (etcd3gw, lua-resty-etcd), as etcd
-/// sends every message by itself.
+/// The response body: one JSON line per message, each in its own chunk as etcd sends it. Some
+/// clients (etcd3gw, lua-resty-etcd) parse every chunk as one document.
 struct Lines {
     messages: Messages,
-    /// The message that started the answer.
+    /// The first message, received before the headers were sent.
     first: Option<Bytes>,
 }
 
 impl Lines {
-    /// The line of a message. One that is malformed ends the stream.
+    /// Encodes a message as a JSON line. A malformed message ends the stream.
     fn line(&mut self, wire: &[u8]) -> Vec<u8> {
         let mut line = b"{\"result\":".to_vec();
         match Schema::etcd().encode(self.messages.output, wire, &mut line) {

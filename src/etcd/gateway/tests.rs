@@ -1,6 +1,6 @@
-//! The gateway in front of services that answer from a script.
+//! Gateway tests against fake services.
 //!
-//! Texts, statuses and headers are recorded answers of etcd 3.5.1.
+//! Expected bodies, statuses and headers were recorded from etcd 3.5.1.
 
 mod health;
 mod streams;
@@ -32,23 +32,21 @@ use crate::{
     },
 };
 
-/// How long a test waits for what must come.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Services that echo: a put answers with its lease as revision, a watch answers every request
-/// and stays, a keep-alive answers every request and ends, a snapshot sends two blobs.
+/// Echo services. Put returns its lease as the revision. Watch responds to every request and stays
+/// open. Keep-alive responds to every request and ends. Snapshot sends two blobs.
 #[derive(Default)]
 struct FakeServices {
-    /// Every call fails with this.
+    /// If set, every call fails with this status.
     failure: RefCell<Option<Status>>,
     /// The last context and request.
     last_call: RefCell<Option<(CallContext, Bytes)>>,
-    /// Calls under way.
-    /// Each call under way holds a weak reference to it.
+    /// Each in-flight call holds a weak reference to this.
     in_flight: Rc<()>,
-    /// Calls never answer.
+    /// Calls never respond.
     hangs: Cell<bool>,
-    /// The last stream fails after its first message.
+    /// Streams fail after their first message.
     fails_later: Cell<bool>,
 }
 
@@ -135,7 +133,7 @@ impl Services for FakeServices {
     }
 }
 
-/// A node whose facts a test sets.
+/// A health source with configurable state.
 struct FakeHealth {
     alarms: Vec<pb::AlarmType>,
     leader: bool,
@@ -171,7 +169,7 @@ impl HealthSource for FakeHealth {
     }
 }
 
-/// A gateway in front of a [`FakeServices`].
+/// A gateway backed by [`FakeServices`].
 struct Fixture {
     fake: Rc<FakeServices>,
     gateway: Gateway,
@@ -202,10 +200,12 @@ impl Fixture {
 
     async fn send(&self, request: Request<HttpBody>) -> Response<HttpBody> {
         let response = self.gateway.handle(request, CallContext::default());
-        tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer in time")
+        tokio::time::timeout(TEST_TIMEOUT, response)
+            .await
+            .expect("timed out waiting for the response")
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and returns the status and body.
     async fn call(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let response = self.send(request(method, path, full(body.to_owned()))).await;
         let status = response.status().as_u16();
@@ -218,7 +218,7 @@ impl Fixture {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, idle).await.expect("the call ends");
+        tokio::time::timeout(TEST_TIMEOUT, idle).await.expect("timed out waiting for calls to end");
     }
 }
 
@@ -230,7 +230,7 @@ fn full(body: impl Into<Bytes>) -> HttpBody {
     Full::new(body.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body that arrives as the test sends it.
+/// Returns a streaming body and the sender that feeds it.
 fn open_body() -> (mpsc::UnboundedSender<Bytes>, HttpBody) {
     let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
     let chunks = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
@@ -240,13 +240,15 @@ fn open_body() -> (mpsc::UnboundedSender<Bytes>, HttpBody) {
 
 async fn text(response: Response<HttpBody>) -> String {
     let body = tokio::time::timeout(TEST_TIMEOUT, response.into_body().collect()).await;
-    let bytes = body.expect("a body in time").unwrap().to_bytes();
+    let bytes = body.expect("timed out reading the body").unwrap().to_bytes();
     String::from_utf8(bytes.into()).unwrap()
 }
 
-/// The next piece of a streamed body; `None` at its end.
+/// Reads the next chunk of a streaming body, or returns `None` at its end.
 async fn read_chunk(body: &mut HttpBody) -> Option<String> {
-    let frame = tokio::time::timeout(TEST_TIMEOUT, body.frame()).await.expect("a frame in time")?;
+    let frame = tokio::time::timeout(TEST_TIMEOUT, body.frame())
+        .await
+        .expect("timed out reading a frame")?;
     Some(String::from_utf8(frame.unwrap().into_data().unwrap().into()).unwrap())
 }
 
@@ -371,7 +373,7 @@ fn rejects_oversized_requests_like_grpc() {
         assert_eq!(status, 429);
         let text = "grpc: received message larger than max (2600006 vs. 2097152)";
         assert_eq!(body, format!(r#"{{"error":"{text}","code":8,"message":"{text}"}}"#));
-        // Beyond what is held in memory: announced, and without a length.
+        // Exceed the buffer limit, with and without a declared length.
         assert_eq!(fixture.call("POST", "/v3/kv/put", &put(9_000_000)).await.0, 429);
         for path in ["/v3/kv/put", "/v3/watch"] {
             let (sender, body) = open_body();
@@ -386,7 +388,7 @@ fn rejects_oversized_requests_like_grpc() {
     });
 }
 
-/// It is allocated and moved for every request.
+/// The future is allocated and moved for every request.
 #[test]
 fn call_future_is_small() {
     const CALL_BYTES_MAX: usize = 2_048;
@@ -433,9 +435,9 @@ fn rejects_common_name_when_auth_is_enabled() {
     });
 }
 
-/// CVE-2018-1098: a page of anybody's could make a browser write here with what the browser sends
-/// by itself. Cookies mean nothing, a certificate names nobody here (the test above), no answer asks
-/// a browser to remember a login, and none lets a page send one along.
+/// CVE-2018-1098 (CSRF): any page could make a browser write with its ambient credentials. Cookies
+/// are ignored, certificates do not authenticate (see the previous test), and no response stores
+/// credentials in the browser or allows credentialed requests.
 #[test]
 fn ignores_ambient_browser_credentials() {
     run(async {
@@ -453,7 +455,7 @@ fn ignores_ambient_browser_credentials() {
             call
         };
         let fixture = Fixture::with_health(FakeHealth { auth: true, ..FakeHealth::default() });
-        // What a form or a script may send elsewhere without asking first.
+        // Content types that need no CORS preflight.
         for kind in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data"] {
             for (method, path, is_call) in [
                 ("POST", "/v3/kv/put", true),
@@ -470,7 +472,7 @@ fn ignores_ambient_browser_credentials() {
                 assert_eq!(last_call.is_some(), is_call, "{context}: {}", response.status());
                 if let Some((caller, _)) = last_call {
                     assert_eq!(caller.token, None, "{context}");
-                    assert!(caller.from_gateway, "{context}: a certificate would name a user");
+                    assert!(caller.from_gateway, "{context}: certificates must not authenticate");
                 }
                 for name in ["set-cookie", "www-authenticate", "access-control-allow-credentials"] {
                     assert_eq!(header(&response, name), None, "{context}");

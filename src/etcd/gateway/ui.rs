@@ -1,5 +1,5 @@
-//! `/ui`: a live page of the cluster. It asks this member's JSON gateway for all that it shows, with the rights of whoever
-//! looks at it.
+//! `/ui`: a live cluster dashboard. It loads its data from this member's JSON gateway with the
+//! viewer's permissions.
 
 use hyper::{Method, Response, StatusCode, header, header::HeaderValue};
 
@@ -7,13 +7,13 @@ use super::response;
 use crate::net::transport::service::HttpBody;
 
 const PAGE: &str = include_str!("ui.html");
-/// Nothing from elsewhere, and not inside another page.
+/// Forbids external resources and framing.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
      frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
 );
 
-/// The page.
+/// Serves the dashboard page.
 pub(super) fn serve(method: &Method) -> Response<HttpBody> {
     if method != Method::GET {
         return response::only_get();

@@ -5,15 +5,14 @@ use hyper::{Method, Response, StatusCode};
 use super::{HealthSource, response};
 use crate::net::transport::service::HttpBody;
 
-/// The etcd release whose behaviour this server has.
+/// The etcd release that this server is compatible with.
 pub(super) const SERVER_VERSION: &str = crate::version::ETCD;
 
-/// What etcd prints before the members agreed on a version.
+/// The cluster version that etcd reports until the members have agreed on one.
 const NOT_DECIDED: &str = "not_decided";
 
-/// Answers with the two fields that every client since 3.0 knows. 3.6 adds `storage`, the
-/// version of its database file; there is no such file here, and leaving it out makes the answer
-/// the one of 3.5.
+/// Serves `/version` in etcd 3.5's format, which all clients since 3.0 understand. The `storage`
+/// field of 3.6 is omitted because it describes etcd's database file.
 pub(super) fn serve(method: &Method, member: &dyn HealthSource) -> Response<HttpBody> {
     if method != Method::GET {
         return response::only_get();

@@ -1,8 +1,7 @@
-//! Which requests make their connection a websocket: those under `/v3/` that ask, from where a
-//! request may come.
+//! WebSocket upgrades for paths under `/v3/`.
 //!
-//! Browsers send a websocket's handshake from any page and hand the page every answer, as if
-//! `--cors` were `*`; so a handshake from an origin that `--cors` leaves out is refused.
+//! Browsers do not apply CORS to WebSockets, so the server rejects handshakes from origins that
+//! `--cors` does not allow.
 
 use hyper::{
     Request, Response, StatusCode,
@@ -21,8 +20,8 @@ use crate::net::transport::{
 };
 
 impl Gateway {
-    /// The answer to a handshake; `None` for any other request, and for a path of which nothing
-    /// could be asked over a websocket.
+    /// Responds to a WebSocket handshake. Returns `None` for other requests and for paths that do
+    /// not support WebSockets.
     pub(super) fn handshake(
         &self,
         request: &Request<HttpBody>,

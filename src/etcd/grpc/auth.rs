@@ -1,4 +1,4 @@
-//! `etcdserverpb.Auth`: the switch, logins, users, roles, permissions.
+//! `etcdserverpb.Auth`: enabling authentication, logins, users, roles and permissions.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tripod_storage::auth::{PasswordHash, Permission};
@@ -6,7 +6,7 @@ use tripod_storage::auth::{PasswordHash, Permission};
 use super::{super::proto::authpb, header, pb};
 use crate::{client::Client, net::transport::service::Status};
 
-/// Handlers whose answer is a header and nothing else.
+/// Defines handlers whose response contains only a header.
 macro_rules! changes {
     ($($(#[$doc:meta])* $name:ident($request:ident: $Request:ident) -> $Response:ident = |$client:ident| $call:expr;)*) => {
         $($(#[$doc])*
@@ -25,7 +25,7 @@ macro_rules! changes {
 changes! {
     enable(_request: AuthEnableRequest) -> AuthEnableResponse = |client| client.auth_enable();
     disable(_request: AuthDisableRequest) -> AuthDisableResponse = |client| client.auth_disable();
-    /// As in etcd 3.5, a hash that the client made is not taken: the server makes its own.
+    /// As in etcd 3.5, a client-supplied hash is ignored and the server hashes the password.
     user_add(request: AuthUserAddRequest) -> AuthUserAddResponse = |client| {
         let no_password = request.options.is_some_and(|options| options.no_password);
         let (name, password) = (request.name, request.password);
@@ -49,7 +49,7 @@ changes! {
         = |client| client.role_revoke_permission(&request.role, request.key, request.range_end);
 }
 
-/// A password goes before a hash; without a password, the hash is stored as it comes.
+/// A password takes precedence over a hash. Without a password, the hash is stored as is.
 pub(super) async fn user_change_password(
     client: &Client,
     request: pb::AuthUserChangePasswordRequest,

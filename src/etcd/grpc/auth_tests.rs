@@ -1,5 +1,5 @@
-//! Every RPC with every kind of caller. The list of RPCs comes from the compiled wire
-//! definitions: one without a row here fails.
+//! Checks authorization of every RPC for every kind of caller. The RPC list comes from the protobuf
+//! descriptors, so an RPC without a test case fails the test.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::{
     etcd::proto::{authpb, v3electionpb, v3lockpb},
 };
 
-/// What an RPC needs.
+/// The permission that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requires {
-    /// Nothing.
+    /// No credentials.
     Nothing,
     /// Any user.
     User,
@@ -23,13 +23,13 @@ enum Requires {
     Read,
     /// WRITE on the key.
     Write,
-    /// The role root.
+    /// The root role.
     Root,
-    /// To be the user `reader`, or root.
+    /// The user `reader`, or root.
     Reader,
 }
 
-/// Who calls.
+/// The credentials that a test call presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Identity {
     Anonymous,
@@ -55,13 +55,13 @@ const IDENTITIES: [Identity; 11] = [
     Identity::ReaderCert,
     Identity::UnknownUserCert,
     Identity::GatewayCert,
-    // Root last: what it may do, it does.
+    // Root goes last because its calls succeed and change the state.
     Identity::RootCert,
     Identity::Root,
 ];
 
 const KEY: &str = "k";
-/// A call that has said nothing by then waits for something else than the decision.
+/// A call still pending after this long has passed authorization and is blocked on something else.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn expected(requires: Requires, identity: Identity) -> Result<(), Code> {
@@ -136,7 +136,7 @@ fn cases() -> Vec<Case> {
     let name = || "unknown".to_owned();
     let change_password =
         pb::AuthUserChangePasswordRequest { name: name(), password: name(), ..Default::default() };
-    // Health and the shape of the interface are nobody's secret. `list_services` is field 7.
+    // Health and reflection are public. `list_services` is field 7.
     let services = || vec![7 << 3 | 2, 1, b'*'];
     vec![
         ("/grpc.health.v1.Health/Check", Requires::Nothing, vec![]),
@@ -158,7 +158,7 @@ fn cases() -> Vec<Case> {
             Requires::Root,
             &pb::PutRequest { prev_kv: true, ..put.clone() },
         ),
-        // The lease has a key on it that only root may write.
+        // A key that only root may write is attached to this lease.
         case("/etcdserverpb.KV/Put", Requires::Root, &pb::PutRequest { lease: 7, ..put.clone() }),
         case("/etcdserverpb.KV/DeleteRange", Requires::Write, &delete),
         case("/etcdserverpb.KV/DeleteRange", Requires::Root, &delete_prev),
@@ -341,7 +341,7 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// Paths of all RPCs that the wire definitions have.
+/// Returns the path of every RPC in the protobuf descriptors.
 fn all_rpc_paths() -> BTreeSet<String> {
     let set = prost_types::FileDescriptorSet::decode(crate::etcd::proto::DESCRIPTORS).unwrap();
     let mut paths = BTreeSet::new();
@@ -390,7 +390,7 @@ fn new_rpc(store: &Tripod) -> Rpc {
     Rpc::new(store.client().clone(), options)
 }
 
-/// Credentials of everybody, freshly proven.
+/// Returns fresh credentials for every identity.
 async fn call_contexts(store: &Tripod) -> Vec<(Identity, CallContext)> {
     let mut contexts = Vec::new();
     let context = CallContext::default;
@@ -425,7 +425,7 @@ async fn call_contexts(store: &Tripod) -> Vec<(Identity, CallContext)> {
     contexts
 }
 
-/// How a call ends: `Ok` where it got beyond the decision who may, however it went on.
+/// Makes a call and returns `Ok` if it passed authorization, even if it failed later.
 async fn auth_result(
     rpc: &Rpc,
     path: &str,
@@ -455,7 +455,7 @@ async fn auth_result(
     if auth_errors.contains(&status.message.as_str()) { Err(status.code) } else { Ok(()) }
 }
 
-/// A watch is refused inside its stream.
+/// Extracts the error of a rejected watch, which is reported in-stream.
 fn watch_error(path: &str, first: Bytes) -> Option<Status> {
     if path != "/etcdserverpb.Watch/Watch" {
         return None;
@@ -477,7 +477,7 @@ fn watch_error(path: &str, first: Bytes) -> Option<Status> {
     Some(Status::new(code, message))
 }
 
-/// CVE-2026-33413: `MemberList`, `Alarm`, `Compact` and those of leases were open to anybody.
+/// CVE-2026-33413: `MemberList`, `Alarm`, `Compact` and the lease RPCs required no authentication.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authorizes_every_rpc_for_every_identity() {
     let store = store().await;
@@ -485,7 +485,7 @@ async fn authorizes_every_rpc_for_every_identity() {
     let cases = cases();
     let covered: BTreeSet<String> = cases.iter().map(|case| case.0.to_owned()).collect();
     let missing: Vec<_> = all_rpc_paths().difference(&covered).cloned().collect();
-    assert_eq!(missing, [""; 0], "decide who may call these RPCs, and add rows");
+    assert_eq!(missing, [""; 0], "add authorization test cases for these RPCs");
     let system = store.client();
     let mut failures = Vec::new();
     for (path, requires, request) in cases {
@@ -495,7 +495,7 @@ async fn authorizes_every_rpc_for_every_identity() {
             tripod_storage::command::Put { key: "secret".into(), lease: 7, ..Default::default() };
         let _ = system.put(secret).await;
         for (identity, context) in call_contexts(&store).await {
-            // The switch ends all tokens; certificates stay.
+            // Disabling authentication invalidates tokens, but not certificates.
             if path.ends_with("/AuthDisable") {
                 system.auth_enable().await.unwrap();
             }
@@ -512,9 +512,9 @@ async fn authorizes_every_rpc_for_every_identity() {
                 expected(requires, identity)
             };
             let call = auth_result(&rpc, path, request.clone(), context);
-            // What waits for others, such as a lock, got beyond the decision.
+            // A call that blocks, such as a lock, has passed authorization.
             let got = tokio::time::timeout(CALL_TIMEOUT, call).await.unwrap_or(Ok(()));
-            // Locks and elections answer with one code for everything.
+            // Locks and elections report every error as `Unknown`.
             let got =
                 got.map_err(
                     |code| if code == Code::Unknown { want.err().unwrap_or(code) } else { code },
@@ -566,10 +566,10 @@ async fn authorizes_each_new_watcher_and_keeps_existing_ones() {
         };
         requests.send(create.clone()).await.unwrap();
         assert!(!next(&mut responses).await.canceled);
-        // Users change: the revision that the stream began with is old, and does not matter.
+        // Advance the auth revision. The revision at which the stream was opened must not matter.
         system.user_add("another", None).await.unwrap();
         requests.send(create.clone()).await.unwrap();
-        assert!(!next(&mut responses).await.canceled, "the same user, asked anew");
+        assert!(!next(&mut responses).await.canceled, "the user is still authorized");
         system.user_revoke_role("reader", "reader").await.unwrap();
         requests.send(create.clone()).await.unwrap();
         assert!(next(&mut responses).await.canceled);
@@ -577,7 +577,7 @@ async fn authorizes_each_new_watcher_and_keeps_existing_ones() {
         assert_eq!(
             next(&mut responses).await.events.len(),
             1,
-            "the old watchers go on, as in etcd"
+            "existing watchers continue, as in etcd"
         );
     };
     tokio::select! {

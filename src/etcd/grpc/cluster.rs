@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`: the member list and changes to it.
+//! `etcdserverpb.Cluster`: listing and changing members.
 
 use super::{header, pb};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     net::transport::service::Status,
 };
 
-/// Cluster answers have a header without a revision, as in etcd.
+/// As in etcd, the headers of cluster responses carry no revision.
 fn cluster_header(head: Header) -> Option<pb::ResponseHeader> {
     header(Header { revision: 0, ..head })
 }

@@ -62,7 +62,7 @@ pub(super) async fn resign(
     Ok(ResignResponse { header: header(head) })
 }
 
-/// Tells leaders and their values until the client is gone.
+/// Streams leader changes and proclaimed values until the client disconnects.
 pub(super) async fn observe(
     rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
@@ -70,7 +70,7 @@ pub(super) async fn observe(
     context: CallContext,
 ) -> Result<(), Status> {
     let Some(request) = requests.recv().await else { return Ok(()) };
-    // Nothing more is read, so nothing more is kept.
+    // Close the request side so that further messages are not buffered.
     drop(requests);
     let request: LeaderRequest = decode(request)?;
     let call_client = rpc.client_for_call(&context).await;

@@ -1,7 +1,7 @@
-//! gRPC's health checking: whether this member takes calls.
+//! The gRPC health checking service.
 //!
-//! It does while it runs and knows a leader that lives. The store's services share one answer; a balancer
-//! that asks for "" or for a service by name leaves out a member that was cut off.
+//! A member is serving while it is running and has a live leader. All services report the same
+//! status, so a load balancer skips a partitioned member whether it checks "" or a named service.
 //!
 //! Source: <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>.
 
@@ -19,8 +19,8 @@ use crate::{
     net::transport::service::{CallContext, Code, Status},
 };
 
-/// Time between two looks of a watcher: leadership is followed closely enough, and a thousand
-/// watchers cost next to nothing.
+/// Polling interval of a health watch: short enough to track leadership, and cheap even with a
+/// thousand watchers.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 fn serving_status(client: &Client) -> ServingStatus {
@@ -51,7 +51,7 @@ pub(super) async fn check(
     Ok(health_response(serving_status(client)))
 }
 
-/// Tells the state and its changes until the client leaves or the member stops.
+/// Streams status changes until the client disconnects or the member stops.
 pub(super) async fn watch(
     rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
@@ -59,7 +59,7 @@ pub(super) async fn watch(
     _context: CallContext,
 ) -> Result<(), Status> {
     let Some(request) = requests.recv().await else { return Ok(()) };
-    // Nothing more is read, so nothing more is kept.
+    // Close the request side so that further messages are not buffered.
     drop(requests);
     let request: HealthCheckRequest = decode(request)?;
     let is_known = is_known(&request.service);

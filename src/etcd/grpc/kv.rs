@@ -42,11 +42,11 @@ pub(super) async fn delete_range(
     Ok(Budgeted { response: convert::delete_range_response(header(head), response), permit })
 }
 
-/// What prost says of messages that are nested deeper than it follows, about 50 transactions.
+/// prost's error for messages that exceed its recursion limit (about 50 nested transactions).
 const RECURSION_LIMIT_ERROR: &str = "recursion limit reached";
 
-/// Reads a transaction. Nested deeper than the decoder goes it is also deeper than any that is run,
-/// and gets the same answer, as from etcd, whose decoder has no bound.
+/// Decodes a transaction. Exceeding the decoder's recursion limit implies exceeding the nesting
+/// limit, so it is reported as too many operations. This matches etcd, whose decoder has no limit.
 pub(super) fn decode_txn(request: Bytes) -> Result<pb::TxnRequest, Status> {
     pb::TxnRequest::decode(request).map_err(|error| {
         let error = error.to_string();
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
     use crate::net::transport::service::Code;
 
-    /// `core` inside of `depth` transactions.
+    /// Wraps `inner` in `depth` nested transactions.
     fn nested(depth: usize, inner: &[u8]) -> Bytes {
         let wrap = |tag: u8, body: Vec<u8>| {
             let mut out = vec![tag];
@@ -92,7 +92,7 @@ mod tests {
             out.extend(body);
             out
         };
-        // `request_txn` of an operation, and that in `success`.
+        // 0x22 is `RequestOp.request_txn` and 0x12 is `TxnRequest.success`.
         (0..depth).fold(inner.to_vec(), |body, _| wrap(0x12, wrap(0x22, body))).into()
     }
 
@@ -105,7 +105,7 @@ mod tests {
             assert_eq!(status.code, Code::InvalidArgument, "{depth}");
             assert_eq!(status.message, "etcdserver: too many operations in txn request");
         }
-        // Cut short is another thing.
+        // Truncated input is still a decode error.
         for bytes in [nested(3, b"\x12\xff"), Bytes::from_static(b"\x12\x05")] {
             let status = decode_txn(bytes).unwrap_err();
             assert_eq!(status.code, Code::Internal);

@@ -44,7 +44,7 @@ pub(super) async fn time_to_live(
             granted_ttl: remaining.granted_s,
             keys: remaining.keys,
         },
-        // Not an error in etcd: a lease that does not exist has -1 seconds to live.
+        // As in etcd, an unknown lease is not an error and has TTL -1.
         None => pb::LeaseTimeToLiveResponse {
             header: header(head),
             id: request.id,
@@ -64,10 +64,11 @@ pub(super) async fn leases(
     Ok(pb::LeaseLeasesResponse { header: header(head), leases })
 }
 
-/// Renewals of one stream under way. Each asks a quorum; one after the other, a client with many leases would lose some.
+/// Maximum concurrent renewals per stream. Each needs a quorum round trip, so renewing serially
+/// would let leases expire for a client that holds many.
 const RENEWALS_MAX: usize = 16;
 
-/// Each request renews one lease and has one answer, in order; a lease that does not exist has TTL 0.
+/// Renews one lease per request and responds in order. An unknown lease gets TTL 0.
 pub(super) async fn keep_alive(
     rpc: Rc<Shared>,
     requests: mpsc::Receiver<Bytes>,
@@ -76,7 +77,7 @@ pub(super) async fn keep_alive(
 ) -> Result<(), Status> {
     let renew = async |request| {
         let request: pb::LeaseKeepAliveRequest = decode(request)?;
-        // etcd takes the header before it renews.
+        // etcd builds the header before renewing.
         let head = rpc.client.current_header();
         let call_client = rpc.client_for_call(&context).await;
         let client = call_client.as_deref().unwrap_or(&rpc.client);

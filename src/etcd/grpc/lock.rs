@@ -8,9 +8,9 @@ use crate::{
     net::transport::service::{Code, Status},
 };
 
-/// Failures of locks and elections: etcd's services are clients of their own server and pass its
-/// errors on as plain texts, so every one has the code Unknown. What a member refuses before a
-/// service sees the call keeps its code.
+/// Converts a lock or election error. etcd implements these services as clients of its own server
+/// and forwards only the message, so the code is always `Unknown`. Errors raised before the call
+/// reaches the service keep their code.
 pub(super) fn concurrency_status(error: client::Error) -> Status {
     match error {
         client::Error::Learner => error.into(),

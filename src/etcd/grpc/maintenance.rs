@@ -20,7 +20,7 @@ use crate::{
     version,
 };
 
-/// Bytes of the file in one message, as etcd.
+/// Snapshot bytes per message, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
 
 pub(super) async fn status(
@@ -34,7 +34,7 @@ pub(super) async fn status(
         errors.push("etcdserver: no leader".to_owned());
     }
     for (member_id, alarm) in &status.alarms {
-        // As etcd's text form has it: without zeros, with a space at the end.
+        // Match etcd's text format: zero fields are omitted and there is a trailing space.
         let member = if *member_id == 0 { String::new() } else { format!("memberID:{member_id} ") };
         errors.push(format!("{member}alarm:{} ", alarm_name(*alarm)));
     }
@@ -117,7 +117,7 @@ pub(super) async fn hash_kv(
     })
 }
 
-/// Sends the state as a file: blobs, then their SHA-256. Without headers, as etcd.
+/// Streams a snapshot file as blobs followed by their SHA-256. As in etcd, messages have no header.
 pub(super) async fn snapshot(
     rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
@@ -125,7 +125,7 @@ pub(super) async fn snapshot(
     context: CallContext,
 ) -> Result<(), Status> {
     let Some(request) = requests.recv().await else { return Ok(()) };
-    // Nothing more is read, so nothing more is kept.
+    // Close the request side so that further messages are not buffered.
     drop(requests);
     let _: pb::SnapshotRequest = decode(request)?;
     let call_client = rpc.client_for_call(&context).await;
@@ -151,7 +151,7 @@ pub(super) async fn snapshot(
         }
     }
     let checksum = Bytes::copy_from_slice(&snapshot.checksum());
-    // A client that has gone needs no checksum.
+    // The client may have disconnected.
     let _ = responses.send(encode(&message(0, checksum))).await;
     Ok(())
 }
@@ -161,7 +161,7 @@ fn message(remaining_bytes: u64, blob: Bytes) -> pb::SnapshotResponse {
     pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
 }
 
-/// Answers `{}` without a header, as etcd.
+/// As in etcd, the response has no header.
 pub(super) async fn defragment(
     client: &Client,
     _request: pb::DefragmentRequest,
@@ -226,7 +226,7 @@ pub(super) async fn alarm(
             (head, if is_known { alarms } else { Vec::new() })
         }
         (Some(action), Some(kind)) => client.set_alarm(action, request.member_id, kind).await?,
-        // The alarm "none" is neither raised nor cleared.
+        // Activating or deactivating alarm `NONE` is a no-op.
         (Some(_), None) => {
             client.check_permission(&AccessRequest::Admin)?;
             (client.current_header(), Vec::new())

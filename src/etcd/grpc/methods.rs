@@ -1,5 +1,5 @@
-//! Every method there is, in one table: a new one is a row here, a handler beside it and its messages in the
-//! wire definitions.
+//! The gRPC dispatch table. To add a method, add an entry here, a handler in the service's module
+//! and the protobuf definitions.
 
 use std::{collections::HashMap, rc::Rc, sync::OnceLock, time::Instant};
 
@@ -16,7 +16,7 @@ use crate::{
     net::transport::service::{CallContext, MethodKind, Status},
 };
 
-/// A unary call on its way to its handler.
+/// The arguments of a unary handler.
 pub(super) struct Call {
     pub(super) rpc: Rc<Shared>,
     pub(super) method: &'static Method,
@@ -29,14 +29,14 @@ type StreamFuture = LocalBoxFuture<'static, Result<(), Status>>;
 type Requests = mpsc::Receiver<Bytes>;
 type Responses = mpsc::Sender<Bytes>;
 
-/// Who serves a method.
+/// The function that serves a method.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
     Unary(fn(Call) -> UnaryFuture),
     Stream(fn(Rc<Shared>, Requests, Responses, CallContext) -> StreamFuture),
 }
 
-/// What there is to know of a method.
+/// An entry of the dispatch table.
 pub(crate) struct Method {
     /// gRPC path.
     pub(crate) path: &'static str,
@@ -45,12 +45,12 @@ pub(crate) struct Method {
     pub(crate) gateway: &'static [&'static str],
     pub(super) kind: MethodKind,
     pub(super) handler: Handler,
-    /// A member without a vote serves it too, or its handler decides. Source: etcd's
-    /// `isRPCSupportedForLearner`; health and reflection are ours.
+    /// Whether a learner serves this method, or leaves the decision to the handler. Source: etcd's
+    /// `isRPCSupportedForLearner`, plus health and reflection.
     pub(super) is_allowed_on_learners: bool,
 }
 
-/// The path of watches.
+/// The gRPC path of `Watch`.
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 impl Method {
@@ -77,7 +77,7 @@ const fn streaming(
     Method { path, gateway, kind: MethodKind::Streaming, handler, is_allowed_on_learners: false }
 }
 
-/// A stream of one long answer.
+/// Defines a method that streams one large response.
 const fn transfer(
     path: &'static str,
     handler: fn(Rc<Shared>, Requests, Responses, CallContext) -> StreamFuture,
@@ -86,7 +86,8 @@ const fn transfer(
     Method { kind: MethodKind::Transfer, ..streaming(path, handler, gateway) }
 }
 
-/// A handler of `(&Client, request, its bytes)`, with all that every call has in common.
+/// Wraps a handler taking `(&Client, request, request size)` with admission, authentication and
+/// metrics.
 macro_rules! call {
     ($handler:path) => {
         call!($handler, decode)
@@ -121,10 +122,11 @@ macro_rules! stream {
     };
 }
 
-/// Rows that are looked at first, as most calls are theirs.
+/// Number of leading entries that are scanned before the hash lookup, because they receive most
+/// calls.
 const HOT_METHODS: usize = 4;
 
-/// All of them; what is not here does not exist for any transport.
+/// Every method served, on any transport.
 #[rustfmt::skip]
 pub(crate) static METHODS: &[Method] = &[
     unary("/etcdserverpb.KV/Range", call!(kv::range), &["/v3/kv/range"]).allow_on_learners(),
@@ -182,7 +184,7 @@ pub(crate) static METHODS: &[Method] = &[
     streaming("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", stream!(reflection::run), &[]).allow_on_learners(),
 ];
 
-/// The method of this path.
+/// Looks up a method by its gRPC path.
 pub(super) fn find(path: &str) -> Option<&'static Method> {
     static REST: OnceLock<HashMap<&str, &Method>> = OnceLock::new();
     let (hot, rest) = METHODS.split_at(HOT_METHODS);
@@ -202,14 +204,15 @@ mod tests {
         for method in METHODS {
             assert!(
                 std::ptr::eq(find(method.path).unwrap(), method),
-                "{} stands twice",
+                "duplicate entry for {}",
                 method.path
             );
         }
         let compiled = Descriptors::compiled().methods();
         assert_eq!(compiled.len(), METHODS.len());
         for method in compiled {
-            let entry = find(&method.path).unwrap_or_else(|| panic!("{} has no row", method.path));
+            let entry =
+                find(&method.path).unwrap_or_else(|| panic!("no entry for {}", method.path));
             let is_unary = method.rpc_type == RpcType::Unary;
             assert_eq!(entry.kind == MethodKind::Unary, is_unary, "{}", method.path);
         }

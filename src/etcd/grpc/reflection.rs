@@ -1,6 +1,6 @@
-//! gRPC's server reflection: the compiled wire definitions, on request.
+//! The gRPC server reflection service.
 //!
-//! The final version and its predecessor `v1alpha` have the same messages, so one answers both.
+//! `v1` and `v1alpha` use the same messages, so one handler serves both.
 //!
 //! Source: <https://github.com/grpc/grpc/blob/master/doc/server-reflection.md>.
 
@@ -22,7 +22,7 @@ use crate::{
     net::transport::service::{CallContext, Code, Status},
 };
 
-/// Full names of the services of which this server has a method.
+/// Returns the fully qualified names of the services with at least one implemented method.
 pub(super) fn services() -> impl Iterator<Item = &'static str> {
     let descriptors = Descriptors::compiled();
     let is_served = |service: &&'static String| {
@@ -34,7 +34,7 @@ pub(super) fn services() -> impl Iterator<Item = &'static str> {
     descriptors.services().iter().filter(is_served).map(String::as_str)
 }
 
-/// Answers each request of a stream.
+/// Serves one reflection stream.
 pub(super) async fn run(
     _rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
@@ -73,7 +73,7 @@ fn respond(request: ServerReflectionRequest) -> ServerReflectionResponse {
             MessageResponse::AllExtensionNumbersResponse(numbers)
         }
         Some(MessageRequest::AllExtensionNumbersOfType(name)) => files(None, "type", name),
-        None => error(Code::InvalidArgument, "the request asks for nothing".to_owned()),
+        None => error(Code::InvalidArgument, "message_request is not set".to_owned()),
     };
     ServerReflectionResponse {
         valid_host: request.host.clone(),

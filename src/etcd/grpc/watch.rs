@@ -1,4 +1,5 @@
-//! `etcdserverpb.Watch`: control messages in, answers out, split into fragments where asked.
+//! `etcdserverpb.Watch`: decodes control messages and encodes responses, fragmenting them on
+//! request.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -30,18 +31,17 @@ use crate::{
     net::transport::service::{CallContext, OutboxWriter, Status},
 };
 
-/// An answer above this size waits until the client has taken all before it.
+/// A response above this size is queued only after the client has received all earlier ones.
 const LARGE_RESPONSE_BYTES: usize = 4 << 10;
-/// `WatchResponse.watch_id` on the wire.
+/// Field number of `WatchResponse.watch_id`.
 const WATCH_ID_FIELD: u32 = 2;
-/// `WatchResponse.events` on the wire.
+/// Field number of `WatchResponse.events`.
 const EVENTS_FIELD: u32 = 11;
 
-/// The longest varint.
 const MAX_VARINT_BYTES: usize = 10;
 
-/// Serves one watch stream until the client is gone. A half-closed request side leaves the
-/// watchers alive: clients of the JSON gateway send one request and listen.
+/// Serves one watch stream until the client disconnects. Watchers survive a half-close, because
+/// JSON gateway clients send one request and then only read.
 pub(super) async fn run(
     rpc: Rc<Shared>,
     mut requests: mpsc::Receiver<Bytes>,
@@ -55,7 +55,7 @@ pub(super) async fn run(
             .set_direct_sender(Box::new(TapSender { tap, headers: rpc.client.header_factory() }));
     }
     let mut open = true;
-    // Made once: a delivery only looks at them again.
+    // Created outside the loop and reused for every delivery.
     let closed = responses.closed();
     tokio::pin!(closed);
     let mut encoded_responses = Vec::new();
@@ -81,8 +81,8 @@ pub(super) async fn run(
     }
 }
 
-/// Sends an answer; false when the client is gone. A large one goes alone, so that a client who
-/// does not read holds one of them and not a whole channel full.
+/// Sends a response and returns false if the client has disconnected. A large response waits for an
+/// empty channel, so a stalled client pins at most one of them.
 async fn send(responses: &mpsc::Sender<Bytes>, response: Bytes) -> bool {
     if response.len() <= LARGE_RESPONSE_BYTES {
         return match responses.try_send(response) {
@@ -129,7 +129,7 @@ fn watch_request(create: pb::WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// One message of the session as wire messages: one, or several fragments.
+/// Encodes a session message as one response or several fragments.
 fn encode_message(rpc: &Shared, message: Message, encoded_responses: &mut Vec<Bytes>) {
     let head = |revision| header(rpc.client.header(revision));
     let response = match message {
@@ -167,8 +167,8 @@ fn encode_message(rpc: &Shared, message: Message, encoded_responses: &mut Vec<By
     encoded_responses.push(encode(&response));
 }
 
-/// Encodes `events` under `envelope`, starting a new fragment before `limit` bytes would be
-/// passed; every fragment but the last says so.
+/// Encodes `events` with `envelope` in fragments of at most `limit` event bytes. All but the last
+/// have `fragment` set.
 fn encode_fragments(
     mut envelope: pb::WatchResponse,
     events: &[Arc<SharedEvent>],
@@ -200,8 +200,8 @@ fn encode_fragments(
     encoded_responses.push(encode_with_events(&envelope, &encoded[start..]));
 }
 
-/// The way of small events around their stream: many watchers of a key get bytes that differ in
-/// the watcher's id only.
+/// Fast path that writes small events directly to the connection, bypassing the stream. Watchers of
+/// the same key share the encoding, except for the watch ID.
 #[derive(Debug)]
 struct TapSender {
     tap: Arc<OutboxWriter>,
@@ -218,7 +218,7 @@ impl DirectSender for TapSender {
     }
 }
 
-/// What comes before and after the watcher's id in an answer with `events`.
+/// Encodes the parts of a response that precede and follow the watch ID.
 fn encode_shared_parts(
     header: Option<pb::ResponseHeader>,
     events: &[Arc<SharedEvent>],
@@ -228,7 +228,7 @@ fn encode_shared_parts(
     (encode(&prefix), encode_with_events(&pb::WatchResponse::default(), &events))
 }
 
-/// Adds a whole answer to `out`. An id of 0 is left out, as everywhere in protobuf.
+/// Appends a complete response to `out`. A watch ID of 0 is omitted as the protobuf default.
 fn put_response(watch_id: i64, prefix: &[u8], suffix: &[u8], out: &mut Vec<u8>) {
     out.reserve(prefix.len() + 1 + MAX_VARINT_BYTES + suffix.len());
     out.extend_from_slice(prefix);
@@ -238,7 +238,7 @@ fn put_response(watch_id: i64, prefix: &[u8], suffix: &[u8], out: &mut Vec<u8>) 
     out.extend_from_slice(suffix);
 }
 
-/// The encoding of an event without the version before it, made for the first who needs it.
+/// Returns the cached encoding of an event without `prev_kv`, computing it on first use.
 fn shared_bytes(shared: &SharedEvent) -> &Bytes {
     shared.wire.get_or_init(|| encode(&event(&shared.event, None)))
 }
@@ -283,7 +283,7 @@ mod tests {
         })
     }
 
-    /// The answer as the whole message that its parts must add up to.
+    /// Builds the message that the separately encoded parts must equal.
     fn reference_response(
         envelope: &pb::WatchResponse,
         events: Vec<mvccpb::Event>,
@@ -317,7 +317,7 @@ mod tests {
                 let all_events = events.iter().map(|shared| event(&shared.event, None)).collect();
                 prop_assert_eq!(assembled, encode(&reference_response(&envelope, all_events)));
             }
-            // Twice, since the first time fills what is shared.
+            // The first iteration fills the cache and the second reads it.
             for _ in 0..2 {
                 let mut encoded_responses = vec![];
                 encode_fragments(envelope.clone(), &events, prev_kvs.clone(), limit, &mut encoded_responses);

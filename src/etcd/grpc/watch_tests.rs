@@ -1,4 +1,4 @@
-//! Streams with and without a tap: the way around a stream changes nothing that its client sees.
+//! Checks that a client sees the same responses with and without the direct-write fast path.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::{
     net::transport::outbox::{Outbox, OutboxWriter},
 };
 
-/// A stream and its transport, which keeps the rules of `outlet`.
+/// A watch stream with a fake transport that follows the `outlet` contract.
 struct Stream {
     requests: mpsc::Sender<Bytes>,
     responses: mpsc::Receiver<Bytes>,
@@ -25,7 +25,7 @@ struct Stream {
     outlet: Arc<Outbox>,
     tap: Option<Arc<OutboxWriter>>,
     seen: Vec<pb::WatchResponse>,
-    /// How many came around the call.
+    /// Number of responses that took the fast path.
     direct_count: usize,
 }
 
@@ -45,7 +45,7 @@ impl Stream {
         self.requests.try_send(request.encode_to_vec().into()).unwrap();
     }
 
-    /// Runs until the client has seen what it waits for.
+    /// Polls the stream until the received responses satisfy the predicate.
     async fn run_until(&mut self, seen: impl Fn(&[pb::WatchResponse]) -> bool) {
         let run = poll_fn(|context| {
             self.outlet.register(context.waker());
@@ -64,11 +64,13 @@ impl Stream {
             }
             if seen(&self.seen) { Poll::Ready(()) } else { Poll::Pending }
         });
-        tokio::time::timeout(Duration::from_secs(20), run).await.expect("an answer in time");
+        tokio::time::timeout(Duration::from_secs(20), run)
+            .await
+            .expect("timed out waiting for a response");
     }
 
-    /// Runs until everything there is has been seen, and checks that it came before the answer
-    /// that says so.
+    /// Requests progress, waits for the notification, and checks that no event arrived after a
+    /// notification covering its revision.
     async fn catch_up(&mut self) {
         let before = self.seen.len();
         self.request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
@@ -76,7 +78,7 @@ impl Stream {
         for index in 0..self.seen.len() {
             if is_progress(&self.seen[index]) {
                 let revision = self.seen[index].header.unwrap().revision;
-                // A watcher made later may read what was before.
+                // A watcher created later may replay older revisions.
                 let after = self.seen[index..].iter().take_while(|response| !response.created);
                 let late = after.flat_map(|response| &response.events);
                 assert!(late.into_iter().all(|e| e.kv.as_ref().unwrap().mod_revision > revision));
@@ -84,7 +86,7 @@ impl Stream {
         }
     }
 
-    /// What each watcher saw, in order; answers with several events taken apart.
+    /// Returns each watcher's events in order, ignoring how they were batched.
     fn by_watcher(&self) -> BTreeMap<i64, Vec<String>> {
         let mut by_watcher = BTreeMap::<i64, Vec<String>>::new();
         for response in self.seen.iter().filter(|response| !is_progress(response)) {
@@ -102,7 +104,7 @@ fn is_progress(response: &pb::WatchResponse) -> bool {
     response.watch_id == -1 && !response.canceled
 }
 
-/// Repeatable numbers: a linear congruential generator, read at its better end.
+/// A seeded linear congruential generator that uses the high bits.
 struct Lcg(u64);
 
 impl Lcg {
@@ -192,7 +194,7 @@ async fn check(store: &Tripod) {
         }
         for _ in 0..rng.below(40) {
             random_write(store.client(), &mut rng).await;
-            // At times the streams fall behind, at times they see each change.
+            // Poll only sometimes, so that the stream alternates between keeping up and lagging.
             if rng.below(2) == 0 {
                 streams[0].run_until(|_| true).await;
             }

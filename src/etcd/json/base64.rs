@@ -1,5 +1,5 @@
-//! Base64 as both gateways take it: standard padded (3.5 and 3.6), and 3.6's url-safe or
-//! unpadded spellings. Line breaks are skipped, unused trailing bits ignored, as Go does.
+//! Base64 as accepted by etcd's gateway: standard padded (3.5 and 3.6), and URL-safe or unpadded
+//! (3.6). As in Go, line breaks and unused trailing bits are ignored.
 
 use ::base64::{
     Engine as _,
@@ -26,8 +26,8 @@ static STANDARD_UNPADDED: GeneralPurpose = engine(&alphabet::STANDARD, UNPADDED)
 static URL_PADDED: GeneralPurpose = engine(&alphabet::URL_SAFE, PADDED);
 static URL_UNPADDED: GeneralPurpose = engine(&alphabet::URL_SAFE, UNPADDED);
 
-/// Appends the decoded bytes of `text` with their length in front. False, with `out` as it
-/// was, when `text` is no base64.
+/// Appends the decoded `text` with a length prefix. Returns false and leaves `out` unchanged if
+/// `text` is not valid base64.
 pub(super) fn decode_delimited(text: &[u8], out: &mut Vec<u8>) -> bool {
     if decode_with(&STANDARD_PADDED, text, out) {
         return true;
@@ -62,5 +62,5 @@ pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);
     let written = OUTPUT.encode_slice(bytes, &mut out[start..]).unwrap_or_default();
-    debug_assert_eq!(start + written, out.len(), "base64 has one length");
+    debug_assert_eq!(start + written, out.len(), "unexpected base64 length");
 }

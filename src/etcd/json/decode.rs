@@ -1,9 +1,9 @@
 //! JSON text to protobuf bytes.
 //!
-//! Members are written in the order of the text. Protobuf would merge a message that comes
-//! twice and append to a list; JSON replaces. So the place of every member in the output is
-//! remembered, and a member that comes again takes the earlier one out. (A value that is
-//! replaced must still fit its field: 3.5 does not look at it, 3.6 refuses every duplicate.)
+//! Object members are written in input order. Protobuf merges duplicate messages and concatenates
+//! duplicate lists, whereas in JSON the last value wins. The decoder therefore tracks each member's
+//! span in the output and removes it when a duplicate appears. A replaced value must still be valid
+//! for its field (etcd 3.5 ignores it, 3.6 rejects all duplicates).
 
 use super::{
     JsonError, MESSAGE_DEPTH_MAX, MessageId, Schema, base64,
@@ -13,32 +13,31 @@ use super::{
     wire,
 };
 
-/// Longest enum name repeated in an error text, in bytes.
+/// Maximum bytes of an enum name quoted in an error.
 const NAME_IN_ERROR_MAX: usize = 64;
 
-/// Bytes of output moved for each byte of text, at most: work stays linear in the text.
+/// Maximum output bytes moved per input byte, which keeps decoding linear.
 const MOVES_PER_BYTE: usize = 8;
-/// Bytes of output that any text may move.
+/// Move budget granted regardless of input size, in bytes.
 const MOVES_MIN: usize = 64 << 10;
 
 /// The first value of a JSON text as protobuf.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Decoded {
-    /// The message.
+    /// The encoded protobuf message.
     pub wire: Vec<u8>,
-    /// Bytes of the text up to the end of the value; what follows was not looked at.
+    /// Number of input bytes consumed. The rest was not examined.
     pub consumed: usize,
 }
 
 impl Schema {
-    /// Translates the first JSON value of `text` into a message of type `id`.
+    /// Transcodes the first JSON value of `text` into a message of type `id`.
     ///
-    /// `null` and a text of nothing but space are the empty message. Bytes after the value are
-    /// ignored: the caller decides what they mean.
-    /// Cost: linear in the text; see `MOVES_PER_BYTE`.
+    /// `null` and blank input yield the empty message. Trailing bytes are left to the caller. Runs
+    /// in linear time (see `MOVES_PER_BYTE`).
     ///
     /// # Errors
-    /// [`JsonError`] for text that is no JSON or does not fit the message.
+    /// Returns [`JsonError`] if `text` is not valid JSON or does not match the message type.
     pub fn decode(&self, id: MessageId, text: &[u8]) -> Result<Decoded, JsonError> {
         let mut decoder = Decoder {
             schema: self,
@@ -65,26 +64,26 @@ struct Decoder<'s, 'a> {
     schema: &'s Schema,
     reader: Reader<'a>,
     out: Vec<u8>,
-    /// Bytes that closing a record may still move.
+    /// Remaining bytes that may be moved to shrink length prefixes.
     move_budget: usize,
-    /// Bytes that a repeated member may still move; beyond it the text is refused.
+    /// Remaining bytes that may be moved to remove duplicates before the input is rejected.
     removal_budget: usize,
 }
 
-/// What an object has shown so far, by position of the field in its message.
+/// The members of an object seen so far, by field index.
 #[derive(Default)]
 struct Members {
     /// Fields with a value in the output.
     present: u32,
-    /// Fields met under their lowerCamelCase name, which outranks the proto name.
+    /// Fields seen under their lowerCamelCase name, which takes precedence over the proto name.
     camel: u32,
-    /// Where the value of each present field stands in the output.
+    /// Output span of each present field.
     spans: [(usize, usize); FIELDS_MAX],
 }
 
 const _: () = assert!(FIELDS_MAX <= u32::BITS as usize, "one bit per field");
 
-/// Under which of its two names a field was met.
+/// The form of a field's name used in the input.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameStyle {
     Proto,
@@ -162,7 +161,7 @@ impl Decoder<'_, '_> {
         Ok(())
     }
 
-    /// Pays for bytes that a removed member moved.
+    /// Charges the bytes moved by removing a duplicate against the budget.
     fn charge_removal(&mut self, moved: usize) -> Result<(), JsonError> {
         let offset = self.reader.offset;
         self.removal_budget = self
@@ -172,7 +171,7 @@ impl Decoder<'_, '_> {
         Ok(())
     }
 
-    /// Reads an array into as many records as it has elements, or one packed record.
+    /// Reads an array into one record per element, or into one packed record.
     fn list(&mut self, field: &Field, depth: usize) -> Result<(), JsonError> {
         if !self.reader.consume(b'[') {
             return self.wrong_type(field, "an array");
@@ -290,8 +289,8 @@ impl Decoder<'_, '_> {
         Ok(())
     }
 
-    /// Reads a number, bool or enum as the varint it is on the wire. `null` is 0: it reaches
-    /// this point only inside a list.
+    /// Reads a number, bool or enum as its varint value. `null`, which only gets here inside a
+    /// list, is 0.
     fn number_value(&mut self, field: &Field) -> Result<u64, JsonError> {
         if self.reader.peek()? == b'n' {
             return self.reader.literal("null").map(|()| 0);
@@ -333,8 +332,8 @@ impl Decoder<'_, '_> {
         value.map(i64::cast_unsigned).ok_or_else(|| self.mismatch(field, expected))
     }
 
-    /// Reads an integer, bare or as text. Text may have space around it and may be `null`,
-    /// which is 0.
+    /// Reads a bare or quoted integer. A quoted one may be surrounded by whitespace, or be `null`
+    /// for 0.
     fn integer(&mut self, field: &Field, expected: &'static str) -> Result<Integer, JsonError> {
         let integer = match self.reader.peek()? {
             b'-' | b'0'..=b'9' => Integer::parse(self.reader.number()?),
@@ -370,7 +369,7 @@ impl Decoder<'_, '_> {
         JsonError::WrongType { field: field_name(field), offset: self.reader.offset, expected }
     }
 
-    /// The value that comes next does not fit; broken grammar is the better complaint.
+    /// Reports a type mismatch for the next value. A syntax error in that value takes precedence.
     fn wrong_type<T>(&mut self, field: &Field, expected: &'static str) -> Result<T, JsonError> {
         let error = self.mismatch(field, expected);
         self.reader.skip_value()?;
@@ -388,7 +387,7 @@ impl Members {
         self.present & 1 << position != 0
     }
 
-    /// Takes the value of a field out of the output, if it has one; how many bytes moved.
+    /// Removes a field's value from the output, if present. Returns the number of bytes moved.
     fn remove(&mut self, position: usize, out: &mut Vec<u8>) -> usize {
         if !self.contains(position) {
             return 0;
@@ -404,7 +403,8 @@ impl Members {
         out.len() - start
     }
 
-    /// Of two members of one oneof the one declared later stays, as in 3.5; how many bytes moved.
+    /// Keeps only the last-declared member of a oneof, as etcd 3.5 does. Returns the number of
+    /// bytes moved.
     fn resolve_oneof(&mut self, message: &MessageTable, added: usize, out: &mut Vec<u8>) -> usize {
         let mut moved = 0;
         let oneof = message.fields[added].oneof;
@@ -420,7 +420,7 @@ impl Members {
     }
 }
 
-/// The field a member names, by either of its names.
+/// Looks up a field by its lowerCamelCase or proto name.
 fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, NameStyle)> {
     let key = key.resolve();
     message.fields.iter().enumerate().find_map(|(position, field)| {
@@ -434,7 +434,7 @@ fn find(message: &MessageTable, key: RawString<'_>) -> Option<(usize, NameStyle)
     })
 }
 
-/// The integer a string holds.
+/// Parses the content of a quoted integer.
 fn quoted_integer(text: &[u8]) -> Option<Integer> {
     let mut inner = Reader::new(text);
     inner.skip_space();
@@ -447,7 +447,7 @@ fn quoted_integer(text: &[u8]) -> Option<Integer> {
     integer.filter(|_| inner.remaining() == 0)
 }
 
-/// Writes a string field: length and text, with each byte that is no UTF-8 as U+FFFD.
+/// Writes a length-prefixed string, replacing each invalid UTF-8 byte with U+FFFD.
 fn put_text(out: &mut Vec<u8>, text: &[u8], move_budget: &mut usize) {
     let mark = wire::open(out, &[], text.len());
     let mut rest = text;

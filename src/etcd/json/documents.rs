@@ -1,4 +1,4 @@
-//! Several JSON documents one after the other, arriving in pieces of any size.
+//! Incremental splitting of concatenated JSON documents.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
@@ -6,25 +6,25 @@ use super::JsonError;
 
 /// Splits a stream of bytes into JSON objects (or `null`s) without parsing them.
 ///
-/// Each byte is looked at once, however small the pieces. Only the end of a document is found
-/// here; whether it is well formed, its decoder says.
+/// Each byte is scanned once, regardless of chunk size. This only finds document boundaries; the
+/// decoder checks the syntax.
 #[derive(Debug)]
 pub struct Documents {
     buffer: BytesMut,
-    /// Bytes of the buffer already looked at.
+    /// Number of buffered bytes already scanned.
     scanned: usize,
-    /// Brackets open at that point.
+    /// Bracket depth at the scan position.
     depth: usize,
-    /// Inside a string at that point.
+    /// Whether the scan position is inside a string.
     in_string: bool,
-    /// Directly behind a backslash at that point.
+    /// Whether the previous byte was an escaping backslash.
     escaped: bool,
-    /// Bytes of one document, at most.
+    /// Maximum document size in bytes.
     limit: usize,
 }
 
 impl Documents {
-    /// An empty stream whose documents may have `limit` bytes each.
+    /// Creates a splitter for documents of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
@@ -36,16 +36,17 @@ impl Documents {
         }
     }
 
-    /// Adds bytes that arrived. Take all complete documents out before adding more.
+    /// Appends input. Drain all complete documents before pushing more.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Takes the next complete document out; `None` when more bytes are needed.
+    /// Returns the next complete document, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`JsonError::Unexpected`] when no document starts where one should,
-    /// [`JsonError::TooLarge`] for one above the limit. The stream is of no use afterwards.
+    /// Returns [`JsonError::NotAnObject`] if the input does not start a document, and
+    /// [`JsonError::TooLarge`] if the document exceeds the limit. The splitter is unusable
+    /// afterwards.
     pub fn next_document(&mut self) -> Result<Option<Bytes>, JsonError> {
         if self.scanned == 0 {
             let space = self.buffer.iter().take_while(|b| b.is_ascii_whitespace()).count();
@@ -66,20 +67,20 @@ impl Documents {
         }))
     }
 
-    /// Whether a document has begun and is not complete.
+    /// Returns whether a partial document is buffered.
     pub fn has_partial(&self) -> bool {
         !self.buffer.is_empty()
     }
 
-    /// Says that no more bytes come.
+    /// Signals the end of input.
     ///
     /// # Errors
-    /// [`JsonError::UnexpectedEnd`] inside a document.
+    /// Returns [`JsonError::UnexpectedEnd`] if a document is incomplete.
     pub fn finish(&self) -> Result<(), JsonError> {
         if self.has_partial() { Err(JsonError::UnexpectedEnd) } else { Ok(()) }
     }
 
-    /// Goes on looking for the end of the object at the start of the buffer.
+    /// Resumes scanning for the end of the first buffered object.
     fn object_end(&mut self) -> Option<usize> {
         while let Some(&byte) = self.buffer.get(self.scanned) {
             self.scanned += 1;

@@ -1,7 +1,7 @@
 //! Protobuf bytes to JSON text.
 //!
-//! Services write fields in declaration order, once each; such messages are printed straight
-//! from the wire. Others are put in order first, with protobuf's rules for what comes twice.
+//! The services write each field once, in declaration order, so their messages are printed
+//! directly. Other messages are sorted first, applying protobuf's rules for duplicate fields.
 
 use super::{
     MESSAGE_DEPTH_MAX, MessageId, Schema, base64,
@@ -9,7 +9,7 @@ use super::{
     wire::{self, Value},
 };
 
-/// Why bytes are no message of the expected type.
+/// An error decoding protobuf bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
@@ -27,13 +27,14 @@ pub enum WireError {
 impl Schema {
     /// Appends the message `wire` of type `id` to `out` as one JSON object without spaces.
     ///
-    /// Cost: linear in the input; memory beyond `out` only for messages with fields out of
-    /// order.
+    /// Runs in linear time and allocates, apart from `out`, only if fields are out of order.
     ///
     /// # Errors
-    /// [`WireError`] for bytes that are no such message; `out` then ends in a partial object.
+    /// Returns [`WireError`] if `wire` is not a valid message. `out` then ends with a partial
+    /// object.
     pub fn encode(&self, id: MessageId, wire: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
-        // Base64 and names take more room than the wire; a reserve for short messages.
+        // Base64 and field names make JSON larger than protobuf. The constant covers short
+        // messages.
         const FIELD_NAME_BYTES: usize = 192;
         out.reserve(wire.len() + wire.len() / 2 + FIELD_NAME_BYTES);
         Encoder { schema: self, out }.message(self.table(id), wire, 0)
@@ -45,7 +46,7 @@ struct Encoder<'s, 'o> {
     out: &'o mut Vec<u8>,
 }
 
-/// The list whose elements are being printed, and whether a comma is due.
+/// Tracks the open list, if any, and whether the next field needs a comma.
 #[derive(Default)]
 struct ObjectState {
     needs_comma: bool,
@@ -106,8 +107,7 @@ impl Encoder<'_, '_> {
                     self.field(message, position, value, state, depth)?;
                 }
             } else if matches!(field.kind, Kind::Message(_)) && occurrences.len() > 1 {
-                // Messages that come several times merge, which is what their bytes do when
-                // read one after the other.
+                // Duplicate messages are merged, which is equivalent to concatenating their bytes.
                 let mut merged = Vec::new();
                 for (_, value) in occurrences {
                     merged.extend_from_slice(delimited(*value)?);
@@ -162,7 +162,7 @@ impl Encoder<'_, '_> {
         self.out.extend_from_slice(&field.label);
     }
 
-    /// Prints what stands before an element of a list.
+    /// Prints the comma, or the field name and bracket, that precedes a list element.
     fn element(&mut self, field: &Field, position: usize, state: &mut ObjectState) {
         if state.list == Some(position) {
             self.out.push(b',');
@@ -215,8 +215,8 @@ impl Encoder<'_, '_> {
     }
 }
 
-/// Known fields stand in declaration order, none comes twice but elements of a list, and no
-/// oneof has two members.
+/// Returns whether known fields are in declaration order, only repeated fields recur, and each
+/// oneof has at most one member.
 fn is_in_order(message: &MessageTable, wire: &[u8]) -> Result<bool, WireError> {
     let mut rest = wire;
     let mut last: Option<usize> = None;
@@ -308,8 +308,8 @@ fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
     out.extend_from_slice(&digits[first..]);
 }
 
-/// Appends `text` in quotes, escaped as Go escapes: `<`, `>`, `&` and the two line separators
-/// of Unicode too; bytes that are no UTF-8 become U+FFFD.
+/// Appends `text` as a JSON string. Like Go, this also escapes `<`, `>`, `&`, U+2028 and U+2029,
+/// and replaces invalid UTF-8 with U+FFFD.
 pub(in crate::etcd) fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
     for chunk in text.utf8_chunks() {

@@ -1,6 +1,6 @@
-//! Integers in JSON: `7`, and what only the later gateway takes, `7.0` and `7e3`.
+//! JSON integers: `7`, and also `7.0` and `7e3`, which only etcd 3.6 accepts.
 
-/// A whole number as sign and magnitude.
+/// An integer as sign and magnitude.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Integer {
     negative: bool,
@@ -8,8 +8,8 @@ pub(super) struct Integer {
 }
 
 impl Integer {
-    /// Reads a number that follows the JSON grammar. `None` when it is not whole or above 64
-    /// bits.
+    /// Parses a syntactically valid JSON number. Returns `None` if it has a fractional part or
+    /// exceeds 64 bits.
     pub(super) fn parse(number: &[u8]) -> Option<Self> {
         let (negative, digits) = match number.strip_prefix(b"-") {
             Some(digits) => (true, digits),
@@ -39,7 +39,7 @@ fn decimal(digits: impl IntoIterator<Item = u8>) -> Option<u64> {
         .try_fold(0_u64, |value, digit| value.checked_mul(10)?.checked_add(u64::from(digit - b'0')))
 }
 
-/// `12.50e2`: the digits without the point, scaled by what is left of the exponent.
+/// Parses a number such as `12.50e2` by dropping the point and adjusting the exponent.
 fn scientific(text: &[u8]) -> Option<u64> {
     let (mantissa, exponent) = match text.iter().position(|b| matches!(b, b'e' | b'E')) {
         Some(index) => (&text[..index], exponent(&text[index + 1..])),
@@ -60,7 +60,7 @@ fn scientific(text: &[u8]) -> Option<u64> {
     decimal(digits)?.checked_mul(factor)
 }
 
-/// An exponent, held within bounds no 64-bit number reaches.
+/// Parses an exponent, clamped to a range far beyond any 64-bit value.
 fn exponent(text: &[u8]) -> i64 {
     let (sign, digits) = match text.split_first() {
         Some((b'-', digits)) => (-1, digits),

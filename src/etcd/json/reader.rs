@@ -1,83 +1,83 @@
-//! The JSON grammar: tokens, strings, and values that nobody asked for.
+//! The JSON tokenizer.
 
 use std::borrow::Cow;
 
 use super::SKIP_DEPTH_MAX;
 
-/// Why a JSON text is refused. Positions count bytes from the start of the text.
+/// A JSON decoding error. Offsets are in bytes from the start of the input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JsonError {
     /// The text ends inside a value.
     #[error("unexpected EOF")]
     UnexpectedEnd,
-    /// A byte that the grammar does not allow here.
+    /// A syntax error.
     #[error("invalid character at byte {offset}: expected {expected}")]
     Unexpected {
-        /// Where.
+        /// Offset of the invalid byte.
         offset: usize,
-        /// What could have stood here.
+        /// The expected token.
         expected: &'static str,
     },
-    /// A value of another type than the field's.
-    #[error("wrong value for field {field:?} at byte {offset}: expected {expected}")]
+    /// A value does not match the field's type.
+    #[error("invalid value for field {field:?} at byte {offset}: expected {expected}")]
     WrongType {
-        /// The field, by its proto name.
+        /// Proto name of the field.
         field: String,
-        /// Where the value starts.
+        /// Offset of the value.
         offset: usize,
-        /// What the field takes.
+        /// The expected type.
         expected: &'static str,
     },
-    /// The value is no object.
-    #[error("wrong value at byte {offset}: expected an object")]
+    /// The value is not an object.
+    #[error("invalid value at byte {offset}: expected an object")]
     NotAnObject {
-        /// Where the value starts.
+        /// Offset of the value.
         offset: usize,
     },
-    /// Bytes that are no base64.
+    /// A bytes field is not valid base64.
     #[error("illegal base64 data in field {field:?} at byte {offset}")]
     Base64 {
-        /// The field, by its proto name.
+        /// Proto name of the field.
         field: String,
-        /// Where the value starts.
+        /// Offset of the value.
         offset: usize,
     },
     /// An enum has no value of that name.
     #[error("unknown value {value:?} for enum field {field:?}")]
     UnknownEnumName {
-        /// The field, by its proto name.
+        /// Proto name of the field.
         field: String,
-        /// The name asked for, shortened.
+        /// The unknown name, truncated.
         value: String,
     },
     /// Nested too deeply.
     #[error("exceeded max depth at byte {offset}")]
     TooDeep {
-        /// Where.
+        /// Offset at which the limit was exceeded.
         offset: usize,
     },
-    /// Members are given again and again, each time to be moved out of the way.
-    #[error("members are repeated too often at byte {offset}")]
+    /// Removing duplicate members exceeded the work budget.
+    #[error("too many duplicate fields at byte {offset}")]
     TooManyDuplicates {
-        /// Where.
+        /// Offset at which the budget ran out.
         offset: usize,
     },
-    /// One document of a stream is larger than the bound.
-    #[error("a message is larger than {limit} bytes of JSON")]
+    /// A document in a stream exceeds the size limit.
+    #[error("JSON message exceeds {limit} bytes")]
     TooLarge {
-        /// The bound, in bytes.
+        /// The limit in bytes.
         limit: usize,
     },
 }
 
-/// A position in a JSON text.
+/// A cursor over JSON text.
 pub(super) struct Reader<'a> {
     text: &'a [u8],
     pub(super) offset: usize,
 }
 
-/// A string as it stands between its quotes; checked, escapes not yet resolved.
+/// The validated content of a string literal, still escaped.
 #[derive(Clone, Copy)]
 pub(super) struct RawString<'a> {
     raw: &'a [u8],
@@ -89,12 +89,12 @@ impl<'a> Reader<'a> {
         Self { text, offset: 0 }
     }
 
-    /// Bytes left.
+    /// Returns the number of unread bytes.
     pub(super) fn remaining(&self) -> usize {
         self.text.len() - self.offset
     }
 
-    /// The text from `start` up to the current position.
+    /// Returns the text from `start` to the current position.
     pub(super) fn since(&self, start: usize) -> &'a [u8] {
         &self.text[start..self.offset]
     }
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next byte, without taking it.
+    /// Returns the next byte without consuming it.
     pub(super) fn peek(&self) -> Result<u8, JsonError> {
         self.text.get(self.offset).copied().ok_or(JsonError::UnexpectedEnd)
     }
@@ -117,14 +117,14 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes `byte` if it is next.
+    /// Consumes `byte` if it is next.
     pub(super) fn consume(&mut self, byte: u8) -> bool {
         let next = self.text.get(self.offset) == Some(&byte);
         self.offset += usize::from(next);
         next
     }
 
-    /// Takes one of the words `true`, `false`, `null`.
+    /// Consumes `true`, `false` or `null`.
     pub(super) fn literal(&mut self, word: &'static str) -> Result<(), JsonError> {
         for byte in word.bytes() {
             if !self.consume(byte) {
@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Takes a member's name with its colon; space before it is already skipped.
+    /// Consumes a member name and its colon. Leading whitespace must already be skipped.
     pub(super) fn key(&mut self) -> Result<RawString<'a>, JsonError> {
         if self.peek()? != b'"' {
             return self.unexpected("a member name");
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
         Ok(key)
     }
 
-    /// Takes a string; the next byte is its opening quote.
+    /// Consumes a string. The next byte must be its opening quote.
     pub(super) fn string(&mut self) -> Result<RawString<'a>, JsonError> {
         self.offset += 1;
         let start = self.offset;
@@ -176,7 +176,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Checks what follows a backslash.
+    /// Validates the escape sequence after a backslash.
     fn escape(&mut self) -> Result<(), JsonError> {
         match self.peek()? {
             b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => self.offset += 1,
@@ -194,7 +194,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Takes a number and returns its text; the next byte is a digit or a minus.
+    /// Consumes a number and returns its text. The next byte must be a digit or a minus sign.
     pub(super) fn number(&mut self) -> Result<&'a [u8], JsonError> {
         let start = self.offset;
         self.consume(b'-');
@@ -220,7 +220,7 @@ impl<'a> Reader<'a> {
         if digits == 0 { self.unexpected("a digit") } else { Ok(()) }
     }
 
-    /// Takes any value and forgets it, checking the grammar. Iterative: depth costs no stack.
+    /// Validates and skips any value. It is iterative, so deep nesting cannot overflow the stack.
     pub(super) fn skip_value(&mut self) -> Result<(), JsonError> {
         let mut open: Vec<u8> = Vec::new();
         loop {
@@ -253,8 +253,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// After a value: closes what ends here; true when the outermost value is complete, false
-    /// when another value follows.
+    /// Consumes the closing brackets after a value. Returns true if the outermost value is
+    /// complete, and false if another value follows.
     fn after_value(&mut self, open: &mut Vec<u8>) -> Result<bool, JsonError> {
         while let Some(&bracket) = open.last() {
             self.skip_space();
@@ -265,7 +265,7 @@ impl<'a> Reader<'a> {
                 }
                 return Ok(false);
             }
-            // In ASCII each closing bracket stands two places after its opening one.
+            // In ASCII, a closing bracket is its opening bracket plus 2.
             if !self.consume(bracket + 2) {
                 return self.unexpected("',' or a closing bracket");
             }
@@ -289,13 +289,13 @@ const ENDS_PLAIN_RUN: [bool; 256] = {
 };
 
 impl<'a> RawString<'a> {
-    /// The string with escapes resolved; a lone surrogate becomes U+FFFD.
+    /// Unescapes the string. An unpaired surrogate becomes U+FFFD.
     pub(super) fn resolve(self) -> Cow<'a, [u8]> {
         if self.escaped { Cow::Owned(unescape(self.raw)) } else { Cow::Borrowed(self.raw) }
     }
 }
 
-/// Resolves the escapes of a checked string.
+/// Unescapes a validated string.
 fn unescape(raw: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(raw.len());
     let mut rest = raw;
@@ -328,14 +328,14 @@ fn unescape(raw: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Takes four checked hexadecimal digits.
+/// Consumes four validated hexadecimal digits.
 fn code_unit(rest: &mut &[u8]) -> u32 {
     let (digits, tail) = rest.split_at(rest.len().min(4));
     *rest = tail;
     digits.iter().fold(0, |unit, &d| unit << 4 | char::from(d).to_digit(16).unwrap_or(0))
 }
 
-/// Takes the second half of a surrogate pair, if there is one.
+/// Consumes the low half of a surrogate pair, if present.
 fn surrogate_pair(high: u32, rest: &mut &[u8]) -> Option<char> {
     let mut ahead = rest.strip_prefix(b"\\u")?;
     let low = code_unit(&mut ahead);

@@ -1,4 +1,4 @@
-//! Field tables: what the transcoder knows about messages, enums and methods.
+//! The transcoder's tables of messages, enums and methods.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -11,31 +11,32 @@ use prost_types::{
 use super::wire;
 use crate::etcd::proto;
 
-/// Fields of one message, at most; sizes the per-object tables on the decoder's stack.
+/// Maximum fields per message. Sizes the per-object tables on the decoder's stack.
 pub(super) const FIELDS_MAX: usize = 16;
 
-/// Highest field number the tables take; they are indexed by number.
+/// Highest supported field number, since the tables are indexed by it.
 const FIELD_NUMBER_MAX: usize = 1023;
 
-/// Fields of etcd 3.6 that JSON leaves out: its clients compare whole answers with those of 3.5.
+/// etcd 3.6 fields omitted from JSON, because some clients compare entire responses with those of
+/// 3.5.
 const OMITTED_FIELDS: [(&str, &str); 2] = [
     ("etcdserverpb.StatusResponse", "storageVersion"),
     ("etcdserverpb.SnapshotResponse", "version"),
 ];
 
-/// Why a set of descriptors cannot be served.
+/// An error building a [`Schema`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaError {
-    /// The bytes are no `FileDescriptorSet`.
+    /// The input is not a valid `FileDescriptorSet`.
     #[error("cannot decode the descriptors")]
     Descriptors(#[from] prost::DecodeError),
-    /// A field or message uses something the transcoder has no rule for.
+    /// A field or message uses a feature that the transcoder does not support.
     #[error("{name}: {problem}")]
     Unsupported {
         /// Full name of the message or field.
         name: String,
-        /// What is not supported.
+        /// The unsupported feature.
         problem: &'static str,
     },
 }
@@ -57,7 +58,7 @@ pub struct Method {
     pub server_streaming: bool,
 }
 
-/// The tables of all messages, enums and methods. Built once, then only read.
+/// Immutable tables of all messages, enums and methods.
 #[derive(Debug)]
 pub struct Schema {
     messages: Vec<MessageTable>,
@@ -82,11 +83,11 @@ pub(super) struct Field {
     pub(super) camel: Box<[u8]>,
     /// `"range_end":`, ready to print.
     pub(super) label: Box<[u8]>,
-    /// Field number and wire type as they stand before a value (packed where packed).
+    /// Encoded field number and wire type (length-delimited for packed fields).
     pub(super) tag: Box<[u8]>,
     pub(super) kind: Kind,
     pub(super) repeated: bool,
-    /// Which oneof of the message it belongs to.
+    /// Index of the containing oneof.
     pub(super) oneof: Option<i32>,
 }
 
@@ -109,7 +110,7 @@ pub(super) struct EnumTable {
 }
 
 impl Field {
-    /// Elements share one length-delimited record.
+    /// Returns whether the field uses packed encoding.
     pub(super) fn packed(&self) -> bool {
         self.repeated && self.kind.is_varint()
     }
@@ -129,10 +130,10 @@ impl MessageTable {
 }
 
 impl Schema {
-    /// The tables of this server's own wire definitions.
+    /// Returns the schema of the built-in etcd API.
     ///
     /// # Panics
-    /// Never in a tested build: the descriptors are compiled in and a test builds from them.
+    /// Panics if the compiled-in descriptors are unsupported, which the tests rule out.
     pub fn etcd() -> &'static Self {
         static SCHEMA: OnceLock<Schema> = OnceLock::new();
         SCHEMA.get_or_init(|| {
@@ -143,8 +144,8 @@ impl Schema {
     /// Builds the tables from an encoded `FileDescriptorSet`.
     ///
     /// # Errors
-    /// [`SchemaError::Unsupported`] for maps, groups, extensions and number types that etcd does
-    /// not use; [`SchemaError::Descriptors`] for other bytes.
+    /// Returns [`SchemaError::Unsupported`] for maps, groups, extensions and numeric types that
+    /// etcd does not use, and [`SchemaError::Descriptors`] for malformed input.
     pub fn from_descriptors(descriptors: &[u8]) -> Result<Self, SchemaError> {
         let set = FileDescriptorSet::decode(descriptors)?;
         let mut types = TypeIndex::default();
@@ -163,17 +164,17 @@ impl Schema {
         Ok(Self { messages, enums, message_names: types.message_names, methods })
     }
 
-    /// The message type called `name`, for example `etcdserverpb.PutRequest`.
+    /// Looks up a message type by name, for example `etcdserverpb.PutRequest`.
     pub fn message(&self, name: &str) -> Option<MessageId> {
         self.message_names.get(&format!(".{name}")).copied()
     }
 
-    /// Every message type.
+    /// Returns all message types.
     pub fn messages(&self) -> impl Iterator<Item = MessageId> + use<> {
         (0..self.messages.len()).map(MessageId)
     }
 
-    /// The method at a gRPC path, for example `/etcdserverpb.KV/Put`.
+    /// Looks up a method by gRPC path, for example `/etcdserverpb.KV/Put`.
     pub fn method(&self, path: &str) -> Option<&Method> {
         self.methods.get(path)
     }
@@ -271,7 +272,7 @@ fn field(
                 .get(type_name)
                 .ok_or_else(|| unsupported(name, "unknown message"))?,
         ),
-        _ => return Err(unsupported(name, "field type without a rule")),
+        _ => return Err(unsupported(name, "unsupported field type")),
     };
     if descriptor.proto3_optional() {
         return Err(unsupported(name, "optional scalar"));
@@ -291,7 +292,7 @@ fn field(
     })
 }
 
-/// The JSON name protoc derives: underscores go, the letter after one is upper case.
+/// Derives the JSON name as protoc does: drops each underscore and capitalizes the next letter.
 fn camel_case(name: &str) -> String {
     let mut camel = String::with_capacity(name.len());
     let mut upper = false;

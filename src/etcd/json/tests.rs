@@ -1,5 +1,5 @@
-//! Both directions against recorded answers of etcd 3.5.1 (what it read a text as shows in its
-//! answer), and against each other on random messages and random bytes.
+//! Compares decoding and encoding with the recorded behavior of etcd 3.5.1, and round-trips random
+//! messages and bytes.
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
@@ -55,7 +55,7 @@ fn decodes_like_etcd() {
         (r#"{"key":"YQ=\u003d"}"#, key(b"a")),
         (r#"{"k\u0065y":"YQ=="}"#, key(b"a")),
         ("{\"key\" :\n\"YQ==\"\t, \"limit\" : 1 }", limit(1)),
-        // Spellings of the later gateway.
+        // Forms that only etcd 3.6 accepts.
         (r#"{"key":"YQ"}"#, key(b"a")),
         (r#"{"key":"_-8="}"#, key(b"\xff\xef")),
         (r#"{"key":"_-8"}"#, key(b"\xff\xef")),
@@ -74,7 +74,7 @@ fn decodes_like_etcd() {
         (r#"{"key":"YQ==","sort_order":77}"#, sorted(77)),
         (r#"{"key":"YQ==","sort_order":-1}"#, sorted(-1)),
         (r#"{"key":"YQ==","sort_order":null}"#, sorted(0)),
-        // Names: both spellings, the camel case one wins; others are ignored.
+        // Both name forms are accepted and camel case wins. Unknown names are ignored.
         (r#"{"key":"YQ==","keysOnly":true}"#, keys_only.clone()),
         (r#"{"key":"YQ==","keys_only":true,"keysOnly":false}"#, key(b"a")),
         (r#"{"key":"YQ==","keysOnly":false,"keys_only":true}"#, key(b"a")),
@@ -82,7 +82,7 @@ fn decodes_like_etcd() {
         (r#"{"keysOnly":true,"keys_only":7,"key":"YQ=="}"#, keys_only),
         (r#"{"KEY":"Yg==","Key":"Yg==","":1,"key":"YQ=="}"#, key(b"a")),
         (r#"{"key":"YQ==","x":{"a":[1,-2e5,"\"",{"b":null},[],{}]},"y":true}"#, key(b"a")),
-        // Duplicates: the last one stands, even when it is null.
+        // The last duplicate wins, even if it is null.
         (r#"{"key":"Yg==","key":"YQ=="}"#, key(b"a")),
         (r#"{"key":"YQ==","limit":5,"key":null}"#, pb::RangeRequest { limit: 5, ..key(b"") }),
         (r#"{"limit":5,"key":"YmJi","limit":6,"key":"YQ==","limit":7}"#, limit(7)),
@@ -190,7 +190,11 @@ fn last_declared_oneof_member_wins() {
     let compare: pb::TxnRequest =
         read(TXN, r#"{"compare":[{"version":7,"value":"","lease":null}]}"#);
     let value = pb::compare::TargetUnion::Value(Bytes::new());
-    assert_eq!(compare.compare[0].target_union, Some(value), "a default value is set all the same");
+    assert_eq!(
+        compare.compare[0].target_union,
+        Some(value),
+        "a default value still sets the oneof"
+    );
 }
 
 #[test]
@@ -207,7 +211,7 @@ fn duplicate_lists_and_messages_are_replaced() {
     let txn: pb::TxnRequest = read(TXN, op);
     let put = pb::PutRequest { value: "b".into(), ..Default::default() };
     let want = pb::request_op::Request::RequestPut(put);
-    assert_eq!(txn.success[0].request, Some(want), "members of the first are gone");
+    assert_eq!(txn.success[0].request, Some(want), "the messages must not be merged");
     let watch = r#"{"create_request":{"filters":["NOPUT",1,null,7]}}"#;
     let watch: pb::WatchRequest = read("etcdserverpb.WatchRequest", watch);
     let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = watch.request_union else {
@@ -252,7 +256,7 @@ fn limits_nesting_depth() {
     assert!(decode(TXN, &unknown(SKIP_DEPTH_MAX + 2)).is_err());
     let mut wire = Vec::new();
     for level in 0..=MESSAGE_DEPTH_MAX {
-        // In turns, a txn in an operation's field 4 and an operation in a txn's field 2.
+        // Alternate `TxnRequest.success` (field 2) and `RequestOp.request_txn` (field 4).
         let mut outer = vec![if level % 2 == 0 { 0x12 } else { 0x22 }];
         prost::encoding::encode_varint(wire.len() as u64, &mut outer);
         outer.append(&mut wire);
@@ -459,14 +463,14 @@ fn member() -> impl Strategy<Value = pb::Member> {
     )
 }
 
-/// What a message becomes by way of JSON.
+/// Encodes a message as JSON and decodes it again.
 fn round_trip<M: Message + Default>(name: &str, message: &M) -> M {
     let json = encode(name, &message.encode_to_vec());
-    serde_json::from_str::<serde_json::Value>(&json).expect("JSON to others too");
+    serde_json::from_str::<serde_json::Value>(&json).expect("the output is valid JSON");
     read(name, &json)
 }
 
-/// Wire bytes of a put inside `depth` transactions.
+/// Builds a put nested in `depth` transactions.
 fn deep_put(depth: usize, value: &[u8]) -> pb::TxnRequest {
     use pb::request_op::Request::{RequestPut, RequestTxn};
     let op = |request| pb::RequestOp { request: Some(request) };
@@ -480,13 +484,13 @@ fn deep_put(depth: usize, value: &[u8]) -> pb::TxnRequest {
 
 #[test]
 fn decodes_deep_input_in_linear_time() {
-    // Each level's content has a length of two bytes where there was room for four.
+    // Each level needs a two-byte length prefix but reserves four bytes.
     let chain =
         format!("{}{}{}", r#"{"success":[{"request_txn":"#.repeat(140), "{}", "}]}".repeat(140));
     let chains = vec![format!(r#"{{"request_txn":{chain}}}"#); 1_000].join(",");
     let text = format!(r#"{{"success":[{chains}]}}"#);
     let start = std::time::Instant::now();
-    let decoded = Schema::etcd().decode(id(TXN), text.as_bytes()).expect("it is JSON");
+    let decoded = Schema::etcd().decode(id(TXN), text.as_bytes()).expect("the input is valid JSON");
     assert!(decoded.wire.len() < text.len());
     let printed = encode(TXN, &decoded.wire);
     assert_eq!(decode(TXN, &printed).unwrap().len(), decoded.wire.len());
@@ -499,7 +503,7 @@ fn prost_accepts_padded_lengths() {
     let value = vec![b'v'; 600_000];
     let want = deep_put(40, &value);
     let text = encode(TXN, &want.encode_to_vec());
-    // Space behind the document makes room for longer lengths than needed.
+    // Trailing whitespace makes the decoder reserve longer prefixes than needed.
     let spaced = format!("{text}{}", " ".repeat(1_500_000));
     let wire = decode(TXN, &spaced).unwrap();
     assert_eq!(pb::TxnRequest::decode(&*wire).unwrap(), want);
@@ -507,7 +511,7 @@ fn prost_accepts_padded_lengths() {
 
 #[test]
 fn rejects_excessive_duplicate_fields() {
-    // The small member is taken out from before the large one each time.
+    // At each level, removing the small duplicate shifts the large member.
     let big = format!(r#""failure":[{{"request_put":{{"value":"{}"}}}}]"#, "AAAA".repeat(100_000));
     let open = r#"{"compare":[{}],"success":[{"request_txn":"#.repeat(60);
     let close = r#"}],"compare":[{}]}"#.repeat(60);

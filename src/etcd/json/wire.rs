@@ -1,4 +1,4 @@
-//! The protobuf wire format, as far as the transcoder needs it.
+//! The subset of the protobuf wire format that the transcoder needs.
 
 use super::encode::WireError;
 
@@ -10,7 +10,6 @@ pub(super) const DELIMITED: u64 = 2;
 const FIXED64: u64 = 1;
 const FIXED32: u64 = 5;
 
-/// Bytes of a varint, at most.
 const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends `value` as a varint.
@@ -22,12 +21,12 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(low_byte(value));
 }
 
-/// Bytes that [`put_varint`] writes for `value`.
+/// Returns the encoded length of `value` as a varint.
 pub(super) fn varint_len(value: usize) -> usize {
     (usize::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// Opens a length-delimited record whose length is not known yet; `hint` guesses it.
+/// Opens a length-delimited record, reserving a prefix for an estimated length of `hint`.
 /// Returns a mark for [`close`].
 pub(super) fn open(out: &mut Vec<u8>, tag: &[u8], hint: usize) -> Mark {
     out.extend_from_slice(tag);
@@ -37,16 +36,17 @@ pub(super) fn open(out: &mut Vec<u8>, tag: &[u8], hint: usize) -> Mark {
     Mark { offset, reserved }
 }
 
-/// Where the length of an open record goes.
+/// The location of an open record's length prefix.
 pub(super) struct Mark {
     offset: usize,
     reserved: usize,
 }
 
-/// Closes the record at `mark`: writes its length, moving the content when the guess was wrong.
+/// Writes the length of the record at `mark`, moving its content if the reserved prefix has the
+/// wrong size.
 ///
-/// `moves` is how many bytes may still be moved. Past it a length that is too short for its place
-/// is padded, which every decoder reads: else each level of a deep message moves its content.
+/// Once `move_budget` bytes have been moved, a short prefix is padded instead, which all decoders
+/// accept. Otherwise every level of a deep message would move its content.
 pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, move_budget: &mut usize) {
     let content = mark.offset + mark.reserved;
     let length = out.len() - content;
@@ -73,21 +73,21 @@ pub(super) fn close(out: &mut Vec<u8>, mark: &Mark, move_budget: &mut usize) {
     }
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the low byte is what is wanted")]
+#[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 fn low_byte(value: u64) -> u8 {
     value as u8
 }
 
-/// One field as it stands on the wire.
+/// An encoded field value.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value<'a> {
     Varint(u64),
     Delimited(&'a [u8]),
-    /// Fixed-width numbers: no message of ours has one, so they can only be unknown.
+    /// A fixed-width number. No etcd message has one, so it belongs to an unknown field.
     Other,
 }
 
-/// Takes the next field number and value off `wire`; `None` at its end.
+/// Consumes the next field number and value, or returns `None` at the end of `wire`.
 pub(super) fn take_field<'a>(wire: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>, WireError> {
     if wire.is_empty() {
         return Ok(None);
@@ -106,7 +106,7 @@ pub(super) fn take_field<'a>(wire: &mut &'a [u8]) -> Result<Option<(u64, Value<'
     Ok(Some((tag >> 3, value)))
 }
 
-/// Takes a varint off `wire`.
+/// Consumes a varint.
 pub(super) fn take_varint(wire: &mut &[u8]) -> Result<u64, WireError> {
     let mut value = 0_u64;
     for (position, byte) in wire.iter().take(VARINT_BYTES_MAX).enumerate() {

@@ -1,4 +1,4 @@
-//! Reads: one value, or a list.
+//! Gets and prefix listings.
 
 use hyper::{
     Response, StatusCode,
@@ -11,17 +11,17 @@ use crate::{
     net::transport::service::HttpBody,
 };
 
-/// Keys in one list, where the request names no limit.
+/// Default limit of a listing.
 const LIST_KEYS_DEFAULT: i64 = 10_000;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 impl Gateway {
-    /// The value of a key.
+    /// Returns the value of a key.
     pub(super) async fn kv_get(&self, call: &Call) -> KvResult {
         if call.params.limit.is_some() || call.params.keys_only {
-            return Err(KvError::bad_request("limit and keys_only go with prefix"));
+            return Err(KvError::bad_request("limit and keys_only require prefix"));
         }
         let request = pb::RangeRequest {
             key: call.key.clone(),
@@ -39,7 +39,7 @@ impl Gateway {
         Ok(response)
     }
 
-    /// The keys that begin with a prefix.
+    /// Lists the keys with a prefix.
     pub(super) async fn kv_list(&self, call: &Call) -> KvResult {
         let (key, range_end) = call.range();
         let json = call.wants_json();
@@ -83,7 +83,7 @@ impl Gateway {
     }
 }
 
-/// A pair: the value as the body, the rest as headers.
+/// Builds a response with the value as the body and the metadata as headers.
 fn value_response(call: &Call, kv: KeyValue) -> Response<HttpBody> {
     let etag = format!("\"{}\"", kv.mod_revision);
     let if_none_match = call.headers.get(header::IF_NONE_MATCH);

@@ -1,10 +1,10 @@
-//! Pairs as JSON: text where bytes are UTF-8, base64 under another name where not.
+//! JSON encoding of key-value pairs. Bytes that are not UTF-8 go in a `*_base64` field.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use crate::etcd::{json::put_string, proto::mvccpb::KeyValue};
 
-/// Appends a pair; its value too if `with_value`.
+/// Appends a key-value pair, omitting the value unless `with_value` is set.
 pub(super) fn put_pair(out: &mut Vec<u8>, kv: &KeyValue, with_value: bool) {
     out.push(b'{');
     put_bytes(out, "key", &kv.key);
@@ -18,13 +18,13 @@ pub(super) fn put_pair(out: &mut Vec<u8>, kv: &KeyValue, with_value: bool) {
     );
     out.extend_from_slice(numbers.as_bytes());
     if kv.lease != 0 {
-        // As text: JavaScript's numbers do not hold all ids.
+        // Encoded as a string because JavaScript numbers cannot represent every ID.
         out.extend_from_slice(format!(",\"lease\":\"{}\"", kv.lease).as_bytes());
     }
     out.push(b'}');
 }
 
-/// Appends what a deletion left.
+/// Appends the key and revision of a delete event.
 pub(super) fn put_deleted(out: &mut Vec<u8>, kv: &KeyValue) {
     out.push(b'{');
     put_bytes(out, "key", &kv.key);
@@ -41,7 +41,7 @@ fn put_bytes(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     }
 }
 
-/// A key as a line: what may follow `/kv/` in an address.
+/// Appends `key` as a line, escaped so that it can follow `/kv/` in a URL.
 pub(super) fn put_line(out: &mut Vec<u8>, key: &[u8]) {
     for chunk in key.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {

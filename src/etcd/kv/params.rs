@@ -1,21 +1,21 @@
-//! Parameters of `/kv`: a fixed set, each with its methods; anything else is refused.
+//! Query parameters of `/kv`. Each method accepts a fixed set and rejects the rest.
 
 use hyper::Method;
 
 use super::form::Form;
 
-/// What a query may say.
+/// Parsed query parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Params {
-    /// All keys that begin with the key.
+    /// Treat the key as a prefix.
     pub(super) prefix: bool,
     /// Revision to read at, or to watch from.
     pub(super) revision: Option<i64>,
-    /// Answer from this member's present state.
+    /// Read this member's local state.
     pub(super) serializable: bool,
-    /// Most keys to list.
+    /// Maximum number of keys to list.
     pub(super) limit: Option<i64>,
-    /// List no values.
+    /// Omit values from the listing.
     pub(super) keys_only: bool,
     /// Send changes as they happen.
     pub(super) watch: bool,
@@ -24,10 +24,10 @@ pub(super) struct Params {
 }
 
 impl Params {
-    /// Reads a query.
+    /// Parses a query string.
     ///
     /// # Errors
-    /// A sentence.
+    /// Returns a message for the client if a parameter is unknown or invalid.
     pub(super) fn parse(method: &Method, query: &str) -> Result<Self, String> {
         let mut form = Form::default();
         form.add(query.as_bytes())?;
@@ -40,7 +40,7 @@ impl Params {
             if !known.iter().any(|known| known.as_bytes() == name) {
                 let name = String::from_utf8_lossy(name);
                 let known = known.join(", ");
-                return Err(format!("unknown parameter {name:?} of {method}; known: {known}"));
+                return Err(format!("unknown parameter {name:?} for {method}; supported: {known}"));
             }
         }
         let params = Self {
@@ -53,30 +53,30 @@ impl Params {
             lease: lease(&form)?,
         };
         if params.watch && *method == Method::HEAD {
-            return Err("a watch needs GET".to_owned());
+            return Err("watch requires GET".to_owned());
         }
         Ok(params)
     }
 }
 
-/// Present without a value, or with a truth value.
+/// Parses a boolean parameter. A bare name means true.
 fn flag(form: &Form, name: &str) -> Result<bool, String> {
     match form.first(name) {
         None | Some(b"false" | b"0") => Ok(false),
         Some(b"" | b"true" | b"1") => Ok(true),
-        Some(_) => Err(format!("{name} is true or false")),
+        Some(_) => Err(format!("{name} must be true or false")),
     }
 }
 
-/// A number above 0.
+/// Parses a positive integer parameter.
 fn number(form: &Form, name: &str) -> Result<Option<i64>, String> {
     let Some(text) = form.first(name) else { return Ok(None) };
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     let number = number.filter(|number| *number > 0);
-    number.map(Some).ok_or_else(|| format!("{name} is a number above 0"))
+    number.map(Some).ok_or_else(|| format!("{name} must be a positive integer"))
 }
 
-/// A lease id: decimal, or hexadecimal after `0x`.
+/// Parses a lease ID in decimal or `0x`-prefixed hexadecimal.
 fn lease(form: &Form) -> Result<i64, String> {
     let Some(text) = form.first("lease") else { return Ok(0) };
     let text = std::str::from_utf8(text).unwrap_or_default();
@@ -84,5 +84,5 @@ fn lease(form: &Form) -> Result<i64, String> {
         Some(hex) => u64::from_str_radix(hex, 16).ok().map(u64::cast_signed),
         None => text.parse().ok(),
     };
-    id.ok_or_else(|| "lease is a lease id: decimal, or hexadecimal after 0x".to_owned())
+    id.ok_or_else(|| "lease must be a decimal or 0x-prefixed hexadecimal lease ID".to_owned())
 }

@@ -1,4 +1,4 @@
-//! Parameters and lines; the whole is tested against running members.
+//! Unit tests of parameter parsing and encoding. Integration tests cover the endpoints.
 
 use hyper::Method;
 

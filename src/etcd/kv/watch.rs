@@ -1,8 +1,8 @@
-//! Changes as server-sent events.
+//! Watches as server-sent events.
 //!
-//! The watch is the gRPC one. The id of an event is its revision, and only the last event of a
-//! revision has one: a client that goes on from the id it saw last gets a broken-off revision
-//! again rather than lose a part of it.
+//! This wraps the gRPC watch. An event's ID is its revision, and only the last event of a revision
+//! carries one. A client that resumes from its last ID therefore receives an interrupted revision
+//! again in full.
 //!
 //! Source: <https://html.spec.whatwg.org/multipage/server-sent-events.html>.
 
@@ -42,11 +42,11 @@ use crate::{
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// Time between comments that keep proxies from closing a silent stream.
+/// Interval between SSE comments, which stop proxies from closing an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Gateway {
-    /// Starts a watch and answers once it is set up.
+    /// Starts a watch and responds once it is created.
     pub(super) async fn kv_watch(&self, call: &Call) -> KvResult {
         let start_revision = start_revision(&call.headers, call.params.revision)?;
         let (key, range_end) = call.range();
@@ -67,7 +67,7 @@ impl Gateway {
             status_tx,
         ));
         let Some(wire) = received.recv().await else {
-            let text = "the watch did not start: try again";
+            let text = "failed to create watch; retry the request";
             let unavailable = KvError(StatusCode::SERVICE_UNAVAILABLE, text.to_owned());
             return Err(status_rx.try_recv().map_or(unavailable, KvError::from));
         };
@@ -79,7 +79,7 @@ impl Gateway {
         let mut keep_alive =
             tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Whoever comes back before the first event has missed nothing either.
+        // Send an initial ID so that a client reconnecting before the first event misses nothing.
         let last_id = if start_revision > 0 { start_revision - 1 } else { revision };
         let mut first =
             format!(": watching at revision {revision}\nid: {last_id}\n\n").into_bytes();
@@ -101,7 +101,7 @@ impl Gateway {
     }
 }
 
-/// Runs the call until it ends or the client is gone.
+/// Runs the call until it ends or the client disconnects.
 async fn run(
     services: Rc<dyn crate::net::transport::service::Services>,
     context: crate::net::transport::service::CallContext,
@@ -113,7 +113,7 @@ async fn run(
     if requests.send(first).await.is_err() {
         return;
     }
-    // The request side stays open, as a watch ends with it.
+    // Keep the request side open for the lifetime of the watch.
     let _requests = requests;
     let call = services.streaming(WATCH, receiver, responses, context);
     tokio::select! {
@@ -121,14 +121,14 @@ async fn run(
         () = status_tx.closed() => {}
         result = call => {
             if let Err(status) = result {
-                // Nobody may want to know any more.
+                // The receiver may have been dropped.
                 let _ = status_tx.send(status);
             }
         }
     }
 }
 
-/// The refusal of a watch, from the reason that the stream gave.
+/// Maps a watch's cancel reason to an HTTP error.
 fn cancel_error(reason: &str) -> KvError {
     let status = match reason {
         _ if reason.contains("permission denied") => StatusCode::FORBIDDEN,
@@ -138,17 +138,15 @@ fn cancel_error(reason: &str) -> KvError {
     KvError(status, reason.to_owned())
 }
 
-/// Where to begin: after the last event the client has seen, at the revision it names, or now.
+/// Returns the start revision: the one after `Last-Event-ID`, else `revision`, else 0 (now).
 fn start_revision(headers: &HeaderMap, revision: Option<i64>) -> Result<i64, KvError> {
     let Some(last) = headers.get("last-event-id") else { return Ok(revision.unwrap_or(0)) };
     let last = std::str::from_utf8(last.as_bytes()).ok().and_then(|last| last.parse().ok());
     let next = last.and_then(|last: i64| last.checked_add(1)).filter(|next| *next > 0);
-    next.ok_or_else(|| {
-        KvError::bad_request("Last-Event-ID is the revision that an event gave as its id")
-    })
+    next.ok_or_else(|| KvError::bad_request("Last-Event-ID must be the id of a previous event"))
 }
 
-/// The body of the answer.
+/// The SSE response body.
 struct Events {
     received: mpsc::Receiver<Bytes>,
     status_rx: Option<oneshot::Receiver<Status>>,
@@ -187,8 +185,10 @@ impl Body for Events {
                     self.is_done = true;
                     let status_rx =
                         self.status_rx.take().and_then(|mut status_rx| status_rx.try_recv().ok());
-                    let text = status_rx
-                        .map_or_else(|| "the server stops".to_owned(), |status| status.message);
+                    let text = status_rx.map_or_else(
+                        || "the server is shutting down".to_owned(),
+                        |status| status.message,
+                    );
                     put_error(&mut chunk, &text, 0);
                 }
                 Poll::Pending => {
@@ -202,7 +202,7 @@ impl Body for Events {
     }
 }
 
-/// Appends what a message says; true where it is the last one.
+/// Appends the events of `message` and returns whether the stream has ended.
 fn put_message(out: &mut Vec<u8>, message: &pb::WatchResponse) -> bool {
     for (index, event) in message.events.iter().enumerate() {
         let next = message.events.get(index + 1);
@@ -210,8 +210,8 @@ fn put_message(out: &mut Vec<u8>, message: &pb::WatchResponse) -> bool {
         put_event(out, event, next.is_none_or(|next| revision(next) != revision(event)));
     }
     if message.compact_revision > 0 {
-        let text = "the revision asked for has been compacted: read the present state and watch \
-                    from there";
+        let text = "the requested revision has been compacted; read the current state and watch from \
+         its revision";
         return put_error(out, text, message.compact_revision);
     }
     if message.canceled {
@@ -220,7 +220,7 @@ fn put_message(out: &mut Vec<u8>, message: &pb::WatchResponse) -> bool {
     false
 }
 
-/// Appends an event; `is_last` of its revision.
+/// Appends an event. `is_last` marks the last event of its revision.
 fn put_event(out: &mut Vec<u8>, event: &Event, is_last: bool) {
     let Some(kv) = &event.kv else { return };
     let is_delete = event.r#type() == EventType::Delete;
@@ -237,7 +237,7 @@ fn put_event(out: &mut Vec<u8>, event: &Event, is_last: bool) {
     out.extend_from_slice(b"\n\n");
 }
 
-/// Appends the event of a stream's end; true.
+/// Appends the terminal error event. Always returns true, for "stream ended".
 fn put_error(out: &mut Vec<u8>, text: &str, compact_revision: i64) -> bool {
     out.extend_from_slice(b"event: error\ndata: {\"message\":");
     put_string(out, text.as_bytes());

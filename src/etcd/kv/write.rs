@@ -1,4 +1,4 @@
-//! Writes and deletions, conditional on the version a client has seen.
+//! Puts and deletes, optionally conditional on the key's revision.
 
 use hyper::{HeaderMap, StatusCode, header};
 
@@ -21,14 +21,14 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// What must hold before a change.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// The key's newest version is of this revision.
+    /// The key has this `mod_revision`.
     ModRevision(i64),
-    /// The key is there.
+    /// The key exists.
     Exists,
-    /// The key is not there.
+    /// The key does not exist.
     Absent,
 }
 
@@ -44,11 +44,11 @@ impl Condition {
                 let tag = std::str::from_utf8(tag).unwrap_or_default();
                 let number = tag.trim_matches('"').parse().ok().filter(|number| *number > 0);
                 let number = number.ok_or_else(|| {
-                    KvError::bad_request("If-Match is \"MOD_REVISION\" as ETag gave it, or *")
+                    KvError::bad_request("If-Match must be * or the ETag value \"MOD_REVISION\"")
                 })?;
                 Ok(Some(Self::ModRevision(number)))
             }
-            _ => Err(KvError::bad_request("one of If-Match and If-None-Match: * is allowed")),
+            _ => Err(KvError::bad_request("use either If-Match or If-None-Match: *")),
         }
     }
 
@@ -99,7 +99,7 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Deletes a key, or all that begin with it.
+    /// Deletes a key or a prefix.
     pub(super) async fn kv_delete(&self, call: &Call, mut body: HttpBody) -> KvResult {
         let condition = Condition::from_headers(&call.headers)?;
         body::with_timeout(body::skip(&mut body))
@@ -109,10 +109,12 @@ impl Gateway {
         let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
         let (deleted, revision) = match condition {
             Some(Condition::Absent) => {
-                return Err(KvError::bad_request("a key that is not there cannot be deleted"));
+                return Err(KvError::bad_request("If-None-Match is not supported for DELETE"));
             }
             Some(_) if call.params.prefix => {
-                return Err(KvError::bad_request("a prefix cannot be deleted under a condition"));
+                return Err(KvError::bad_request(
+                    "If-Match is not supported when deleting a prefix",
+                ));
             }
             Some(condition) => {
                 let delete = request_op::Request::RequestDeleteRange(delete);
@@ -134,7 +136,7 @@ impl Gateway {
         Ok(response)
     }
 
-    /// A change under a condition; the revision it took.
+    /// Applies `write` if `condition` holds and returns the new revision.
     async fn kv_write_if(
         &self,
         call: &Call,
@@ -160,9 +162,9 @@ impl Gateway {
         });
         let text = match current {
             Some(current) if current > 0 => {
-                format!("the key is at mod_revision {current} now: read it and try again")
+                format!("the key was modified and is at mod_revision {current}; read it and retry")
             }
-            _ => "there is no such key".to_owned(),
+            _ => "no such key".to_owned(),
         };
         Err(KvError(StatusCode::PRECONDITION_FAILED, text))
     }

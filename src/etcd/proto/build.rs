@@ -1,9 +1,10 @@
-//! Compiles the wire definitions beside this file without protoc.
+//! Compiles the `.proto` files without protoc.
 //!
-//! Leaves four things in `OUT_DIR`: prost messages with `Bytes` fields, tonic clients (the
-//! command line and the tests use them; the server has its own HTTP/2 front end), `unary.rs`,
-//! which says what method takes a request, and
-//! `descriptors.bin`, from which the JSON gateway builds its field tables.
+//! It writes to `OUT_DIR`:
+//! - prost messages with `Bytes` fields;
+//! - tonic clients for the CLI and tests (the server has its own HTTP/2 front end);
+//! - `unary.rs`, which maps each request type to its method;
+//! - `descriptors.bin`, from which the JSON gateway builds its field tables.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -41,15 +42,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .build_server(false)
-        // Those with a password or a token get a form of debug output without it (`lib.rs`).
+        // Messages with a password or token get a handwritten `Debug` that redacts it.
         .skip_debug(WITH_SECRET)
         .compile_fds(descriptors)?;
     Ok(())
 }
 
-/// `Unary` of `unary.rs` for each of etcd's requests that has one answer.
+/// Generates a `Unary` impl for the request type of each unary etcd method.
 fn unary_methods(descriptors: &FileDescriptorSet) -> String {
-    // As prost spells it.
+    // Convert a protobuf name to the Rust path that prost generates.
     let rust = |name: &str| format!("super{}", name.replace('.', "::").replace("KV", "Kv"));
     let mut code = String::new();
     for file in descriptors.file.iter().filter(|file| !file.package().starts_with("grpc.")) {

@@ -1,4 +1,5 @@
-//! Calls with one answer. They travel as bytes, so that their way is compiled once and not for each message.
+//! Unary gRPC calls. Messages are passed as bytes so that the call path is not monomorphized per
+//! message type.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message;
@@ -11,20 +12,20 @@ use tonic::{
     transport::Channel,
 };
 
-/// A request, with the method that takes it. `build.rs` has all of them from the wire definitions.
+/// The request type of a unary method. The build script generates the implementations.
 pub trait Unary: Message {
     /// gRPC path of the method.
     const PATH: &str;
-    /// What the method answers.
+    /// The method's response type.
     type Response: Message + Default;
 }
 
 include!(concat!(env!("OUT_DIR"), "/unary.rs"));
 
-/// Sends a request once, and waits as long as its answer takes.
+/// Sends a request, without retries or a timeout.
 ///
 /// # Errors
-/// Those of [`exchange`] and [`decode`].
+/// Same as [`exchange`] and [`decode`].
 pub async fn send<R: Unary>(
     connection: InterceptedService<Channel, impl Interceptor>,
     request: &R,
@@ -32,10 +33,10 @@ pub async fn send<R: Unary>(
     decode(exchange(connection, R::PATH, request.encode_to_vec().into()).await?.into_inner())
 }
 
-/// As [`send`], with encoded messages. An answer may be of any length, as for etcdctl.
+/// Like [`send`], but with encoded messages. As in etcdctl, the response size is unlimited.
 ///
 /// # Errors
-/// The status of the server, or of a connection that failed.
+/// Returns the server's status or a connection error.
 pub async fn exchange(
     connection: InterceptedService<Channel, impl Interceptor>,
     path: &'static str,
@@ -48,15 +49,15 @@ pub async fn exchange(
     grpc.unary(Request::new(request), PathAndQuery::from_static(path), BytesCodec).await
 }
 
-/// The message in an answer of [`exchange`].
+/// Decodes a response returned by [`exchange`].
 ///
 /// # Errors
-/// `Internal` where it is no such message.
+/// Returns `Internal` if the bytes are not a valid `T`.
 pub fn decode<T: Message + Default>(response: Bytes) -> Result<T, Status> {
     T::decode(response).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Leaves messages as they are.
+/// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct BytesCodec;
 

@@ -1,5 +1,5 @@
-//! `/v2/auth` of a server that has no v2 users: answers as etcd while its v2 auth is off, and
-//! refuses to make any.
+//! `/v2/auth`. Responds like etcd with v2 authentication disabled, and rejects creating users and
+//! roles.
 
 use hyper::{Method, Response, StatusCode};
 
@@ -9,7 +9,7 @@ use crate::{etcd::gateway::response::json, net::transport::service::HttpBody};
 const ROOT: &str =
     "{\"role\":\"root\",\"permissions\":{\"kv\":{\"read\":[\"/*\"],\"write\":[\"/*\"]}}}";
 
-/// Answers a request; `rest` is the path after `/v2/auth/`.
+/// Serves a request. `rest` is the path after `/v2/auth/`.
 pub(super) fn serve(head: &Head<'_>, rest: &[u8]) -> Response<HttpBody> {
     let (first, name) = split_first(rest);
     let name = String::from_utf8_lossy(name.unwrap_or_default()).into_owned();
@@ -53,7 +53,7 @@ fn list(method: &Method, body: String) -> Response<HttpBody> {
     }
 }
 
-/// A user or role that is not there; `gone` is etcd's wording when it is to be deleted.
+/// Responds for a user or role that does not exist. `delete_message` is etcd's wording for DELETE.
 fn missing_entry(
     method: &Method,
     kind: &str,
@@ -71,8 +71,8 @@ fn missing_entry(
         ),
         Method::PUT => response::message(
             StatusCode::NOT_IMPLEMENTED,
-            "v2 users and roles are not kept here: use v3 authentication, which closes the v2 API \
-             while it is on",
+            "v2 users and roles are not supported; use v3 authentication, which disables \
+             the v2 API",
         ),
         _ => response::method_not_allowed("GET,PUT,DELETE"),
     }

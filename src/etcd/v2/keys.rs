@@ -1,4 +1,4 @@
-//! `/v2/keys`: reads a request, calls the client, answers.
+//! The `/v2/keys` endpoint.
 
 use hyper::{Method, Response, StatusCode, header};
 use tripod_storage::v2::{Error, ErrorCode};
@@ -18,13 +18,13 @@ use crate::{
     net::transport::service::HttpBody,
 };
 
-/// Text of a form, as a multiple of what it may say: each byte may be escaped.
+/// Worst-case expansion of form data, with every byte percent-encoded.
 const FORM_EXPANSION: usize = 3;
-/// Room in a form for everything but the value, in bytes.
+/// Allowance for form fields other than the value.
 const FORM_OVERHEAD_BYTES: usize = 64 << 10;
 
 impl V2 {
-    /// Answers a request to `key`.
+    /// Serves a request for `key`.
     pub(super) async fn keys(
         &self,
         head: &Head<'_>,
@@ -70,11 +70,11 @@ impl V2 {
         response::with_position(response, cluster_id, position)
     }
 
-    /// The form of a request: fields of the body before those of the query. A body that is no form is read
-    /// all the same, as a change must not come of half a request.
+    /// Parses the form, with body fields taking precedence over the query. A body that is not a
+    /// form is still read, so that a truncated request has no effect.
     ///
     /// # Errors
-    /// Go's text.
+    /// Returns Go's error message.
     async fn form(&self, head: &Head<'_>, body: &mut HttpBody) -> Result<Form, String> {
         let mut form = Form::default();
         let is_read = head.method == Method::GET || head.method == Method::HEAD;

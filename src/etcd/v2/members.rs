@@ -18,7 +18,7 @@ use crate::{
     net::transport::service::HttpBody,
 };
 
-/// Bytes of a request about a member.
+/// Maximum body size of a member request.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default, Deserialize)]
@@ -29,7 +29,7 @@ struct MemberRequest {
 }
 
 impl V2 {
-    /// Answers a request to the members; `rest` is what follows the slash.
+    /// Serves `/v2/members`. `rest` is the path after the next slash.
     pub(super) async fn members(
         &self,
         head: &Head<'_>,
@@ -101,7 +101,7 @@ impl V2 {
         }
     }
 
-    /// Client URLs of all members.
+    /// Lists the client URLs of all members.
     pub(super) fn machines(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET && head.method != Method::HEAD {
             return response::method_not_allowed("GET,HEAD");
@@ -136,7 +136,7 @@ fn member_json(member: &MemberInfo) -> Vec<u8> {
     out
 }
 
-/// A member id in hexadecimal digits.
+/// Parses a hexadecimal member ID.
 fn member_id(text: &str) -> Option<u64> {
     let digits = !text.starts_with(['+', '-']);
     u64::from_str_radix(text, 16).ok().filter(|_| digits)
@@ -156,13 +156,13 @@ fn error_response(error: &Error, name: &str) -> Response<HttpBody> {
         }
         Error::Member(MembershipError::NotFound) => no_such_member(name),
         other => {
-            tracing::warn!(error = %other, "a change of members by the v2 API failed");
+            tracing::warn!(error = %other, "failed to change membership through the v2 API");
             response::message(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
         }
     }
 }
 
-/// The peer URLs in a request.
+/// Parses the peer URLs from the request body.
 async fn peer_urls(
     head: &Head<'_>,
     body: &mut HttpBody,

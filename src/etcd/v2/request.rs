@@ -1,4 +1,4 @@
-//! What a request to a key asks for: a pure function of method, path and form.
+//! Parses a key request from its method, path and form.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -6,31 +6,31 @@ use tripod_storage::v2::{Condition, Error, ErrorCode, Op, path};
 
 use crate::{client::v2::V2Write, etcd::gateway::form::Form};
 
-/// A request to a key.
+/// A parsed key request.
 #[derive(Debug)]
 pub(super) enum KeyRequest {
-    /// Read.
+    /// Read a key or directory.
     Get { key: Bytes, recursive: bool, quorum: bool },
     /// Wait for events.
     Wait { key: Bytes, recursive: bool, stream: bool, index: u64 },
-    /// Change.
+    /// Modify a key or directory.
     Write {
         write: V2Write,
-        /// Leave the nodes out of the answer.
+        /// Omit the nodes from the response.
         omit_nodes: bool,
     },
 }
 
-/// Reads a request. The checks come in etcd's order.
+/// Parses a request, validating fields in the same order as etcd.
 ///
 /// # Errors
-/// Errors with index 0.
+/// Returns a v2 error with index 0.
 pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<KeyRequest, Error> {
     let key = path::clean(key);
     let prev_index = number(form, "prevIndex")?;
     let wait_index = number(form, "waitIndex")?;
     let recursive = flag(form, "recursive")?;
-    let _sorted = flag(form, "sorted")?; // listings always are
+    let _sorted = flag(form, "sorted")?; // listings are always sorted
     let wait = flag(form, "wait")?;
     let dir = flag(form, "dir")?;
     let quorum = flag(form, "quorum")?;
@@ -77,7 +77,7 @@ pub(super) fn parse(method: &Method, key: &[u8], form: &Form) -> Result<KeyReque
         Method::POST => Op::Create { dir, value, unique: true },
         Method::DELETE if has_condition => Op::CompareAndDelete { condition },
         Method::DELETE => Op::Delete { dir, recursive },
-        // A quorum read is one, whatever else it asks for.
+        // `quorum` takes precedence over `wait`.
         _ if wait && !quorum => {
             return Ok(KeyRequest::Wait { key, recursive, stream, index: wait_index });
         }
@@ -93,7 +93,7 @@ fn unsigned(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()
 }
 
-/// A number; 0 where there is none.
+/// Parses a numeric field, defaulting to 0.
 fn number(form: &Form, name: &str) -> Result<u64, Error> {
     let Some(text) = form.first(name) else { return Ok(0) };
     unsigned(text).ok_or_else(|| {
@@ -101,7 +101,7 @@ fn number(form: &Form, name: &str) -> Result<u64, Error> {
     })
 }
 
-/// What Go takes for a truth value.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn parse_bool(text: &[u8]) -> Option<bool> {
     match text {
         b"1" | b"t" | b"T" | b"TRUE" | b"true" | b"True" => Some(true),
@@ -110,14 +110,14 @@ fn parse_bool(text: &[u8]) -> Option<bool> {
     }
 }
 
-/// A truth value; false where there is none.
+/// Parses a boolean field, defaulting to false.
 fn flag(form: &Form, name: &str) -> Result<bool, Error> {
     let Some(text) = form.first(name) else { return Ok(false) };
     parse_bool(text)
         .ok_or_else(|| Error::new(ErrorCode::InvalidField, format!("invalid value for {name:?}")))
 }
 
-/// A truth value that may be left out.
+/// Parses an optional boolean field.
 fn optional_flag(form: &Form, name: &str) -> Result<Option<bool>, Error> {
     let Some(text) = form.first(name) else { return Ok(None) };
     match parse_bool(text) {

@@ -1,4 +1,4 @@
-//! Answers and their bodies.
+//! v2 response constructors and JSON encoding.
 
 use bytes::Bytes;
 use hyper::{
@@ -22,12 +22,12 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// As etcd's answer to a path that nothing serves.
+/// Builds etcd's response for an unknown path.
 pub(super) fn not_found() -> Response<HttpBody> {
     response::text(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// The refusal of a method; `allowed` as etcd lists them.
+/// Builds a 405 response. `allowed` is the `Allow` header as etcd sends it.
 pub(super) fn method_not_allowed(allowed: &'static str) -> Response<HttpBody> {
     let mut response = response::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if !allowed.is_empty() {
@@ -36,7 +36,7 @@ pub(super) fn method_not_allowed(allowed: &'static str) -> Response<HttpBody> {
     response
 }
 
-/// A redirect to the tidy form of a path.
+/// Builds a redirect to the canonical form of a path.
 pub(super) fn redirect(method: &Method, path: &[u8], query: Option<&str>) -> Response<HttpBody> {
     let mut location = escape(path);
     if let Some(query) = query {
@@ -46,7 +46,7 @@ pub(super) fn redirect(method: &Method, path: &[u8], query: Option<&str>) -> Res
     response::redirect(method, &location)
 }
 
-/// What `members`, `stats` and `auth` answer when something is wrong.
+/// Builds an error response for `members`, `stats` and `auth`.
 pub(super) fn message(status: StatusCode, text: &str) -> Response<HttpBody> {
     let mut body = b"{\"message\":".to_vec();
     put_string(&mut body, text.as_bytes());
@@ -64,7 +64,7 @@ fn insert_cluster(response: &mut Response<HttpBody>, cluster_id: u64) {
     }
 }
 
-/// An answer about members or users, which names the cluster; the refusal of a method does not.
+/// Adds the cluster ID header to a members or auth response, unless it rejects the method.
 pub(super) fn with_cluster_id(
     mut response: Response<HttpBody>,
     cluster_id: u64,
@@ -75,7 +75,7 @@ pub(super) fn with_cluster_id(
     response
 }
 
-/// The headers that tell where tree and log are.
+/// Adds the cluster ID, store index and Raft position headers.
 pub(super) fn with_position(
     mut response: Response<HttpBody>,
     cluster_id: u64,
@@ -88,7 +88,7 @@ pub(super) fn with_position(
     response
 }
 
-/// The failure of a request to a key.
+/// Builds the error response for a key request.
 pub(super) fn error(error: &Error, cluster_id: Option<u64>) -> Response<HttpBody> {
     let (number, text, status) = error.code.describe();
     let mut body = format!("{{\"errorCode\":{number},\"message\":").into_bytes();
@@ -107,7 +107,7 @@ pub(super) fn error(error: &Error, cluster_id: Option<u64>) -> Response<HttpBody
     response
 }
 
-/// The failure of a call.
+/// Builds the error response for a failed client call.
 pub(super) fn failure(failure: V2Error, cluster_id: u64) -> Response<HttpBody> {
     let rejection = match failure {
         V2Error::Rejected(rejection) => rejection,
@@ -116,7 +116,7 @@ pub(super) fn failure(failure: V2Error, cluster_id: u64) -> Response<HttpBody> {
     error(&rejection, Some(cluster_id))
 }
 
-/// An event as a line of JSON; without its nodes if `bare`.
+/// Encodes an event as a JSON line, optionally without its nodes.
 pub(super) fn event_line(event: &Event, omit_nodes: bool) -> Bytes {
     let mut out = b"{\"action\":".to_vec();
     put_string(&mut out, event.action.name().as_bytes());
@@ -132,12 +132,12 @@ pub(super) fn event_line(event: &Event, omit_nodes: bool) -> Bytes {
     out.into()
 }
 
-/// Whether `noValueOnSuccess` leaves the nodes of such an answer out.
+/// Returns whether `noValueOnSuccess` applies to `action`.
 pub(super) fn can_omit_nodes(action: Action) -> bool {
     matches!(action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap)
 }
 
-/// Nesting is bounded by the depth of keys.
+/// Recursion is bounded by the maximum key depth.
 fn put_node(out: &mut Vec<u8>, node: &NodeView) {
     let start = out.len();
     let name = |out: &mut Vec<u8>, name: &str| {

@@ -1,4 +1,4 @@
-//! `/v2/stats`: what this member can tell about itself.
+//! The `/v2/stats` endpoints.
 
 use hyper::{Method, Response, StatusCode};
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl V2 {
-    /// Who this member is, who leads, and since when.
+    /// Reports this member's identity and state, and the leader and its uptime.
     pub(super) fn self_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
             return response::method_not_allowed("GET");
@@ -43,7 +43,7 @@ impl V2 {
         json(StatusCode::OK, body)
     }
 
-    /// How often the tree was asked for what.
+    /// Reports the v2 store's operation counters.
     pub(super) fn store_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
             return response::method_not_allowed("GET");
@@ -66,7 +66,7 @@ impl V2 {
         json(StatusCode::OK, body)
     }
 
-    /// How far the followers are; only the leader knows.
+    /// Reports follower progress. Only the leader serves this.
     pub(super) fn leader_stats(&self, head: &Head<'_>) -> Response<HttpBody> {
         if head.method != Method::GET {
             return response::method_not_allowed("GET");

@@ -1,4 +1,4 @@
-//! What requests ask for, and how answers are written.
+//! Tests of v2 request parsing and response encoding.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -17,7 +17,7 @@ fn parse_form(method: &Method, form: &str) -> Result<KeyRequest, Error> {
     parse(method, b"/k", &fields)
 }
 
-/// The operation of a write, in short.
+/// Returns a short description of the parsed request.
 fn op(method: &Method, form: &str) -> String {
     match parse_form(method, form) {
         Ok(KeyRequest::Write { write, omit_nodes }) => {

@@ -1,13 +1,13 @@
-//! Times as Go prints them.
+//! Go-compatible formatting of times and durations.
 
 const NANOS_PER_SEC: i64 = 1_000_000_000;
 
-/// RFC 3339 in UTC, with as many digits of the nanoseconds as are not zero.
+/// Formats a time as RFC 3339 in UTC, without trailing zeros in the fraction.
 pub(super) fn rfc3339(ns: i64) -> String {
     jiff::Timestamp::from_nanosecond(ns.into()).expect("i64 nanoseconds are in range").to_string()
 }
 
-/// ".05" for 50 million nanoseconds; nothing for 0.
+/// Formats fractional seconds: ".05" for 50 ms, empty for 0.
 fn fraction(nanos: i64) -> String {
     if nanos == 0 {
         return String::new();
@@ -16,7 +16,7 @@ fn fraction(nanos: i64) -> String {
     format!(".{}", digits.trim_end_matches('0'))
 }
 
-/// A time span: "1h2m3.5s", "2m0s", "350ms".
+/// Formats a duration, such as "1h2m3.5s", "2m0s" or "350ms".
 pub(super) fn format_duration(ns: i64) -> String {
     let ns = ns.max(0);
     if ns == 0 {

@@ -1,4 +1,4 @@
-//! The answer to a client that waits: headers at once, a line for each event.
+//! v2 watch responses. Headers are sent immediately, followed by one line per event.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use crate::{
     net::transport::service::HttpBody,
 };
 
-/// Lines of JSON as events come; dropped with the connection, and the watcher with it.
+/// A body of JSON event lines. Closing the connection drops it and cancels the watch.
 struct Lines {
     watch: Watch,
     stream: bool,
@@ -45,7 +45,7 @@ impl Body for Lines {
     }
 }
 
-/// Starts the answer.
+/// Builds the streaming response.
 pub(super) fn serve(
     watch: Watch,
     stream: bool,

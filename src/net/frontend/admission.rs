@@ -1,6 +1,6 @@
-//! Who gets a connection: a bound on all of them, and one on those of each source address.
+//! Connection admission: a global limit and a limit per source address.
 //!
-//! Source: Consul CVE-2020-7219, connections without bound from anybody.
+//! See Consul CVE-2020-7219 (unbounded unauthenticated connections).
 
 use std::{
     collections::HashMap,
@@ -15,10 +15,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CONNECTIONS_MAX_DEFAULT, FILES_RESERVED};
 
-/// Least time between two log lines about refused connections.
+/// Minimum interval between log lines about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Connections open at once by default, given how many files the process may open.
+/// Returns the default connection limit, derived from `RLIMIT_NOFILE`.
 pub(super) fn connections_max() -> usize {
     let files = getrlimit(Resource::Nofile).current;
     files.map_or(CONNECTIONS_MAX_DEFAULT, |files| {
@@ -26,13 +26,14 @@ pub(super) fn connections_max() -> usize {
     })
 }
 
-/// Connections that leave [`FILES_RESERVED`] of `files`, or half of them where they are few.
+/// Returns the connection limit that reserves [`FILES_RESERVED`] descriptors, but at most half of
+/// `files`.
 fn limit_for_open_files(files: usize) -> usize {
     let available = files.saturating_sub(FILES_RESERVED).max(files / 2);
     available.clamp(1, CONNECTIONS_MAX_DEFAULT)
 }
 
-/// The bounds, and what is open. Shared by all that accept.
+/// Connection limits and current counts, shared by all accept loops.
 pub(super) struct Admission {
     permits: Arc<Semaphore>,
     per_source_max: usize,
@@ -46,14 +47,14 @@ struct Sources {
     last_logged: Option<Instant>,
 }
 
-/// A connection's place; gives it back when dropped.
+/// Permit for one connection, released on drop.
 pub(super) struct ConnectionPermit {
     admission: Arc<Admission>,
     source: IpAddr,
     _permit: OwnedSemaphorePermit,
 }
 
-/// A source's share, before there is a place.
+/// Holds a per-source slot while waiting for a global permit.
 struct SourceReservation<'a> {
     admission: &'a Arc<Admission>,
     source: IpAddr,
@@ -66,7 +67,7 @@ impl Admission {
         Arc::new(Self { permits, per_source_max, sources: Mutex::default() })
     }
 
-    /// Waits for a place; at once `None` where the source has too many already.
+    /// Waits for a permit. Returns `None` immediately if the source is at its limit.
     pub(super) async fn admit(self: &Arc<Self>, remote: SocketAddr) -> Option<ConnectionPermit> {
         let source = source_key(remote.ip());
         if !self.sources.lock().try_acquire(source, self.per_source_max, remote) {
@@ -80,7 +81,7 @@ impl Admission {
 }
 
 impl Sources {
-    /// Counts a connection, unless there are `max` from this source.
+    /// Counts a connection. Returns `false` if the source already has `max`.
     fn try_acquire(&mut self, source: IpAddr, max: usize, remote: SocketAddr) -> bool {
         let open = self.open.entry(source).or_default();
         if *open < max {
@@ -95,7 +96,7 @@ impl Sources {
         {
             self.last_logged = Some(now);
             let count = std::mem::take(&mut self.rejected);
-            tracing::warn!(%remote, max, count, "refused client connections: too many of one source");
+            tracing::warn!(%remote, max, count, "rejected client connections: per-source limit reached");
         }
         false
     }
@@ -124,7 +125,7 @@ impl Drop for SourceReservation<'_> {
     }
 }
 
-/// What counts as one source: an IPv4 address, or the /64 that a host of IPv6 is given.
+/// Returns the key for the per-source limit: the IPv4 address or the IPv6 /64 prefix.
 fn source_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     fn remote(text: &str) -> SocketAddr {
-        SocketAddr::new(text.parse().expect("an address"), 1)
+        SocketAddr::new(text.parse().expect("valid IP address"), 1)
     }
 
     #[test]
@@ -160,7 +161,7 @@ mod tests {
         assert!(first.is_some() && second.is_some());
         assert!(admission.admit(flood).await.is_none());
         assert!(admission.admit(remote("10.0.0.2")).await.is_some());
-        // The same address written as IPv6, and two hosts of one network.
+        // The IPv4-mapped form of the same address, then hosts in the same /64.
         assert!(admission.admit(remote("::ffff:10.0.0.1")).await.is_none());
         let v6 = [
             admission.admit(remote("2001:db8::1")).await,

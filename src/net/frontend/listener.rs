@@ -13,14 +13,14 @@ use super::{
     unix::{self, UnixSocketGuard, listen_unix},
 };
 
-/// Connections the kernel keeps for us to accept.
+/// Size of the kernel accept backlog.
 const BACKLOG: i32 = 1024;
 
-/// Listeners of one address.
+/// The listeners bound to one address.
 pub(super) struct BoundListeners {
-    /// The address; none of a socket file, which has no port to be chosen.
+    /// The bound TCP address, or `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// The socket file.
+    /// Cleanup guard for a Unix socket.
     pub file: Option<UnixSocketGuard>,
     pub listeners: Vec<socket::StdListener>,
 }
@@ -46,8 +46,8 @@ pub(super) fn bind(
 
 fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<BoundListeners> {
     if count > 1 && address.port() != 0 && !shared {
-        // Shared ports are shared with other processes of this user too: two members on one
-        // port would each get half of the clients. A socket that does not share finds out.
+        // `SO_REUSEPORT` also shares with other processes of this user, so two members on one port
+        // would each get half of the clients. An exclusive bind detects the conflict.
         drop(listen(address, false)?);
     }
     let shared = shared || count > 1;
@@ -69,14 +69,14 @@ fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
     Ok(BoundListeners { address: None, file: Some(file), listeners })
 }
 
-/// Opens one listener that does not block; `shared` sets `SO_REUSEPORT`.
+/// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`.
 ///
 /// # Errors
-/// The system's reason.
+/// Returns the underlying I/O error.
 pub(crate) fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
-    socket.set_reuse_address(true)?; // restart at once, without waiting for old connections
+    socket.set_reuse_address(true)?; // allow a restart with connections in TIME_WAIT
     if shared {
         socket.set_reuse_port(true)?;
     }
@@ -85,18 +85,19 @@ pub(crate) fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListene
     Ok(socket.into())
 }
 
-/// What to do about a failure.
+/// Returns a suggested fix for a bind error.
 fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process has it: stop that, or choose another port with --listen-client-urls"
+            "another process is using it: stop that process or choose another port with \
+             --listen-client-urls"
         }
         io::ErrorKind::AddrNotAvailable => {
-            "no interface of this machine has it: correct --listen-client-urls"
+            "the address is not assigned to a local interface: check --listen-client-urls"
         }
         io::ErrorKind::PermissionDenied => {
-            "ports below 1024 need a privilege: choose a higher one with --listen-client-urls"
+            "ports below 1024 are privileged: choose a higher port with --listen-client-urls"
         }
-        _ => "check --listen-client-urls and the limit of open files",
+        _ => "check --listen-client-urls and the open file limit",
     }
 }

@@ -1,4 +1,4 @@
-//! The two ways by which clients come: over TCP, and on this machine by a socket file.
+//! Common types for TCP and Unix sockets.
 
 use std::{
     fmt, io,
@@ -9,24 +9,24 @@ use std::{
 
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// Something of TCP, or its counterpart of a socket file.
+/// A TCP value or its Unix socket counterpart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TcpOrUnix<T, F> {
-    /// Over TCP.
+    /// TCP.
     Tcp(T),
-    /// At a file.
+    /// Unix domain socket.
     Unix(F),
 }
 
-/// Where a front end listens: an address with its port, or the path of a socket file.
+/// A listen address: a TCP socket address or a Unix socket path.
 pub type Address = TcpOrUnix<SocketAddr, PathBuf>;
-/// A listener that is bound and not watched yet.
+/// A bound listener that is not yet registered with a runtime.
 pub(super) type StdListener = TcpOrUnix<StdTcpListener, StdUnixListener>;
-/// A listener of the runtime that accepts at it.
+/// A listener registered with a runtime.
 pub(super) type AsyncListener = TcpOrUnix<TcpListener, UnixListener>;
-/// A connection of the runtime that serves it.
+/// A connection registered with a runtime.
 pub(super) type Stream = TcpOrUnix<TcpStream, UnixStream>;
-/// A connection on its way to another thread's runtime.
+/// A deregistered connection that can move to another runtime.
 pub(super) type StdStream = TcpOrUnix<StdTcpStream, StdUnixStream>;
 
 impl From<SocketAddr> for Address {
@@ -52,7 +52,7 @@ impl StdListener {
         })
     }
 
-    /// Has this thread's runtime watch it.
+    /// Registers the listener with the current runtime.
     pub(super) fn into_async(self) -> io::Result<AsyncListener> {
         Ok(match self {
             Self::Tcp(listener) => TcpOrUnix::Tcp(TcpListener::from_std(listener)?),
@@ -62,7 +62,7 @@ impl StdListener {
 }
 
 impl AsyncListener {
-    /// The next connection, and its address over TCP.
+    /// Accepts a connection. The remote address is `None` for Unix sockets.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Option<SocketAddr>)> {
         match self {
             Self::Tcp(listener) => {
@@ -75,7 +75,7 @@ impl AsyncListener {
 }
 
 impl Stream {
-    /// Takes it from this thread's runtime.
+    /// Deregisters the connection from its runtime.
     pub(super) fn into_std(self) -> io::Result<StdStream> {
         Ok(match self {
             Self::Tcp(stream) => TcpOrUnix::Tcp(stream.into_std()?),
@@ -85,7 +85,7 @@ impl Stream {
 }
 
 impl StdStream {
-    /// Has this thread's runtime take it over.
+    /// Registers the connection with the current runtime.
     pub(super) fn into_async(self) -> io::Result<Stream> {
         Ok(match self {
             Self::Tcp(stream) => TcpOrUnix::Tcp(TcpStream::from_std(stream)?),

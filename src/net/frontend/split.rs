@@ -1,4 +1,4 @@
-//! What the connections of a listener are served with, when gRPC and HTTP have ports of their own.
+//! Selects handlers per listener when gRPC and HTTP use separate ports.
 //!
 //! Source: etcd `--listen-client-http-urls`, <https://etcd.io/docs/latest/op-guide/configuration/>.
 
@@ -16,7 +16,8 @@ use crate::net::transport::{
     service::{CallContext, HttpBody, HttpHandler, NoServices, Services},
 };
 
-/// Environments of one thread: they differ in the handlers and share limits and accounts.
+/// Per-thread connection environments. They have different handlers but share limits and memory
+/// accounting.
 pub(super) struct Environments {
     both: Rc<Environment>,
     grpc: Rc<Environment>,
@@ -54,16 +55,16 @@ impl Environments {
         }
     }
 
-    /// Tells the connections of all of them to end.
+    /// Starts draining the connections of all environments.
     pub(super) fn begin_drain(&self) {
         self.both.drain.start();
     }
 }
 
-/// Refusal of gRPC where HTTP alone is served.
-const HTTP_ONLY_MESSAGE: &str = "this port serves HTTP alone; gRPC is at --listen-client-urls";
+/// Error message for gRPC calls on an HTTP-only listener.
+const HTTP_ONLY_MESSAGE: &str = "this port serves only HTTP; use --listen-client-urls for gRPC";
 
-/// Answers HTTP on a listener of gRPC alone.
+/// Rejects plain HTTP requests on a gRPC-only listener.
 struct RejectHttp;
 
 impl HttpHandler for RejectHttp {
@@ -72,7 +73,7 @@ impl HttpHandler for RejectHttp {
         _request: Request<HttpBody>,
         _context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
-        let text = "this port serves gRPC alone; HTTP is at --listen-client-http-urls\n";
+        let text = "this port serves only gRPC; use --listen-client-http-urls for HTTP\n";
         let body = Full::new(Bytes::from_static(text.as_bytes())).map_err(|never| match never {});
         let mut response = Response::new(body.boxed_unsync());
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;

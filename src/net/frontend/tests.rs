@@ -1,4 +1,4 @@
-//! Threads, ports, limits and the end, over real connections.
+//! Tests threading, binding, limits and shutdown over real connections.
 
 mod tls;
 
@@ -16,7 +16,7 @@ use hyper::{Request, Response};
 use super::*;
 use crate::net::transport::service::{CallContext, HttpBody, NoServices};
 
-/// Answers plain requests with the name of the thread.
+/// Responds with the name of the serving thread.
 struct ThreadName;
 
 impl HttpHandler for ThreadName {
@@ -39,7 +39,7 @@ impl HttpHandler for ThreadName {
 
 fn factory() -> HandlersFactory {
     Arc::new(|| Handlers {
-        services: Rc::new(NoServices("HTTP alone")),
+        services: Rc::new(NoServices("HTTP only")),
         http: Rc::new(ThreadName),
         connections: Arc::default(),
     })
@@ -57,7 +57,7 @@ fn loopback() -> Frontend {
     }
 }
 
-/// An open connection that asks for the thread's name.
+/// A minimal HTTP/1.1 client.
 struct Client(TcpStream);
 
 impl Client {
@@ -123,7 +123,7 @@ fn port_in_use_fails_with_hint() {
 
 #[test]
 fn acceptor_fills_home_thread_then_balances() {
-    // A thread that runs what it is given, as the consensus thread does.
+    // Stands in for the consensus thread.
     let (sender, mut tasks) = mpsc::channel::<LocalTask>(1);
     let home = thread::Builder::new().name("home".to_owned()).spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -147,11 +147,11 @@ fn acceptor_fills_home_thread_then_balances() {
     let workers = ["tripod-front-0", "tripod-front-1"];
     let want = [["home"; 2].as_slice(), &[workers[0]; 3], &[workers[1]; 3]].concat();
     assert_eq!(names, want);
-    // A place on the home thread is used again.
+    // A freed slot on the home thread is reused.
     drop(clients.swap_remove(0));
     let deadline = Instant::now() + Duration::from_secs(10);
     while Client::connect(address).get("/") != "home" {
-        assert!(Instant::now() < deadline, "the home thread gets no connection any more");
+        assert!(Instant::now() < deadline, "home thread slot was not reused");
     }
     handle.join().unwrap();
     home.unwrap().join().unwrap();
@@ -167,7 +167,7 @@ fn connections_over_limit_wait() {
     for client in &mut clients {
         write!(client.0, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").unwrap();
     }
-    // Silent connections count too, and each place that becomes free is given on.
+    // Idle connections count too, and each released permit goes to a waiting connection.
     let short_timeout = Some(Duration::from_millis(50));
     let mut served = 0;
     let mut waiting = clients;
@@ -201,7 +201,7 @@ fn closes_connections_over_per_source_limit() {
     }
     for _ in 0..5 {
         let mut rejected = Client::connect(address);
-        // The end of the stream, or a reset of it.
+        // EOF or a connection reset.
         assert_eq!(rejected.0.read(&mut [0; 16]).unwrap_or(0), 0);
     }
     for client in &mut admitted {
@@ -211,12 +211,12 @@ fn closes_connections_over_per_source_limit() {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let mut client = Client::connect(address);
-        // A refused one may be closed before or after these bytes.
+        // A rejected connection may be closed before or after this write.
         let sent = write!(client.0, "GET / HTTP/1.1\r\nhost: a\r\n\r\n");
         if sent.is_ok() && client.0.read(&mut [0; 1024]).is_ok_and(|length| length > 0) {
             break;
         }
-        assert!(Instant::now() < deadline, "the place that became free is not given on");
+        assert!(Instant::now() < deadline, "released permit was not reused");
     }
     handle.join().unwrap();
 }
@@ -247,7 +247,7 @@ fn factories_run_once_per_thread() {
     let factory: HandlersFactory = Arc::new(move || {
         counter.fetch_add(1, Ordering::Relaxed);
         Handlers {
-            services: Rc::new(NoServices("HTTP alone")),
+            services: Rc::new(NoServices("HTTP only")),
             http: Rc::new(ThreadName),
             connections: Arc::default(),
         }

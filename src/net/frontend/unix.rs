@@ -1,4 +1,4 @@
-//! Socket files: made by who listens there, and removed by him.
+//! Unix socket listeners and cleanup of their paths.
 
 use std::{
     fs, io,
@@ -11,18 +11,18 @@ use std::{
 
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// A socket file. Dropped, it is removed, unless another one has taken its place.
+/// Unlinks a Unix socket on drop, unless the path now refers to a different file.
 #[derive(Debug)]
 pub struct UnixSocketGuard {
     path: PathBuf,
-    /// Device and number, which no other file has meanwhile.
+    /// Device and inode number.
     file_id: (u64, u64),
 }
 
 impl Drop for UnixSocketGuard {
     fn drop(&mut self) {
         if file_id(&self.path).is_ok_and(|current| current == self.file_id) {
-            // Whoever starts next replaces what is left.
+            // Best effort: the next start replaces a stale socket.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -33,11 +33,12 @@ fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
-/// Opens a listener at `path` that does not block. A file that a process before left there is
-/// replaced; one that somebody listens at is not, and neither is anything else.
+/// Binds a non-blocking listener at `path`. Replaces a stale socket, but never a socket in use or
+/// any other kind of file.
 ///
 /// # Errors
-/// `AddrInUse`, `AlreadyExists` for what is no socket, or the system's reason.
+/// `AddrInUse` if the socket is in use, `AlreadyExists` if the path is not a socket, or the
+/// underlying I/O error.
 pub(crate) fn listen_unix(path: &Path) -> io::Result<(UnixListener, UnixSocketGuard)> {
     match fs::metadata(path) {
         Ok(metadata) if !metadata.file_type().is_socket() => {
@@ -45,7 +46,7 @@ pub(crate) fn listen_unix(path: &Path) -> io::Result<(UnixListener, UnixSocketGu
         }
         Ok(_) if !is_stale(path)? => return Err(io::ErrorKind::AddrInUse.into()),
         Ok(_) => fs::remove_file(path)?,
-        // A link that leads nowhere.
+        // A dangling symlink.
         Err(_) if fs::symlink_metadata(path).is_ok() => {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -57,8 +58,8 @@ pub(crate) fn listen_unix(path: &Path) -> io::Result<(UnixListener, UnixSocketGu
     Ok((listener, file))
 }
 
-/// Whether nobody listens at a socket file. A refusal alone says so: who lacks the right to connect, speaks another
-/// protocol or finds a long queue has found somebody.
+/// Returns whether the socket has no listener. Only `ECONNREFUSED` proves this: a permission error,
+/// a different socket type or a full backlog all count as in use.
 fn is_stale(path: &Path) -> io::Result<bool> {
     let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     probe.set_nonblocking(true)?;
@@ -66,16 +67,18 @@ fn is_stale(path: &Path) -> io::Result<bool> {
     Ok(result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
 }
 
-/// What to do about a failure.
+/// Returns a suggested fix for a bind error.
 pub(super) fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => "somebody listens there: stop that, or choose another path",
-        io::ErrorKind::AlreadyExists => {
-            "something else has this name: move it, or choose another path"
+        io::ErrorKind::AddrInUse => {
+            "another process is listening on it: stop that process or choose another path"
         }
-        io::ErrorKind::NotFound => "make its folder first",
+        io::ErrorKind::AlreadyExists => {
+            "the path exists and is not a socket: move it or choose another path"
+        }
+        io::ErrorKind::NotFound => "create the parent directory first",
         io::ErrorKind::PermissionDenied => {
-            "this user may not make it: choose another path, or let him write to the folder"
+            "permission denied: make the directory writable or choose another path"
         }
         io::ErrorKind::InvalidInput => "the path is too long for a socket: choose a shorter one",
         _ => "check the path",
@@ -98,12 +101,12 @@ mod tests {
         let path = dir.path().join("member.sock");
         let (first, file) = listen_unix(&path).unwrap();
         assert_eq!(bind_error(&path), io::ErrorKind::AddrInUse);
-        // A process that was killed removes nothing.
+        // Simulate a killed process, which leaves its socket behind.
         std::mem::forget(file);
         drop(first);
         let (listener, file) = listen_unix(&path).unwrap();
         drop((listener, file));
-        assert!(!path.exists(), "removed at the end");
+        assert!(!path.exists(), "socket should be removed on drop");
 
         let _other = UnixDatagram::bind(&path).unwrap();
         assert_eq!(bind_error(&path), io::ErrorKind::AddrInUse);
@@ -116,7 +119,7 @@ mod tests {
         assert_eq!(bind_error(&link), io::ErrorKind::AlreadyExists);
     }
 
-    /// A member that stands still and has a full queue must not hold up whoever asks.
+    /// The probe must not block on a stalled listener with a full backlog.
     #[test]
     fn listener_with_full_backlog_is_in_use() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What runs on the threads: accepting, handing over, serving.
+//! The acceptor and worker loops.
 
 use std::{
     cell::Cell,
@@ -37,13 +37,13 @@ use crate::net::{
     },
 };
 
-/// Pause after a failed accept: the system is short of descriptors or memory.
+/// Backoff after a failed accept, typically caused by a lack of file descriptors or memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// Silence after which the kernel asks whether the peer's machine is still there.
+/// Idle time before TCP keepalive probes start.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
-/// What all connections at socket files count as the source of.
+/// Source address used for all Unix socket connections in the per-source limit.
 const UNIX_SOCKET_SOURCE: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
-/// Time beyond the drain timeout before remaining connections are cut.
+/// Grace period after the drain timeout before remaining connections are dropped.
 pub(super) const DRAIN_GRACE: Duration = Duration::from_secs(2);
 
 /// Where a worker's connections come from.
@@ -52,13 +52,13 @@ pub(super) enum Source {
     Handoff(mpsc::Receiver<Handoff>),
 }
 
-/// A socket and what its connections are for.
+/// A listening socket and its options.
 pub(super) struct Listener {
     pub socket: StdListener,
     pub options: ListenerOptions,
 }
 
-/// A connection on its way to a thread. Counts as open from the start.
+/// A connection being handed off to a worker. It already counts as open.
 pub(super) struct Handoff {
     socket: StdStream,
     remote: Option<SocketAddr>,
@@ -66,7 +66,7 @@ pub(super) struct Handoff {
     guard: ConnectionGuard,
 }
 
-/// A connection's share of the limits; gives it back when dropped.
+/// Counts a connection against the limits until dropped.
 struct ConnectionGuard {
     _permit: ConnectionPermit,
     active: Arc<AtomicUsize>,
@@ -91,7 +91,7 @@ pub(super) struct Target {
     pub active: Arc<AtomicUsize>,
 }
 
-/// Hands connections to threads.
+/// Accepts connections and dispatches them to workers.
 pub(super) struct Acceptor {
     pub listeners: Vec<Listener>,
     pub home: Option<Target>,
@@ -102,12 +102,12 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts until the shutdown.
+    /// Accepts connections until shutdown.
     pub(super) async fn run(self) {
         let shared = Rc::new(self);
         for Listener { socket, options } in &shared.listeners {
             let Ok(listener) = socket.try_clone().and_then(StdListener::into_async) else {
-                tracing::error!("cannot watch a listening socket; it accepts nothing");
+                tracing::error!("failed to register listener; it will not accept connections");
                 continue;
             };
             let options = options.clone();
@@ -129,13 +129,13 @@ impl Acceptor {
             let Ok(socket) = socket.into_std() else { continue };
             let guard = ConnectionGuard::new(permit, &target.active);
             let options = options.clone();
-            // Refused only by a thread that is gone; the connection closes then.
+            // Fails only if the worker has exited, in which case the connection is closed.
             let _ = target.sender.send(Handoff { socket, remote, options, guard }).await;
         }
     }
 
-    /// The home thread while it has room, then the thread with the fewest connections. The
-    /// arithmetic of handshakes would delay the home thread's own work.
+    /// Picks the home thread while it has capacity, otherwise the least loaded worker. TLS
+    /// connections skip the home thread because handshakes are CPU-intensive.
     fn choose(&self, options: &ListenerOptions) -> &Target {
         let active = |target: &&Target| target.active.load(Ordering::Relaxed);
         let home = self
@@ -147,11 +147,10 @@ impl Acceptor {
     }
 }
 
-/// Accepts one connection and waits until the limit allows it. A connection of a source that has
-/// too many is closed.
+/// Accepts a connection and waits for a permit. Connections over the per-source limit are closed.
 ///
-/// The wait comes second, so that a listener without clients holds no place; one accepted
-/// connection per listener may wait.
+/// The permit is acquired after the accept so that an idle listener holds none. Each listener can
+/// therefore have one accepted connection waiting.
 async fn accept(
     listener: &AsyncListener,
     admission: &Arc<Admission>,
@@ -165,14 +164,14 @@ async fn accept(
             }
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a client connection; trying again");
+                tracing::warn!(%error, "failed to accept client connection; retrying");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// Whether an accept failed because of the client, who left in the meantime.
+/// Returns whether an accept error affects only that connection, e.g. the client disconnected.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
@@ -193,14 +192,14 @@ pub(super) struct Worker {
 struct Tasks {
     environments: Environments,
     open: Cell<usize>,
-    /// The same over all threads.
+    /// Open connections across all threads.
     open_total: Arc<AtomicUsize>,
-    /// Told when the last one ends.
+    /// Notified when the last connection closes.
     empty: Notify,
 }
 
 impl Worker {
-    /// Serves until the shutdown, then waits for the connections to end.
+    /// Serves until shutdown, then drains the connections.
     pub(super) async fn run(mut self) {
         let handlers = (self.factory)();
         let open_total = handlers.connections.clone();
@@ -212,7 +211,7 @@ impl Worker {
             empty: Notify::new(),
         });
         let stopping = async {
-            // An error says that the handle is gone, which is a shutdown too.
+            // An error means the handle was dropped, which also signals shutdown.
             let _ = self.shutdown.wait_for(|stopping| *stopping).await;
         };
         match self.source {
@@ -237,7 +236,10 @@ impl Worker {
             }
         };
         if timeout(drain_timeout + DRAIN_GRACE, drained).await.is_err() {
-            tracing::warn!(open = tasks.open.get(), "cutting client connections that do not end");
+            tracing::warn!(
+                open = tasks.open.get(),
+                "drain timed out; closing remaining client connections"
+            );
         }
     }
 }
@@ -246,7 +248,7 @@ async fn receive_handoffs(mut receiver: mpsc::Receiver<Handoff>, tasks: &Rc<Task
     while let Some(Handoff { socket, remote, options, guard }) = receiver.recv().await {
         match socket.into_async() {
             Ok(socket) => tasks.serve(socket, remote, &options, guard),
-            Err(error) => tracing::warn!(%error, "cannot take over a client connection"),
+            Err(error) => tracing::warn!(%error, "failed to register client connection"),
         }
     }
 }
@@ -261,7 +263,7 @@ async fn accept_loop(
     let listener = match socket.into_async() {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, "cannot watch a listening socket; it accepts nothing");
+            tracing::error!(%error, "failed to register listener; it will not accept connections");
             return std::future::pending().await;
         }
     };
@@ -271,7 +273,7 @@ async fn accept_loop(
     }
 }
 
-/// Counts a task while it lives, whether it returns or panics.
+/// Decrements the open connection counts when a task returns or panics.
 struct TaskGuard(Rc<Tasks>);
 
 impl Drop for TaskGuard {
@@ -286,7 +288,7 @@ impl Drop for TaskGuard {
 }
 
 impl Tasks {
-    /// Serves one connection in a task of its own.
+    /// Spawns a task that serves the connection.
     fn serve(
         self: &Rc<Self>,
         socket: Stream,
@@ -299,7 +301,7 @@ impl Tasks {
         let socket: Box<dyn Duplex> = match socket {
             TcpOrUnix::Unix(socket) => Box::new(socket),
             TcpOrUnix::Tcp(socket) => {
-                // Neither is worth losing the connection for.
+                // Socket options are best effort.
                 let _ = socket.set_nodelay(true);
                 let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
                 let _ = SockRef::from(&socket).set_tcp_keepalive(&keepalive);
@@ -312,7 +314,7 @@ impl Tasks {
         self.spawn(guard, connection::serve(socket, info, environment));
     }
 
-    /// Counts a connection until the work on it ends.
+    /// Spawns `work` and counts the connection as open until it completes.
     fn spawn(self: &Rc<Self>, guard: ConnectionGuard, work: impl Future<Output = ()> + 'static) {
         self.open.set(self.open.get() + 1);
         self.open_total.fetch_add(1, Ordering::Relaxed);
@@ -321,7 +323,7 @@ impl Tasks {
     }
 }
 
-/// Serves a connection that is encrypted, or may be.
+/// Serves a connection on a listener with required or optional TLS.
 async fn serve_tls(
     tls: ListenerTls,
     socket: TcpStream,
@@ -340,11 +342,11 @@ async fn serve_tls(
     connection::serve(stream, info, environment).await;
 }
 
-/// The first byte of a TLS connection: a record of the handshake.
+/// Content type of a TLS handshake record, the first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Whether a client begins as none does that speaks TLS. One that says nothing gets the handshake's
-/// patience.
+/// Returns whether the first byte rules out TLS. A client that sends nothing is left to the
+/// handshake timeout.
 async fn is_cleartext(socket: &TcpStream, environment: &Environment) -> bool {
     let mut first = [0];
     let peek = timeout(environment.http1.first_byte_timeout, socket.peek(&mut first));
@@ -352,8 +354,8 @@ async fn is_cleartext(socket: &TcpStream, environment: &Environment) -> bool {
     matches!(peeked, Some(Ok(Ok(1..)))) && first != [TLS_HANDSHAKE]
 }
 
-/// The encrypted stream and who is at its other end; `None` if there is no agreement, or the
-/// front end ends meanwhile.
+/// Performs the TLS handshake and returns the stream and client identity. Returns `None` if the
+/// handshake fails or shutdown starts.
 async fn handshake(
     tls: &ListenerTls,
     socket: TcpStream,
@@ -371,7 +373,7 @@ async fn handshake(
             Some((stream, info))
         }
         Err(error) => {
-            // Said by the acceptor, with a limit on the lines.
+            // The TLS acceptor already logs this, rate-limited.
             tracing::debug!(remote = ?info.remote, %error, "rejected a client connection");
             None
         }

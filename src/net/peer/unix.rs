@@ -1,5 +1,5 @@
-//! Peers on this machine, over socket files: `unix:///run/a.sock`. In cleartext; who may open the
-//! file is believed.
+//! Peer connections over Unix sockets, such as `unix:///run/a.sock`. They are unencrypted, and any
+//! process that can open the socket is trusted.
 
 use std::{io, os::unix::net::UnixListener as StdListener};
 
@@ -8,7 +8,7 @@ use tripod_raft::{PeerIdentity, PeerStream, RaftNode};
 
 use super::{ACCEPT_BACKOFF, UnixSocketGuard};
 
-/// The socket file of a peer URL; none for one of another scheme.
+/// Returns the socket path of a `unix:` URL, or `None` for other schemes.
 pub(super) fn path(url: &str) -> Option<&str> {
     let path = url.strip_prefix("unix:")?;
     Some(path.strip_prefix("//").unwrap_or(path))
@@ -18,7 +18,7 @@ pub(super) async fn connect(path: &str) -> io::Result<Box<dyn PeerStream>> {
     Ok(Box::new(UnixStream::connect(path).await?))
 }
 
-/// Serves peers for as long as the member runs; on the consensus thread.
+/// Serves peers on the consensus thread until the member stops.
 pub(super) async fn accept(
     node: RaftNode,
     listener: StdListener,
@@ -27,7 +27,7 @@ pub(super) async fn accept(
 ) {
     let listener = match UnixListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, path, "cannot serve peers"),
+        Err(error) => return tracing::error!(%error, path, "failed to register peer listener"),
     };
     loop {
         match listener.accept().await {
@@ -39,7 +39,7 @@ pub(super) async fn accept(
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, path, "cannot accept a peer connection");
+                tracing::warn!(%error, path, "failed to accept peer connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }

@@ -1,5 +1,5 @@
-//! Why the other side refuses a connection, in Go's words: operators and scripts look for them in the
-//! log of an etcd member.
+//! Formats received TLS alerts like Go, because operators and scripts search etcd's logs for those
+//! messages.
 
 use std::{
     io,
@@ -10,8 +10,8 @@ use std::{
 use rustls::AlertDescription as Alert;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A dialed stream whose reads tell refusals in Go's words, too: with TLS 1.3 the other side judges our
-/// certificate when the handshake is over for us.
+/// A client stream that also translates alerts on read. In TLS 1.3, the server verifies the client
+/// certificate after the client has finished its handshake.
 #[derive(Debug)]
 pub struct ClientStream<IO>(pub IO);
 
@@ -55,7 +55,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for ClientStream<IO> {
     }
 }
 
-/// The error of a connection, told in Go's words where it is an alert of the other side.
+/// Rewrites a received alert as Go's error message. Other errors are unchanged.
 pub(super) fn translate(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(rustls::Error::AlertReceived(alert)) = tls else { return error };

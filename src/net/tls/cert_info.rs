@@ -1,4 +1,4 @@
-//! What a certificate says about its owner.
+//! Fields parsed from an X.509 certificate.
 
 use std::{net::IpAddr, path::Path};
 
@@ -7,37 +7,37 @@ use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude
 
 use super::{Error, files};
 
-/// Names, purposes and times of one certificate.
+/// The names, key usages and validity period of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertInfo {
-    /// The whole subject, for people.
+    /// The full subject, for display.
     pub subject: String,
-    /// Its last common name, as Go reads it.
+    /// The subject's last common name, as in Go.
     pub common_name: Option<String>,
-    /// Organizations in its subject.
+    /// The subject's organizations.
     pub organizations: Vec<String>,
-    /// Host names.
+    /// DNS subject alternative names.
     pub dns: Vec<String>,
-    /// Addresses.
+    /// IP subject alternative names.
     pub ips: Vec<IpAddr>,
-    /// It may sign others.
+    /// Whether this is a CA certificate.
     pub is_ca: bool,
-    /// It lists uses; without a list it may be for anything.
+    /// Whether the extended key usage extension is present. Without it, any usage is allowed.
     pub has_extended_key_usage: bool,
-    /// Its extended key usage names clients (or any use). Absent usages name nobody.
+    /// Whether the extended key usage explicitly includes client authentication or any usage.
     pub client_auth: bool,
-    /// Its extended key usage names servers (or any use).
+    /// Whether the extended key usage explicitly includes server authentication or any usage.
     pub server_auth: bool,
-    /// First second of its life, since 1970.
+    /// Start of the validity period, in Unix seconds.
     pub not_before: i64,
-    /// Last second of its life, since 1970.
+    /// End of the validity period, in Unix seconds.
     pub not_after: i64,
     /// Serial number, hexadecimal.
     pub serial: String,
 }
 
 impl CertInfo {
-    /// Reads a DER certificate; `None` if it is none.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Self> {
         let (rest, certificate) = X509Certificate::from_der(der).ok()?;
@@ -81,9 +81,8 @@ impl CertInfo {
         })
     }
 
-    /// Whether the certificate is for `host`: an address among its addresses, or a name among
-    /// its names, where `*` stands for one whole first label. The common name counts only if
-    /// there is no other name.
+    /// Returns whether an IP or DNS SAN matches `host`. A leading `*` matches exactly one label.
+    /// The common name is used only if there are no SANs.
     #[must_use]
     pub fn has_host(&self, host: &str) -> bool {
         if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
@@ -109,7 +108,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from)
 }
 
-/// Whether a name of a certificate covers `host`.
+/// Returns whether the DNS name `pattern` matches `host`.
 fn matches(pattern: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     let pattern = pattern.trim_end_matches('.');
@@ -124,15 +123,16 @@ fn matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// Facts of each certificate in a PEM file, in its order.
+/// Parses every certificate in a PEM file, in order.
 ///
 /// # Errors
-/// [`Error::Io`]; [`Error::File`] if there is no certificate or one cannot be read.
+/// Returns [`Error::Io`] if the file is unreadable, and [`Error::File`] if it has no certificate or
+/// a malformed one.
 pub fn read_cert_info(path: &Path) -> Result<Vec<CertInfo>, Error> {
     let parse = |der: &CertificateDer<'_>| {
         CertInfo::parse(der).ok_or_else(|| Error::File {
             path: path.to_owned(),
-            reason: "a certificate in it cannot be read".to_owned(),
+            reason: "malformed certificate".to_owned(),
         })
     };
     files::certificates(path)?.iter().map(parse).collect()
@@ -180,7 +180,7 @@ mod tests {
         }
     }
 
-    /// Made by `openssl req -x509 -subj "/O=system:masters/O=developers/CN=alice"`.
+    /// Generated with `openssl req -x509 -subj "/O=system:masters/O=developers/CN=alice"`.
     #[test]
     fn parses_multiple_organizations() {
         let pem = include_bytes!("testdata/groups.pem");

@@ -1,4 +1,4 @@
-//! The dialing end.
+//! The client side of TLS connections.
 
 use std::{
     io,
@@ -18,19 +18,19 @@ use super::{
     verify::{Pinned, ServerPolicy},
 };
 
-/// Whose certificates are believed.
+/// How server certificates are verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Those the authorities of this PEM file signed.
+    /// Trust the CAs in this PEM file.
     File(PathBuf),
-    /// Those the system's authorities signed.
+    /// Trust the system's root CAs.
     System,
-    /// Anybody's: no protection against impostors.
+    /// Skip verification, which allows man-in-the-middle attacks.
     Insecure,
 }
 
 impl Trust {
-    /// What settings of a port say about the servers it dials.
+    /// Derives the trust for outgoing connections from a listener's settings.
     fn from_settings(settings: &Settings) -> Self {
         if settings.self_signed {
             Self::Insecure
@@ -42,26 +42,26 @@ impl Trust {
     }
 }
 
-/// Dials servers. Cheap to share behind an `Arc`.
+/// Establishes outgoing TLS connections. Share it with an `Arc`.
 #[derive(Debug)]
 pub struct Connector {
     config: Reloadable<Arc<ClientConfig>>,
 }
 
 impl Connector {
-    /// Dials as the settings of a port say; for peers.
+    /// Creates a connector for peer connections from the peer listener's settings.
     ///
     /// # Errors
-    /// [`Error`] for the first file that cannot be used.
+    /// Returns an [`Error`] for the first unreadable or invalid file.
     pub fn for_peers(settings: Settings) -> Result<Self, Error> {
         let trust = Trust::from_settings(&settings);
         Self::with_interval(settings, trust, RELOAD_INTERVAL)
     }
 
-    /// Dials with this certificate (unless the files are unset) and trust; for clients.
+    /// Creates a connector with explicit trust, and the client certificate in `settings`, if any.
     ///
     /// # Errors
-    /// [`Error`] for the first file that cannot be used.
+    /// Returns an [`Error`] for the first unreadable or invalid file.
     pub fn new(settings: Settings, trust: Trust) -> Result<Self, Error> {
         Self::with_interval(settings, trust, RELOAD_INTERVAL)
     }
@@ -81,10 +81,11 @@ impl Connector {
         Ok(Self { config: Reloadable::new(paths, interval, Instant::now(), load)? })
     }
 
-    /// Secures a connection to `host`, a name or an address. The caller has the deadline.
+    /// Performs the handshake with `host`, a DNS name or IP address. The caller must apply a
+    /// timeout.
     ///
     /// # Errors
-    /// The server's certificate is not for `host` or not trusted, or the connection broke.
+    /// Fails on an I/O error, or if the server's certificate is untrusted or not valid for `host`.
     pub async fn connect(&self, socket: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
@@ -121,7 +122,7 @@ fn load_config(settings: &Settings, trust: &Trust) -> Result<Arc<ClientConfig>, 
         let certified = files::certified_key(cert_and_key.0, cert_and_key.1, &provider)?;
         builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
     };
-    // A resumed session would not judge the server's certificate again.
+    // Resumption would skip verifying the server's certificate.
     config.resumption = Resumption::disabled();
     config.alpn_protocols = settings.protocols.iter().map(|name| name.to_vec()).collect();
     Ok(Arc::new(config))

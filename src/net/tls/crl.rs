@@ -1,7 +1,7 @@
 //! Certificate revocation lists.
 //!
-//! A list revokes by serial number, whoever signed it, as in etcd. That errs on the safe side:
-//! two authorities that give out equal serial numbers get both certificates refused.
+//! As in etcd, certificates are revoked by serial number regardless of the CRL's issuer. This fails
+//! safe: if two CAs issue the same serial number, both certificates are rejected.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -19,18 +19,20 @@ use super::{Error, files};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Revoked {
     serials: HashSet<Vec<u8>>,
-    /// The earliest time by which one of the lists should have been replaced, since 1970.
+    /// The earliest `nextUpdate` of the CRLs, in Unix seconds.
     pub(super) next_update: Option<i64>,
 }
 
 impl Revoked {
-    /// Reads a file of lists: PEM, any number, or one in DER.
+    /// Reads a file with any number of PEM CRLs or a single DER CRL.
     pub(super) fn read(path: &Path) -> Result<Self, Error> {
-        Self::parse(&files::read(path)?)
-            .ok_or_else(|| Error::File { path: path.to_owned(), reason: "holds no CRL".to_owned() })
+        Self::parse(&files::read(path)?).ok_or_else(|| Error::File {
+            path: path.to_owned(),
+            reason: "no valid CRL found".to_owned(),
+        })
     }
 
-    /// All lists in `bytes`; `None` if there is none or one is damaged.
+    /// Parses all CRLs in `bytes`. Returns `None` if there are none or one is malformed.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut lists = CertificateRevocationListDer::pem_slice_iter(bytes)
             .collect::<Result<Vec<_>, _>>()
@@ -56,7 +58,7 @@ impl Revoked {
         Some(revoked)
     }
 
-    /// Whether a certificate is revoked. One that cannot be read counts as revoked.
+    /// Returns whether a certificate is revoked. An unparsable certificate counts as revoked.
     pub(super) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
         if self.serials.is_empty() {
             return false;
@@ -66,16 +68,17 @@ impl Revoked {
     }
 }
 
-/// Serial numbers that the lists in a file revoke: hexadecimal, without zeros in front.
+/// Returns the serial numbers revoked by a CRL file, in hexadecimal without leading zero bytes.
 ///
 /// # Errors
-/// [`Error::Io`]; [`Error::File`] where there is no list, or a damaged one.
+/// Returns [`Error::Io`] if the file is unreadable, and [`Error::File`] if it has no CRL or a
+/// malformed one.
 pub fn revoked_serials(path: &Path) -> Result<BTreeSet<String>, Error> {
     let hex = |serial: &Vec<u8>| serial.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(Revoked::read(path)?.serials.iter().map(hex).collect())
 }
 
-/// A serial number without the zeros that only keep it positive.
+/// Strips the leading zero bytes that DER adds to keep a serial number positive.
 fn canonical(serial: &[u8]) -> Vec<u8> {
     let first = serial.iter().position(|byte| *byte != 0).unwrap_or(serial.len());
     serial.get(first..).unwrap_or_default().to_vec()

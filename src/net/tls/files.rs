@@ -16,9 +16,9 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, x509::X50
 
 use super::Error;
 
-/// Largest file read, in bytes; real ones are far smaller.
+/// Maximum file size, far above that of any real file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Where systems keep the authorities they trust, the first that exists counts.
+/// Locations of the system CA bundle. The first that exists is used.
 const SYSTEM_CA_BUNDLES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -31,7 +31,7 @@ fn invalid_file(path: &Path, reason: impl Into<String>) -> Error {
     Error::File { path: path.to_owned(), reason: reason.into() }
 }
 
-/// The bytes of a file of bounded size.
+/// Reads a file, enforcing the size limit.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let io = |source| Error::Io { action: "read", path: path.to_owned(), source };
     if fs::metadata(path).map_err(io)?.len() > FILE_BYTES_MAX {
@@ -40,19 +40,19 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     fs::read(path).map_err(io)
 }
 
-/// All certificates of a PEM file, at least one.
+/// Reads all certificates from a PEM file, which must contain at least one.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = read(path)?;
     let list = CertificateDer::pem_slice_iter(&bytes)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| invalid_file(path, format!("no certificates in PEM: {error}")))?;
+        .map_err(|error| invalid_file(path, format!("invalid PEM certificate: {error}")))?;
     if list.is_empty() {
-        return Err(invalid_file(path, "holds no certificate in PEM"));
+        return Err(invalid_file(path, "no certificate found in PEM file"));
     }
     Ok(list)
 }
 
-/// A certificate chain with the private key that belongs to it.
+/// Loads a certificate chain and its private key.
 pub(super) fn certified_key(
     cert_file: &Path,
     key_file: &Path,
@@ -60,17 +60,17 @@ pub(super) fn certified_key(
 ) -> Result<CertifiedKey, Error> {
     let chain = certificates(cert_file)?;
     let bytes = read(key_file)?;
-    // Neither the parser's nor the signer's words are passed on: they stand near the key.
+    // Drop the underlying errors, which could leak key material.
     let key = PrivateKeyDer::from_pem_slice(&bytes)
-        .map_err(|_| invalid_file(key_file, "holds no unencrypted private key in PEM"))?;
+        .map_err(|_| invalid_file(key_file, "no unencrypted private key found in PEM file"))?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| {
         invalid_file(
             key_file,
-            "a private key of a kind not known here: use ECDSA P-256 or P-384, Ed25519 or RSA",
+            "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA",
         )
     })?;
     let certified = CertifiedKey::new(chain, key);
-    // Any other answer is about a certificate that the library does not read; clients may.
+    // Other errors mean that rustls cannot parse the certificate, which clients may still accept.
     match certified.keys_match() {
         Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
             Err(invalid_file(
@@ -82,8 +82,8 @@ pub(super) fn certified_key(
     }
 }
 
-/// Whether a certificate may sign others: it says so, or is of version 1, which says nothing. The
-/// library takes anything for an authority that it is given as one.
+/// Returns whether a certificate may sign others: it is marked as a CA, or is X.509 v1, which has
+/// no extensions. rustls does not check this for trust anchors.
 pub(super) fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
     let may_sign =
@@ -91,18 +91,18 @@ pub(super) fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     parsed.version() == X509Version::V1 || parsed.is_ca() && may_sign
 }
 
-/// The authorities of a PEM file; none where it lists nothing but its owners' certificates.
+/// Loads the CAs from a PEM file. The store is empty if the file has only leaf certificates.
 pub(super) fn root_store(path: &Path) -> Result<RootCertStore, Error> {
     let mut store = RootCertStore::empty();
     for certificate in certificates(path)?.into_iter().filter(is_ca) {
         store
             .add(certificate)
-            .map_err(|error| invalid_file(path, format!("no authority: {error}")))?;
+            .map_err(|error| invalid_file(path, format!("invalid CA certificate: {error}")))?;
     }
     Ok(store)
 }
 
-/// Writes a new file; one that exists is left alone. Durable when it returns.
+/// Creates and syncs a file. Fails if it already exists.
 pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
     use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
     let write = || {
@@ -113,15 +113,15 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Erro
     write().map_err(|source| Error::Io { action: "create", path: path.to_owned(), source })
 }
 
-/// The authorities that this system trusts.
+/// Loads the system's root CAs.
 pub(super) fn system_root_store() -> Result<RootCertStore, Error> {
     let bundle = SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.is_file());
     let Some(path) = bundle else {
-        let text = "no authorities are trusted by this system: name a file of them";
+        let text = "no system CA bundle found; specify a CA file";
         return Err(Error::Settings(text.to_owned()));
     };
     let mut store = RootCertStore::empty();
-    // Bundles contain authorities with odd encodings; one of those is no reason to trust none.
+    // Skip unparsable certificates, which are common in system bundles.
     store.add_parsable_certificates(certificates(&path)?);
     Ok(store)
 }

@@ -1,6 +1,7 @@
-//! New certificates: an authority of one's own, what it issues, and self-signed ones.
+//! Generates CAs, CA-signed certificates and self-signed certificates.
 //!
-//! Keys are ECDSA P-256. Key files are readable by their owner alone, and no file is overwritten.
+//! Keys are ECDSA P-256. Key files are readable only by their owner, and existing files are never
+//! overwritten.
 
 use std::{
     fs,
@@ -20,31 +21,31 @@ use super::{Error, files};
 const KEY_MODE: u32 = 0o600;
 /// Mode of certificate files.
 const CERT_MODE: u32 = 0o644;
-/// Clocks of machines differ: a certificate is valid from a little before it was made.
+/// Certificates are backdated by this much to tolerate clock skew.
 const BACKDATE_S: i64 = 300;
-/// Seconds of a year, as Go counts it in certificates of etcd.
+/// Seconds in a 365-day year, as used for etcd's certificates.
 const YEAR_S: i64 = 365 * 24 * 3600;
 
-/// Whom a certificate is for.
+/// The parameters of a new certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// Common name; of a client, the user it stands for.
+    /// Common name. In a client certificate, this is the user name.
     pub common_name: String,
-    /// Organization, if any; of a client, a group of the user.
+    /// Optional organization. In a client certificate, this is the user's group.
     pub organization: String,
-    /// Host names and addresses.
+    /// DNS names and IP addresses.
     pub hosts: Vec<String>,
-    /// May be shown by servers.
+    /// Allow server authentication.
     pub server_auth: bool,
-    /// May be shown by clients.
+    /// Allow client authentication.
     pub client_auth: bool,
-    /// First second of its life, since 1970.
+    /// Start of the validity period, in Unix seconds.
     pub not_before: i64,
-    /// Last second of its life, since 1970.
+    /// End of the validity period, in Unix seconds.
     pub not_after: i64,
 }
 
-/// A certificate and its private key, PEM.
+/// A PEM-encoded certificate and private key.
 #[derive(Clone)]
 pub struct CertKeyPair {
     /// The certificate.
@@ -63,7 +64,7 @@ impl CertKeyPair {
     /// Writes both files, which must not exist.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// Returns [`Error::Io`] if a file exists or cannot be written.
     pub fn write(&self, cert_file: &Path, key_file: &Path) -> Result<(), Error> {
         files::write_new(key_file, self.key_pem.as_bytes(), KEY_MODE)?;
         files::write_new(cert_file, self.cert_pem.as_bytes(), CERT_MODE)
@@ -76,7 +77,7 @@ fn generate_error(error: rcgen::Error) -> Error {
 
 fn datetime(seconds: i64) -> Result<OffsetDateTime, Error> {
     OffsetDateTime::from_unix_timestamp(seconds)
-        .map_err(|_| Error::Generate(format!("{seconds} s after 1970 is no time of a certificate")))
+        .map_err(|_| Error::Generate(format!("timestamp {seconds} is out of range")))
 }
 
 fn params(subject: &Subject) -> Result<CertificateParams, Error> {
@@ -102,7 +103,7 @@ fn params(subject: &Subject) -> Result<CertificateParams, Error> {
     Ok(params)
 }
 
-/// An authority that signs certificates.
+/// A CA that issues certificates and CRLs.
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     key_pair: CertKeyPair,
@@ -117,10 +118,10 @@ impl std::fmt::Debug for CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// A new one. Only name and times of the subject count.
+    /// Generates a CA. The key usages in `subject` are ignored.
     ///
     /// # Errors
-    /// [`Error::Generate`].
+    /// Returns [`Error::Generate`] if `subject` is invalid or key generation fails.
     pub fn new(subject: &Subject) -> Result<Self, Error> {
         let mut params = params(subject)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -133,15 +134,15 @@ impl CertificateAuthority {
         Ok(Self { issuer: Issuer::new(params, key), key_pair })
     }
 
-    /// One made earlier.
+    /// Loads an existing CA.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::File`].
+    /// Returns [`Error::Io`] or [`Error::File`] if a file is unreadable or invalid.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
         let text = |path: &Path| {
             String::from_utf8(files::read(path)?).map_err(|_| Error::File {
                 path: path.to_owned(),
-                reason: "is no PEM text".to_owned(),
+                reason: "not a PEM file".to_owned(),
             })
         };
         let invalid_file = |path: &Path, reason: &str| Error::File {
@@ -150,13 +151,13 @@ impl CertificateAuthority {
         };
         let key_pair = CertKeyPair { cert_pem: text(cert_file)?, key_pem: text(key_file)? };
         let key = KeyPair::from_pem(&key_pair.key_pem)
-            .map_err(|_| invalid_file(key_file, "holds no private key that can sign here"))?;
+            .map_err(|_| invalid_file(key_file, "no supported private key found"))?;
         let issuer = Issuer::from_ca_cert_pem(&key_pair.cert_pem, key)
-            .map_err(|_| invalid_file(cert_file, "holds no certificate of an authority"))?;
+            .map_err(|_| invalid_file(cert_file, "no CA certificate found"))?;
         Ok(Self { issuer, key_pair })
     }
 
-    /// Its own certificate and key.
+    /// Returns the CA's certificate and key.
     #[must_use]
     pub fn key_pair(&self) -> &CertKeyPair {
         &self.key_pair
@@ -165,18 +166,17 @@ impl CertificateAuthority {
     /// Signs a new certificate.
     ///
     /// # Errors
-    /// [`Error::Generate`], for example for a host that is no name.
+    /// Returns [`Error::Generate`], for example for an invalid host name.
     pub fn issue(&self, subject: &Subject) -> Result<CertKeyPair, Error> {
         let key = KeyPair::generate().map_err(generate_error)?;
         let certificate = params(subject)?.signed_by(&key, &self.issuer).map_err(generate_error)?;
         Ok(CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// A CRL in PEM that revokes serial numbers given in hexadecimal, as [`super::Facts`] has
-    /// them.
+    /// Returns a PEM CRL that revokes `serials`, given in hexadecimal as in [`super::CertInfo`].
     ///
     /// # Errors
-    /// [`Error::Generate`], also for a serial number that is none.
+    /// Returns [`Error::Generate`], for example for an invalid serial number.
     pub fn revoke(
         &self,
         serials: &[String],
@@ -188,7 +188,7 @@ impl CertificateAuthority {
             .iter()
             .map(|serial| {
                 let bytes = from_hex(serial).ok_or_else(|| {
-                    Error::Generate(format!("{serial:?} is no serial number in hexadecimal"))
+                    Error::Generate(format!("invalid hexadecimal serial number {serial:?}"))
                 })?;
                 Ok(RevokedCertParams {
                     serial_number: SerialNumber::from_slice(&bytes),
@@ -222,11 +222,11 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
         .collect()
 }
 
-/// The self-signed certificate of `auto-tls` in `dir`, made if it is not there: `cert.pem` and
-/// `key.pem`, as etcd names them.
+/// Returns the paths of the `auto-tls` certificate and key in `dir`, generating them if needed. As
+/// in etcd, they are named `cert.pem` and `key.pem`.
 ///
 /// # Errors
-/// [`Error`]; also if only one of the two files exists.
+/// Returns an [`Error`] if generation fails or only one of the two files exists.
 pub fn self_signed(
     dir: &Path,
     hosts: &[String],
@@ -238,7 +238,9 @@ pub fn self_signed(
         (true, true) => return Ok((cert_file, key_file)),
         (false, false) => {}
         _ => {
-            let reason = "holds a certificate or a key, but not both: remove it".to_owned();
+            let reason =
+                "contains a certificate or a key, but not both; remove it to regenerate them"
+                    .to_owned();
             return Err(Error::File { path: dir.to_owned(), reason });
         }
     }
@@ -261,7 +263,7 @@ pub fn self_signed(
     let certificate = params.self_signed(&key).map_err(generate_error)?;
     let issued = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
     issued.write(&cert_file, &key_file)?;
-    tracing::info!(file = %cert_file.display(), "made a self-signed certificate");
+    tracing::info!(file = %cert_file.display(), "generated self-signed certificate");
     Ok((cert_file, key_file))
 }
 
@@ -285,7 +287,7 @@ mod tests {
         self_signed(&dir, &hosts, 1, 2_000_000).unwrap();
         assert_eq!(fs::read(&cert).unwrap(), first);
         fs::remove_file(&key).unwrap();
-        assert!(self_signed(&dir, &hosts, 1, 1_000_000).is_err(), "half a pair");
+        assert!(self_signed(&dir, &hosts, 1, 1_000_000).is_err(), "the key is missing");
     }
 
     #[test]

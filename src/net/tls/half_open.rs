@@ -1,17 +1,17 @@
-//! Bound of handshakes that have begun and not ended.
+//! Limits the number of incomplete handshakes.
 //!
-//! When all places are taken the oldest is given up: an honest handshake takes milliseconds,
-//! so the oldest of a thousand is hardly one.
+//! At the limit, the oldest is evicted. A legitimate handshake takes milliseconds, so the oldest of
+//! a thousand is unlikely to be one.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Unfinished handshakes at a time on all listeners of a kind.
+/// Maximum concurrent handshakes across all listeners that share an acceptor.
 pub const HANDSHAKES_MAX: usize = 1_024;
 
-/// The places.
+/// The set of incomplete handshakes.
 #[derive(Debug)]
 pub(super) struct HalfOpen {
     max: usize,
@@ -21,11 +21,11 @@ pub(super) struct HalfOpen {
 #[derive(Debug, Default)]
 struct State {
     next: u64,
-    /// By age. Dropping an entry tells its handshake to give up.
+    /// Ordered by age. Dropping a sender evicts its handshake.
     open: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// A place of one handshake; free when dropped.
+/// A handshake's slot, released on drop.
 pub(super) struct Slot {
     id: u64,
     evicted: oneshot::Receiver<()>,
@@ -37,7 +37,7 @@ impl HalfOpen {
         Arc::new(Self { max: max.max(1), state: Mutex::default() })
     }
 
-    /// Takes a place, the oldest handshake's if there is no other.
+    /// Acquires a slot, evicting the oldest handshake if none is free.
     pub(super) fn acquire(self: &Arc<Self>) -> Slot {
         let (sender, evicted) = oneshot::channel();
         let mut state = self.state.lock();
@@ -57,7 +57,7 @@ impl HalfOpen {
 }
 
 impl Slot {
-    /// Ends when the place is given to a newer handshake.
+    /// Resolves when this handshake is evicted.
     pub(super) async fn evicted(&mut self) {
         // The sender is never used, only dropped.
         let _ = (&mut self.evicted).await;
@@ -87,7 +87,7 @@ mod tests {
         assert!(second.evicted().now_or_never().is_none());
         assert_eq!(half_open.len(), 2);
         drop(first);
-        assert_eq!(half_open.len(), 2, "its place is taken already");
+        assert_eq!(half_open.len(), 2, "the evicted slot was already reused");
         drop((second, third));
         assert_eq!(half_open.len(), 0);
     }

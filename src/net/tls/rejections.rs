@@ -1,13 +1,13 @@
-//! Rejected connections in the log: anybody can cause them, so not one line each.
+//! Rate-limits logging of rejected connections, which unauthenticated clients can trigger.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Shortest time between two lines.
+/// Minimum interval between log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Counts rejections between lines.
+/// Counts the rejections since the last log line.
 #[derive(Debug, Default)]
 pub(super) struct Rejections(Mutex<State>);
 
@@ -18,7 +18,7 @@ struct State {
 }
 
 impl Rejections {
-    /// Counts one; the number to log, this one included, if it is time for a line.
+    /// Records a rejection. If a log line is due, returns the count since the previous line.
     pub(super) fn record(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock();
         state.unlogged += 1;

@@ -1,8 +1,8 @@
-//! Something made of files, made anew when they change.
+//! A value that is reloaded when its source files change.
 //!
-//! Looked at when it is used, at most once an interval. If the new files cannot be used, the old
-//! thing stays in use, one log line says why, and every further look tries again: a certificate
-//! and its key are seldom replaced in the same instant.
+//! The files are checked on use, at most once per interval. If a reload fails, the previous value
+//! stays in use, the error is logged once, and every later check retries, because a certificate and
+//! its key are rarely replaced atomically.
 
 use std::{
     fmt, fs,
@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 
 use super::Error;
 
-/// Shortest time between two looks at the files.
+/// Minimum interval between checks for changed files.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What tells two states of a file apart; renames into its place included.
+/// File metadata used to detect changes, including replacement by rename.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileStamp {
     inode: u64,
@@ -42,7 +42,7 @@ impl FileStamp {
 
 type Load<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-/// A value of type `T` that follows its files.
+/// A value loaded from files and kept up to date with them.
 pub(super) struct Reloadable<T> {
     paths: Vec<PathBuf>,
     interval: Duration,
@@ -54,7 +54,7 @@ struct State<T> {
     current: Arc<T>,
     stamps: Vec<Option<FileStamp>>,
     checked_at: Instant,
-    /// What was wrong at the last look, so that it is said once.
+    /// The last reload error, kept so that it is logged only once.
     last_error: Option<String>,
 }
 
@@ -65,10 +65,10 @@ impl<T> fmt::Debug for Reloadable<T> {
 }
 
 impl<T> Reloadable<T> {
-    /// Loads for the first time. Empty paths are none.
+    /// Loads the initial value. Empty paths are ignored.
     ///
     /// # Errors
-    /// What `load` says: there is no last good state to fall back to.
+    /// Returns the error from `load`, since there is no previous value to fall back on.
     pub(super) fn new(
         paths: Vec<PathBuf>,
         interval: Duration,
@@ -77,14 +77,14 @@ impl<T> Reloadable<T> {
     ) -> Result<Self, Error> {
         let paths: Vec<PathBuf> =
             paths.into_iter().filter(|path| !path.as_os_str().is_empty()).collect();
-        // Before loading, so that a change in between is noticed at the next look.
+        // Stat before loading, so that the next check detects a concurrent change.
         let stamps = paths.iter().map(|path| FileStamp::read(path)).collect();
         let current = Arc::new(load()?);
         let state = State { current, stamps, checked_at: now, last_error: None };
         Ok(Self { paths, interval, load, state: Mutex::new(state) })
     }
 
-    /// The newest good state.
+    /// Returns the latest valid value, reloading it if needed.
     pub(super) fn current(&self, now: Instant) -> Arc<T> {
         let mut state = self.state.lock();
         if now.saturating_duration_since(state.checked_at) < self.interval {
@@ -97,7 +97,7 @@ impl<T> Reloadable<T> {
         }
         match (self.load)() {
             Ok(new) => {
-                tracing::info!(files = ?self.paths, "read changed certificate files");
+                tracing::info!(files = ?self.paths, "reloaded certificate files");
                 state.current = Arc::new(new);
                 state.stamps = stamps;
                 state.last_error = None;
@@ -107,7 +107,7 @@ impl<T> Reloadable<T> {
                 if state.last_error.as_ref() != Some(&message) {
                     tracing::error!(
                         reason = message,
-                        "changed certificate files cannot be used; the last good ones stay in use"
+                        "failed to reload certificate files; keeping the previous configuration"
                     );
                     state.last_error = Some(message);
                 }
@@ -135,12 +135,12 @@ mod tests {
         let second = Duration::from_secs(1);
         let reloadable = Reloadable::new(vec![path.clone()], second, start, load).unwrap();
         fs::write(&path, "second").unwrap();
-        assert_eq!(*reloadable.current(start + second / 2), "one", "not looked at yet");
+        assert_eq!(*reloadable.current(start + second / 2), "one", "not checked yet");
         assert_eq!(*reloadable.current(start + second), "second");
         fs::write(&path, "").unwrap();
-        assert_eq!(*reloadable.current(start + 2 * second), "second", "the last good one");
+        assert_eq!(*reloadable.current(start + 2 * second), "second", "invalid file");
         fs::remove_file(&path).unwrap();
-        assert_eq!(*reloadable.current(start + 3 * second), "second", "also when it is gone");
+        assert_eq!(*reloadable.current(start + 3 * second), "second", "missing file");
         fs::write(&path, "three").unwrap();
         assert_eq!(*reloadable.current(start + 4 * second), "three");
     }

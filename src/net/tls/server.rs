@@ -1,4 +1,4 @@
-//! The accepting end.
+//! The server side of TLS connections.
 
 use std::{
     io,
@@ -23,10 +23,10 @@ use super::{
 };
 use crate::net::transport::linger::linger;
 
-/// Time for a whole handshake.
+/// Timeout for the entire handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes that a refused client may send while it reads why.
+/// Maximum bytes drained from a rejected client so that it can read the alert.
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
 /// A finished handshake.
@@ -34,29 +34,29 @@ const LINGER_BYTES_MAX: u64 = 64 << 10;
 pub struct Handshake {
     /// The encrypted stream.
     pub stream: TlsStream<TcpStream>,
-    /// What the verified client certificate says; none if none was asked for.
+    /// The verified client certificate, if any.
     pub client: Option<CertInfo>,
 }
 
-/// Why a connection was not accepted.
+/// An error accepting a TLS connection.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
-    /// No handshake in time.
-    #[error("the handshake was not finished in {0:?}")]
+    /// The handshake timed out.
+    #[error("handshake timed out after {0:?}")]
     Timeout(Duration),
-    /// Too many unfinished handshakes, and this was the oldest.
-    #[error("gave way to newer handshakes, too many are unfinished")]
+    /// The limit on incomplete handshakes was reached and this was the oldest.
+    #[error("handshake evicted: too many incomplete handshakes")]
     Evicted,
-    /// Wrong bytes or a wrong certificate.
+    /// An I/O error, a protocol error or an invalid certificate.
     #[error("{0}")]
     Failed(#[source] io::Error),
-    /// A resumed session whose certificate is no longer good.
+    /// The certificate of a resumed session is no longer valid.
     #[error("the certificate of a resumed session is no longer accepted: {0}")]
     NoLongerAccepted(#[source] rustls::Error),
 }
 
-/// etcd's text for a certificate that the lists of allowed names leave out.
+/// etcd's message for a certificate whose name is not in the allowlists.
 const NOT_ALLOWED: &str = "client certificate authentication failed: ";
 
 impl HandshakeError {
@@ -68,8 +68,7 @@ impl HandshakeError {
         tls == Some(&name_error)
     }
 
-    /// The other side left before it had said enough, as load balancers do to see that the
-    /// port is open.
+    /// Returns whether the client disconnected mid-handshake, as load balancer health checks do.
     fn is_disconnect(&self) -> bool {
         matches!(self, Self::Failed(error) if matches!(
             error.kind(),
@@ -84,7 +83,7 @@ struct LoadedConfig {
     policy: Option<Arc<ClientPolicy>>,
 }
 
-/// Does handshakes of one listener, or of several with the same certificates.
+/// Accepts TLS connections for one listener, or several that share certificates.
 #[derive(Debug)]
 pub struct Acceptor {
     config: Reloadable<LoadedConfig>,
@@ -96,19 +95,19 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// Reads the files for the first time.
+    /// Creates an acceptor and loads its files.
     ///
     /// # Errors
-    /// [`Error`] for the first file or setting that cannot be used.
+    /// Returns an [`Error`] for the first invalid file or setting.
     pub fn new(settings: Settings) -> Result<Self, Error> {
         Self::with_limits(settings, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, RELOAD_INTERVAL)
     }
 
-    /// [`Acceptor::new`] with other limits than [`HANDSHAKE_TIMEOUT`], [`HANDSHAKES_MAX`] and
+    /// Like [`Acceptor::new`], but overrides [`HANDSHAKE_TIMEOUT`], [`HANDSHAKES_MAX`] and
     /// [`RELOAD_INTERVAL`].
     ///
     /// # Errors
-    /// As [`Acceptor::new`].
+    /// Same as [`Acceptor::new`].
     pub fn with_limits(
         settings: Settings,
         timeout: Duration,
@@ -134,17 +133,17 @@ impl Acceptor {
         })
     }
 
-    /// Clients must show a certificate.
+    /// Returns whether the server requests client certificates.
     #[must_use]
     pub fn requests_client_cert(&self) -> bool {
         self.requests_client_cert
     }
 
-    /// Does the handshake of one connection, within the deadline. Nothing is allocated for it
-    /// before it has a place among the unfinished ones and its first byte has come.
+    /// Performs the handshake with a timeout. TLS state is allocated only after the connection has
+    /// a slot and has sent its first byte.
     ///
     /// # Errors
-    /// [`HandshakeError`]; the connection is closed then.
+    /// Returns a [`HandshakeError`] and closes the connection.
     pub async fn accept(&self, socket: TcpStream) -> Result<Handshake, HandshakeError> {
         let mut slot = self.half_open.acquire();
         let remote = socket.peer_addr().ok();
@@ -187,13 +186,13 @@ impl Acceptor {
         let Some(policy) = &loaded.policy else { return Ok(Handshake { stream, client: None }) };
         let connection = stream.get_ref().1;
         let no_certificate =
-            || HandshakeError::Failed(io::Error::other("no certificate was shown"));
+            || HandshakeError::Failed(io::Error::other("no client certificate was presented"));
         let chain = connection.peer_certificates().and_then(<[_]>::split_first);
         if chain.is_none() && !policy.client_auth_mandatory() {
             return Ok(Handshake { stream, client: None });
         }
         let (leaf, intermediates) = chain.ok_or_else(no_certificate)?;
-        // A resumption shows the certificate of the first handshake without judging it again.
+        // On resumption, rustls reports the original certificate without verifying it again.
         if connection.handshake_kind() == Some(HandshakeKind::Resumed) {
             policy
                 .check(leaf, intermediates, UnixTime::now())

@@ -1,4 +1,4 @@
-//! TLS versions, and Go's cipher suite names in terms of rustls.
+//! TLS versions, and the mapping of Go's cipher suite names to rustls.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use rustls::{CipherSuite, SupportedProtocolVersion, crypto::CryptoProvider, vers
 
 use super::Error;
 
-/// TLS versions spoken.
+/// The enabled TLS versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
     /// TLS 1.2.
@@ -34,8 +34,8 @@ impl Versions {
     }
 }
 
-/// Names and what they stand for. Go has two spellings of the ChaCha20 suites. TLS 1.3 suites
-/// are all on and not a matter of choice, as in Go; their names are accepted.
+/// Supported suites by name. Go has two names for each ChaCha20 suite. As in Go, TLS 1.3 suites are
+/// always enabled, but their names are accepted.
 const SUITES: [(&str, CipherSuite); 11] = [
     (
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
@@ -74,8 +74,8 @@ fn suite(name: &str) -> Result<CipherSuite, Error> {
     }
     Err(Error::Settings(if is_weak(name) {
         format!(
-            "cipher suite {name} is weak and not spoken here: remove it, or name an ECDHE suite \
-             with AES_128_GCM, AES_256_GCM or CHACHA20_POLY1305"
+            "cipher suite {name} is weak and not supported; remove it, or use an ECDHE \
+             suite with AES_128_GCM, AES_256_GCM or CHACHA20_POLY1305"
         )
     } else {
         format!("unexpected TLS cipher suite {name:?}")
@@ -87,8 +87,8 @@ fn is_weak(name: &str) -> bool {
     name.starts_with("TLS_") && weak.iter().any(|part| name.contains(part))
 }
 
-/// The suites of `--cipher-suites`. Weak ones are passed over where there are others, so that a list
-/// made for etcd works.
+/// Parses `--cipher-suites`. Weak suites are skipped if others are listed, so that existing etcd
+/// configurations work.
 fn parse_suites(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
     let (weak, safe): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_weak(name));
     let requested = if safe.is_empty() { weak } else { safe };
@@ -98,17 +98,18 @@ fn parse_suites(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
 /// Checks the names of `--cipher-suites`.
 ///
 /// # Errors
-/// [`Error::Settings`] for the first one that is unknown, or weak where no other is named.
+/// Returns [`Error::Settings`] if a name is unknown or only weak suites are listed.
 pub fn check_cipher_suites(names: &[String]) -> Result<(), Error> {
     parse_suites(names).map(drop)
 }
 
-/// Cryptography with the TLS 1.2 suites of `names`, all safe ones if there are none.
+/// Returns a crypto provider limited to the TLS 1.2 suites in `names`, or with all secure suites if
+/// it is empty.
 pub(super) fn provider(names: &[String]) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = rustls::crypto::ring::default_provider();
     if !names.is_empty() {
         let selected = parse_suites(names)?;
-        // Ours would otherwise win over the order given.
+        // Use the configured order instead of the provider's default.
         let rank = |suite: &rustls::SupportedCipherSuite| {
             selected.iter().position(|selected| *selected == suite.suite())
         };

@@ -1,4 +1,4 @@
-//! Handshakes over real sockets: who gets in, who does not, and for how long one may try.
+//! Handshake tests over real sockets.
 
 mod certificates;
 mod deadlines;
@@ -20,7 +20,7 @@ use tokio::{
 
 use super::*;
 
-/// Longest wait for anything; far above what a handshake takes on a busy machine.
+/// Generous enough for a handshake on a loaded machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const DAY_S: i64 = 24 * 3600;
 
@@ -29,7 +29,7 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap()
 }
 
-/// A valid certificate for servers and clients on this machine.
+/// Returns a valid server and client subject for localhost.
 fn subject(common_name: &str) -> Subject {
     Subject {
         common_name: common_name.to_owned(),
@@ -42,7 +42,7 @@ fn subject(common_name: &str) -> Subject {
     }
 }
 
-/// Files of an authority and what it issued.
+/// A CA and its certificates in a temporary directory.
 struct Pki {
     dir: TempDir,
     ca: CertificateAuthority,
@@ -63,7 +63,7 @@ impl Pki {
         self.dir.path().join(format!("{name}.pem"))
     }
 
-    /// Files `NAME.pem` and `NAME-key.pem`, replaced if they exist.
+    /// Writes or replaces `NAME.pem` and `NAME-key.pem`.
     fn issue(&self, name: &str, subject: &Subject) {
         write(self, name, &self.ca.issue(subject).unwrap());
     }
@@ -72,14 +72,14 @@ impl Pki {
         read_cert_info(&self.path(name)).unwrap().remove(0).serial
     }
 
-    /// A CRL in `crl.pem`, put into place as a whole.
+    /// Atomically replaces `crl.pem`.
     fn revoke(&self, names: &[&str], next_update: i64) {
         let serials: Vec<String> = names.iter().map(|name| self.serial(name)).collect();
         let crl = self.ca.revoke(&serials, now() - DAY_S, next_update).unwrap();
         replace(&self.path("crl"), crl.as_bytes());
     }
 
-    /// A listener that asks for certificates.
+    /// Returns listener settings that require client certificates.
     fn settings(&self) -> Settings {
         Settings {
             cert_file: self.path("server"),
@@ -89,7 +89,7 @@ impl Pki {
         }
     }
 
-    /// A client that shows `NAME.pem`, or nothing.
+    /// Returns a connector that presents `NAME.pem`, or no certificate.
     fn connector(&self, name: Option<&str>) -> Connector {
         let mut settings = Settings::default();
         if let Some(name) = name {
@@ -111,7 +111,7 @@ fn replace(path: &Path, bytes: &[u8]) {
     fs::rename(&temporary, path).unwrap();
 }
 
-/// Limits that make tests quick: files are looked at before each handshake.
+/// Creates an acceptor that checks its files before every handshake.
 fn test_acceptor(
     settings: Settings,
     timeout: Duration,
@@ -155,11 +155,11 @@ impl Server {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// What the server made of one connection of `connector`.
+    /// Connects with `connector` and returns the server's handshake result.
     async fn handshake(&mut self, connector: &Connector) -> Result<Option<CertInfo>, String> {
         let socket = self.socket().await;
         let client = async {
-            // Its own view does not count: with TLS 1.3 it is done before it is judged.
+            // Ignore the client's result: in TLS 1.3 it finishes before the server verifies it.
             if let Ok(mut stream) = connector.connect(socket, "127.0.0.1").await {
                 let _ = stream.write_all(b"x").await;
                 let _ = stream.read(&mut [0]).await;
@@ -169,7 +169,7 @@ impl Server {
             tokio::join!(self.outcomes.recv(), client)
         })
         .await
-        .expect("an outcome in time");
+        .expect("timed out waiting for the handshake");
         outcome.unwrap().map_err(|error| error.to_string())
     }
 }
@@ -180,7 +180,7 @@ impl Drop for Server {
     }
 }
 
-/// Sends a byte and gets it back.
+/// Returns whether a byte is echoed back.
 async fn echo(stream: &mut tokio_rustls::client::TlsStream<TcpStream>) -> bool {
     let exchange = async {
         stream.write_all(b"!").await?;

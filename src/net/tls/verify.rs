@@ -1,4 +1,4 @@
-//! Who may connect to us, and to whom we connect.
+//! Verification of client and server certificates.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
@@ -21,7 +21,7 @@ use rustls::{
 
 use super::{CertInfo, Error, Settings, crl::Revoked, files, x509_v1};
 
-/// The CRL of the settings, if there is one. An expired one still revokes.
+/// Loads the CRL, if one is configured. An expired CRL still applies.
 fn load_crl(file: &Path) -> Result<Revoked, Error> {
     if file.as_os_str().is_empty() {
         return Ok(Revoked::default());
@@ -31,7 +31,7 @@ fn load_crl(file: &Path) -> Result<Revoked, Error> {
     let expired =
         revoked.next_update.is_some_and(|next| u64::try_from(next).unwrap_or(0) < now.as_secs());
     if expired {
-        tracing::warn!(file = %file.display(), "the CRL has expired; it stays in force, replace it");
+        tracing::warn!(file = %file.display(), "CRL has expired but is still enforced; replace it");
     }
     Ok(revoked)
 }
@@ -48,18 +48,17 @@ fn check_revoked(
     Ok(())
 }
 
-/// The certificates of the trusted file, some of which are shown as their owner's: one self-signed file
-/// often is authority, server and client at once. The library's rules take no authority for a leaf.
+/// The certificates of the trust file, which are also accepted as leaves. One self-signed
+/// certificate often serves as CA, server and client, but webpki rejects a CA used as a leaf.
 #[derive(Debug, Default)]
 pub(super) struct Pinned(Vec<CertificateDer<'static>>);
 
 impl Pinned {
-    /// Those of `file`.
     pub(super) fn read(file: &Path) -> Result<Self, Error> {
         files::certificates(file).map(Self)
     }
 
-    /// What `shown` says, if it is one of these, and in time.
+    /// Returns the parsed certificate if it is pinned and within its validity period.
     fn find(&self, presented: &CertificateDer<'_>, now: UnixTime) -> Option<CertInfo> {
         let certificate = self.0.iter().find(|pinned| pinned.as_ref() == presented.as_ref())?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
@@ -84,10 +83,10 @@ impl Pinned {
     }
 }
 
-/// Rules for certificates of clients: an authority, a purpose, a time, no revocation, a name.
+/// Verifies a client certificate's issuer, key usage, validity, revocation status and name.
 #[derive(Debug)]
 pub(super) struct ClientPolicy {
-    /// `None` where the trusted file has no authority, only certificates of clients.
+    /// `None` if the trust file contains only leaf certificates.
     ca_verifier: Option<Arc<dyn ClientCertVerifier>>,
     pinned: Pinned,
     algorithms: WebPkiSupportedAlgorithms,
@@ -123,7 +122,7 @@ impl ClientPolicy {
         })
     }
 
-    /// Judges a chain as of `now`.
+    /// Verifies a chain as of `now`.
     pub(super) fn check(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -146,7 +145,7 @@ impl ClientPolicy {
         if self.is_allowed(end_entity) {
             Ok(verified)
         } else {
-            // Told to the client as a bad certificate, as by etcd.
+            // As with etcd, the client receives a "bad certificate" alert.
             Err(CertificateError::NotValidForName.into())
         }
     }
@@ -208,12 +207,12 @@ impl ClientCertVerifier for ClientPolicy {
     }
 }
 
-/// Rules for certificates of servers we dial.
+/// Verifies server certificates on outgoing connections.
 #[derive(Debug)]
 pub(super) struct ServerPolicy {
-    /// Any certificate will do.
+    /// Accept any certificate.
     skip_verify: bool,
-    /// `None` where there is no authority, only servers' own certificates.
+    /// `None` if only leaf certificates are trusted.
     ca_verifier: Option<Arc<WebPkiServerVerifier>>,
     pinned: Pinned,
     revoked: Revoked,
@@ -221,7 +220,7 @@ pub(super) struct ServerPolicy {
 }
 
 impl ServerPolicy {
-    /// Accepts what `roots` signed for the host dialed, and `pinned` ones for it.
+    /// Accepts certificates for the dialed host that chain to `roots` or are `pinned`.
     pub(super) fn signed_by(
         roots: RootCertStore,
         pinned: Pinned,
@@ -236,12 +235,12 @@ impl ServerPolicy {
         let ca_verifier = has_ca
             .then(build)
             .transpose()
-            .map_err(|error| Error::Settings(format!("no authority to trust: {error}")))?;
+            .map_err(|error| Error::Settings(format!("failed to load trusted CAs: {error}")))?;
         let revoked = load_crl(&settings.crl_file)?;
         Ok(Self { skip_verify: false, ca_verifier, pinned, revoked, provider })
     }
 
-    /// Accepts any certificate: encryption against listeners, not against impostors.
+    /// Accepts any certificate, which prevents eavesdropping but not impersonation.
     pub(super) fn insecure(provider: Arc<CryptoProvider>) -> Self {
         let (pinned, revoked) = (Pinned::default(), Revoked::default());
         Self { skip_verify: true, ca_verifier: None, pinned, revoked, provider }

@@ -1,8 +1,7 @@
-//! Client certificates of X.509 version 1, as `openssl x509 -req` makes them where no extensions are
-//! given. The library that judges all others reads version 3 alone; etcd takes both.
+//! Verification of X.509 v1 client certificates, which `openssl x509 -req` generates when no
+//! extensions are given. etcd accepts them, but webpki supports only v3.
 //!
-//! Without extensions such a certificate names no hosts and no use: it opens a connection and says
-//! nothing of who is there.
+//! A v1 certificate has no extensions, and therefore no SANs or key usages.
 
 use rustls::{
     CertificateError, DigitallySignedStruct, Error as TlsError,
@@ -14,16 +13,16 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, x509::X50
 
 use super::files;
 
-/// Signatures that nobody should trust any more: RSA and ECDSA with SHA-1.
+/// OIDs of the rejected signature algorithms: RSA and ECDSA with SHA-1.
 const SHA1: [&str; 2] = ["1.2.840.113549.1.1.5", "1.2.840.10045.4.1"];
 
-/// The certificate, if it is one of version 1.
+/// Parses the certificate if it is X.509 v1.
 fn parse_v1<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (rest, parsed) = X509Certificate::from_der(certificate).ok()?;
     (rest.is_empty() && parsed.version() == X509Version::V1).then_some(parsed)
 }
 
-/// Whether `shown` is of version 1, in time, and signed by one of `authorities` itself.
+/// Returns whether `presented` is a currently valid v1 certificate signed directly by one of `cas`.
 pub(super) fn is_signed(
     presented: &CertificateDer<'_>,
     cas: &[CertificateDer<'_>],
@@ -50,7 +49,7 @@ pub(super) fn is_signed(
     is_current(&presented) && cas.iter().any(is_issuer)
 }
 
-/// Whether the holder of a certificate of version 1 signed the handshake; `None` for any other one.
+/// Verifies the handshake signature for a v1 certificate. Returns `None` for other versions.
 pub(super) fn verify_handshake(
     message: &[u8],
     certificate: &CertificateDer<'_>,

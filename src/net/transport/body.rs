@@ -1,4 +1,4 @@
-//! Bodies, piece by piece.
+//! Helpers for streaming HTTP bodies.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -6,7 +6,7 @@ use hyper::body::Body as _;
 
 use super::service::HttpBody;
 
-/// Reads the next piece of a body; `None` at its end. Trailers are skipped.
+/// Returns the next data chunk, or `None` at the end of the body. Trailers are skipped.
 pub async fn next_chunk(body: &mut HttpBody) -> Result<Option<Bytes>, std::io::Error> {
     while !body.is_end_stream() {
         match body.frame().await {

@@ -1,7 +1,7 @@
-//! One client connection: tells HTTP/2 from HTTP/1.1 by the first bytes and serves it.
+//! Serves one client connection, detecting HTTP/2 or HTTP/1.1 from its first bytes.
 //!
-//! HTTP/2 goes to our engine ([`super::h2`]), HTTP/1.1 to hyper (see `http1`). Both run
-//! on the thread that accepted the connection and end gracefully when the front end drains.
+//! HTTP/2 is handled by [`super::h2`] and HTTP/1.1 by hyper (see `http1`). Both run on the thread
+//! that accepted the connection and shut down gracefully when the front end drains.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,21 +21,21 @@ use super::{
     service::{CertificateIdentity, Duplex, HttpHandler, Services},
 };
 
-/// Limits of an HTTP/1.1 connection, and of the choice between the two protocols.
+/// Limits for HTTP/1.1 connections and protocol detection.
 #[derive(Clone, Debug)]
 pub struct Http1Limits {
-    /// Time for a request's head, counted from its first byte. Clients keep connections for the next
-    /// request as long as they like, as with etcd.
+    /// Timeout for reading a request head, measured from its first byte. As in etcd, idle
+    /// keep-alive connections never time out.
     pub header_timeout: Duration,
-    /// Time in which a new connection must say something: more than clients keep those that they
-    /// opened and had no use for (Go's: 90 s).
+    /// How long a new connection may take to send its first byte. It exceeds the time for which
+    /// clients pool unused connections (90 s in Go).
     pub first_byte_timeout: Duration,
-    /// Bytes of a request's head.
+    /// Maximum size of a request head.
     pub header_bytes_max: usize,
-    /// Header fields of a request.
+    /// Maximum number of request headers.
     pub headers_max: usize,
-    /// Silence after which the client of a websocket is asked whether it is there; after as much
-    /// again it is given up.
+    /// Idle time before a WebSocket client is pinged. The connection is closed after a second idle
+    /// period.
     pub websocket_idle: Duration,
 }
 
@@ -51,45 +51,45 @@ impl Default for Http1Limits {
     }
 }
 
-/// Who is at the other end.
+/// Information about the remote end of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionInfo {
     /// Peer address.
     pub remote: Option<SocketAddr>,
-    /// Who it is by the verified certificate.
+    /// Identity from the verified client certificate.
     pub certificate: Option<Rc<CertificateIdentity>>,
-    /// It has shown one, whether that says who it is or not.
+    /// Whether the client presented a certificate, even one that establishes no identity.
     pub has_certificate: bool,
-    /// It is encrypted.
+    /// Whether the connection uses TLS.
     pub is_tls: bool,
 }
 
-/// What all connections of a thread share.
+/// State shared by all connections on a thread.
 pub struct Environment {
     /// The gRPC services.
     pub services: Rc<dyn Services>,
-    /// Everything else.
+    /// The handler for non-gRPC requests.
     pub http: Rc<dyn HttpHandler>,
     /// Limits of HTTP/2 connections.
     pub limits: Rc<Limits>,
     /// Limits of HTTP/1.1 connections.
     pub http1: Http1Limits,
-    /// Tells connections to end.
+    /// The graceful shutdown signal.
     pub drain: Rc<Drain>,
-    /// Memory the thread's HTTP/2 connections hold for their clients.
+    /// Bytes buffered by this thread's HTTP/2 connections.
     pub buffered: Rc<BufferAccount>,
 }
 
-/// Bytes held for clients.
+/// Bytes buffered on behalf of clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BufferedBytes {
-    /// Of requests no service has taken.
+    /// Request bytes not yet consumed by a service.
     pub(crate) requests: usize,
-    /// Of answers no client has taken.
+    /// Response bytes not yet sent to a client.
     pub(crate) responses: usize,
 }
 
-/// What all connections of a thread hold together.
+/// Total bytes buffered by all connections on a thread.
 #[derive(Debug, Default)]
 pub struct BufferAccount(Cell<BufferedBytes>);
 
@@ -98,7 +98,7 @@ impl BufferAccount {
         self.0.get()
     }
 
-    /// One connection holds `after` where it held `before`.
+    /// Records that one connection's usage changed from `before` to `after`.
     pub(crate) fn update(&self, before: BufferedBytes, after: BufferedBytes) {
         let total = self.0.get();
         self.0.set(BufferedBytes {
@@ -108,7 +108,7 @@ impl BufferAccount {
     }
 }
 
-/// Tells the connections of one thread to end gracefully.
+/// Signals the connections on one thread to shut down gracefully.
 #[derive(Debug, Default)]
 pub struct Drain {
     draining: Cell<bool>,
@@ -117,12 +117,12 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Whether connections are to end.
+    /// Returns whether draining has started.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
-    /// Starts the end of every connection.
+    /// Starts draining and wakes every connection.
     pub fn start(&self) {
         self.draining.set(true);
         for waker in self.wakers.borrow().iter().flatten() {
@@ -130,7 +130,7 @@ impl Drain {
         }
     }
 
-    /// Does `work`, unless the drain begins before it is done.
+    /// Runs `work`, returning `None` if draining starts before it completes.
     pub async fn run_until_draining<T>(
         self: &Rc<Self>,
         work: impl Future<Output = T>,
@@ -151,7 +151,7 @@ impl Drain {
     }
 }
 
-/// One connection's place in a [`Drain`].
+/// A connection's waker registration with a [`Drain`].
 pub(crate) struct DrainTicket {
     drain: Rc<Drain>,
     index: Option<usize>,
@@ -162,7 +162,7 @@ impl DrainTicket {
         self.drain.draining.get()
     }
 
-    /// Sees to it that `waker` is woken when the drain begins.
+    /// Registers `waker` to be woken when draining starts.
     pub(crate) fn register(&mut self, waker: &Waker) {
         let mut wakers = self.drain.wakers.borrow_mut();
         let index = *self.index.get_or_insert_with(|| {
@@ -178,7 +178,7 @@ impl DrainTicket {
         }
     }
 
-    /// Waits for the drain to begin.
+    /// Waits until draining starts.
     pub(crate) async fn wait(&mut self) {
         std::future::poll_fn(|context| {
             self.register(context.waker());
@@ -199,7 +199,8 @@ impl Drop for DrainTicket {
     }
 }
 
-/// Serves one connection until it ends. Boxed, since the protocols would be compiled again for each kind of stream.
+/// Serves a connection until it closes. `io` is boxed to avoid monomorphizing the protocols for
+/// each stream type.
 pub async fn serve(mut io: Box<dyn Duplex>, info: ConnectionInfo, environment: Rc<Environment>) {
     let sniffed = environment.drain.run_until_draining(sniff(&mut io, &environment.http1)).await;
     match sniffed {
@@ -213,7 +214,7 @@ pub async fn serve(mut io: Box<dyn Duplex>, info: ConnectionInfo, environment: R
     }
 }
 
-/// The first bytes of a connection and what they say.
+/// The first bytes of a connection and the detected protocol.
 struct Sniffed {
     received: Vec<u8>,
     is_http2: bool,

@@ -1,14 +1,14 @@
-//! Our own HTTP/2 server for gRPC.
+//! A purpose-built HTTP/2 server for gRPC.
 //!
-//! A general HTTP/2 stack costs more per request than a put does. This one does what a server
-//! with small unary calls and some long streams needs, and answers many calls with one write:
-//! - `core`: the protocol without I/O (frames, header compression, streams, flow control,
-//!   abuse limits): bytes in, events and bytes out;
-//! - `calls`: the calls of a connection, polled by its one task through reusable wakers;
-//! - `driver`: reads, runs, writes, keeps time.
+//! A general-purpose HTTP/2 stack uses more CPU per request than a put does. This one is optimized
+//! for small unary calls and a few long-lived streams, and batches many responses into one write:
+//! - `core`: the sans-I/O protocol (frames, header compression, streams, flow control and abuse
+//!   limits);
+//! - `calls`: the calls of a connection, polled by a single task with reusable wakers;
+//! - `driver`: socket I/O and timers.
 //!
-//! Deliberately absent: server push, priorities, compressed answers (requests may be packed with
-//! gzip), upgrade from HTTP/1.1 (`h2c` is spoken by prior knowledge only).
+//! Not supported: server push, priorities, response compression (gzip requests are accepted), and
+//! upgrade from HTTP/1.1 (`h2c` requires prior knowledge).
 
 mod calls;
 mod core;

@@ -1,10 +1,10 @@
-//! One HTTP/1.1 connection: hyper reads and writes the messages, the plain handler answers them.
+//! Serves an HTTP/1.1 connection with hyper and the plain HTTP handler.
 //!
 //! Invariants:
-//! - header names are written as etcd writes them (`Content-Type`), for scripts that look for them;
-//! - behind an answer that left much of its request unread the connection ends, and says so;
-//! - a connection that became a websocket, or something else, leaves hyper;
-//! - an answer without end ends with the front end, after a whole piece.
+//! - Header names are title-cased as in etcd (`Content-Type`), because scripts match on them.
+//! - If much of a request body is left unread, the response has `Connection: close`.
+//! - An upgraded connection is taken out of hyper.
+//! - On shutdown, a long-lived streaming response ends at a chunk boundary.
 
 mod io;
 #[cfg(test)]
@@ -44,7 +44,7 @@ use super::{
 };
 use crate::net::transport::linger::linger;
 
-/// Serves a connection of which `received` was read already until it ends.
+/// Serves a connection until it closes. `received` has already been read from it.
 pub(super) async fn serve(
     io: Box<dyn Duplex>,
     received: Vec<u8>,
@@ -93,7 +93,7 @@ pub(super) async fn serve(
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        // The head's time is kept where its first byte is seen.
+        // `ClientIo` enforces the header timeout, starting at the first byte.
         .header_read_timeout(None)
         .title_case_headers(true)
         .max_buf_size(limits.header_bytes_max)
@@ -109,13 +109,13 @@ pub(super) async fn serve(
             if deadline.get_or_insert_with(sleep).as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }
-            // Told while an answer waits to be written, hyper would drop it.
+            // hyper would drop an unflushed response if shutdown started now.
             if !is_shutting_down && current_phase.get() != Phase::Flushing {
                 Pin::new(&mut connection).graceful_shutdown();
                 is_shutting_down = true;
             }
         }
-        // A failed connection is the client's business.
+        // Connection errors are caused by the client and are not reported.
         let polled = connection.poll_without_shutdown(context);
         if is_draining && !is_shutting_down && current_phase.get() != Phase::Flushing {
             context.waker().wake_by_ref();
@@ -131,7 +131,7 @@ pub(super) async fn serve(
     match upgrade_slot.take().filter(|_| is_ok) {
         Some(NextProtocol::Websocket(pending)) => {
             io.upgrade(Bytes::new());
-            // Most connections never become one and should not carry its state.
+            // Boxed so that ordinary connections do not pay for the WebSocket state.
             Box::pin(websocket::serve(Box::new(io), read_buf, *pending, &environment)).await;
         }
         Some(NextProtocol::Other { handler, is_long_lived }) => {
@@ -145,8 +145,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Lets `successor` have a connection until it is done, or for the drain timeout of a graceful stop; not even that
-/// if it has no end.
+/// Runs the handler of an upgraded connection. On shutdown it is canceled after the drain timeout,
+/// or immediately if it is long-lived.
 async fn serve_upgraded(
     io: Box<dyn Duplex>,
     handler: UpgradeHandler,
@@ -165,25 +165,26 @@ async fn serve_upgraded(
     }
 }
 
-/// What a connection becomes after HTTP.
+/// The protocol that a connection is upgraded to.
 enum NextProtocol {
     Websocket(Box<PendingWebsocket>),
     Other { handler: UpgradeHandler, is_long_lived: bool },
 }
 
-/// Where a connection finds out that it has become something else.
+/// Passes an accepted upgrade from the response future to the connection task.
 type UpgradeSlot = Rc<Cell<Option<NextProtocol>>>;
 
-/// The answer to a request, which may make the connection something else.
+/// Resolves to the handler's response and records any upgrade.
 struct ResponseFuture {
     response: LocalBoxFuture<'static, Response<HttpBody>>,
-    /// Of a request with an `Upgrade` header: the websocket it asks for, and any other way.
+    /// Set if the request has an `Upgrade` header: the WebSocket request, if any, and the generic
+    /// upgrade.
     upgrade_request: Option<(Option<Box<PendingWebsocket>>, Upgrade, UpgradeSlot)>,
-    /// What the handler may leave of the request.
+    /// The part of the request body that the handler does not read.
     unread: Option<UnreadBody>,
-    /// The answer that waits for the rest of its request.
+    /// The response, held while the request body drains.
     pending_response: Option<Box<Response<HttpBody>>>,
-    /// Taken by the answer.
+    /// Moved into the response body.
     exchange: Option<Exchange>,
     drain: Rc<Drain>,
 }
@@ -233,7 +234,7 @@ impl Future for ResponseFuture {
     }
 }
 
-/// From the call of the handler until hyper has all of its answer, or has given it up.
+/// Guard that lives from the handler call until hyper consumes or drops the response.
 struct Exchange(Rc<Cell<Phase>>);
 
 impl Exchange {
@@ -249,10 +250,10 @@ impl Drop for Exchange {
     }
 }
 
-/// The body of an answer, which hyper drops when it has all of it.
+/// A response body, which hyper drops once it is consumed.
 struct ResponseBody {
     body: HttpBody,
-    /// What ends an answer that has no end.
+    /// Set for long-lived responses, which end when the drain starts.
     stop_on_drain: Option<Rc<Drain>>,
     _exchange: Option<Exchange>,
 }

@@ -1,21 +1,21 @@
-//! Ending a connection late enough for its client to read the last word: closing on what it has sent
-//! and nobody read would reset the connection, and take that word with it.
+//! Lingering close. Closing a socket with unread input resets the connection, which can discard the
+//! final response before the client reads it.
 //!
-//! Source: Go's HTTP server does so.
+//! Go's HTTP server does the same.
 
 use std::{io, pin::pin, time::Duration};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// How long a client has to read. Source: Go's `rstAvoidanceDelay`.
+/// Time allowed for the client to read the response. Source: Go's `rstAvoidanceDelay`.
 const LINGER_TIME: Duration = Duration::from_millis(500);
 
-/// Tells the client that the connection ends, and drops up to `bytes_max` of what it still sends.
+/// Shuts down the write half, then discards up to `bytes_max` bytes of input.
 pub async fn linger(io: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes_max: u64) {
     let linger = async {
         io.shutdown().await?;
         tokio::io::copy(&mut io.take(bytes_max), &mut tokio::io::sink()).await
     };
-    // A client that is gone needs no moment.
+    // An error means that the client has already disconnected.
     let _: Option<io::Result<u64>> = tokio::time::timeout(LINGER_TIME, pin!(linger)).await.ok();
 }

@@ -1,15 +1,15 @@
-//! Messages of streaming calls that need no turn of their call.
+//! A fast path that sends streaming responses without polling their calls.
 //!
-//! An event that a thousand streams wait for would have a thousand calls polled, each of them for
-//! one message. A service may leave the message in the outlet of the connection instead; the
-//! connection's task sends it when it runs next.
+//! An event with a thousand watching streams would otherwise poll a thousand calls for one message
+//! each. Instead, a service can append the message to the connection's outbox, which the connection
+//! task flushes the next time it runs.
 //!
-//! Invariants, kept by the transport:
-//! - a tap is open only while nothing of its call waits on the way to the client, so that what is
-//!   left here comes after all that the call sent before;
-//! - the outlet is emptied before any call of the connection goes on, so that it comes before all
-//!   that the call sends later;
-//! - one outlet holds at most [`OUTBOX_BYTES_MAX`].
+//! Invariants, maintained by the transport:
+//! - a writer is open only while its call has no queued responses, so outbox messages follow
+//!   everything the call sent earlier;
+//! - the outbox is flushed before any call on the connection is polled, so its messages precede
+//!   everything the call sends later;
+//! - an outbox accepts no more messages once it holds [`OUTBOX_BYTES_MAX`].
 
 use std::sync::{
     Arc,
@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 
 use super::service::SharedMessageCounter;
 
-/// Bytes that wait in one outlet; above it the calls send for themselves.
+/// Capacity of an outbox. When it is full, calls fall back to their response channels.
 pub const OUTBOX_BYTES_MAX: usize = 64 << 10;
 
-/// Where the messages for one connection wait, for as long as its task needs to run.
+/// Buffers one connection's messages until its task runs.
 #[derive(Debug, Default)]
 pub struct Outbox {
     pending: Mutex<MessageBatch>,
@@ -33,16 +33,16 @@ pub struct Outbox {
     waker: AtomicWaker,
 }
 
-/// Messages of several streams, in the order they came.
+/// Messages for several streams, in arrival order.
 #[derive(Debug, Default)]
 pub struct MessageBatch {
     bytes: Vec<u8>,
-    /// The stream of each message, and where in `bytes` it ends.
+    /// The stream ID and end offset in `bytes` of each message.
     ends: Vec<(u32, usize)>,
 }
 
 impl MessageBatch {
-    /// Streams and their messages.
+    /// Returns each message with its stream ID.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(stream, end)| {
@@ -54,12 +54,12 @@ impl MessageBatch {
 }
 
 impl Outbox {
-    /// The task to wake from now on.
+    /// Registers the task to wake when a message arrives.
     pub fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
 
-    /// What was left, if anything.
+    /// Takes the pending messages, if any.
     pub fn take(&self) -> Option<MessageBatch> {
         self.has_pending
             .swap(false, Ordering::AcqRel)
@@ -67,7 +67,7 @@ impl Outbox {
     }
 }
 
-/// One call's way into the outlet of its connection.
+/// One call's handle for writing to its connection's outbox.
 #[derive(Debug)]
 pub struct OutboxWriter {
     outbox: Arc<Outbox>,
@@ -77,7 +77,7 @@ pub struct OutboxWriter {
 }
 
 impl OutboxWriter {
-    /// A closed tap that counts what it lets in.
+    /// Creates a closed writer that reports accepted messages to `traffic`.
     pub fn new(
         outbox: Arc<Outbox>,
         stream: u32,
@@ -86,13 +86,13 @@ impl OutboxWriter {
         Arc::new(Self { outbox, stream, open: AtomicBool::new(false), traffic })
     }
 
-    /// Lets messages in, or not.
+    /// Sets whether the writer accepts messages.
     pub fn set_open(&self, open: bool) {
         self.open.store(open, Ordering::Release);
     }
 
-    /// Leaves a message; `false` if it has to go through the call. `write` adds the message to
-    /// the bytes it is given.
+    /// Appends the message that `write` encodes into the buffer. Returns `false` if the writer is
+    /// closed or the outbox is full; the caller must then use the response channel.
     #[must_use]
     pub fn try_send(&self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         if !self.open.load(Ordering::Acquire) {

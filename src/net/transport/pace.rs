@@ -1,45 +1,45 @@
-//! The least rate at which a client must take what waits for it.
+//! Enforces a minimum read rate on clients.
 //!
-//! A client that takes nothing at all is ended by `Limits::write_stall_timeout`. One that takes a
-//! byte now and then would hold a long answer, and its part of the memory for long answers, for as
-//! long as it likes. Here only the time counts in which something waits for the client: over each
-//! `Limits::read_rate_window` of it the client must take `Limits::read_rate_bytes_min`.
+//! `Limits::write_stall_timeout` disconnects a client that reads nothing. A client that reads an
+//! occasional byte could still hold a large response, and its share of the response memory budget,
+//! indefinitely. Clients must therefore read at least `Limits::read_rate_bytes_min` per
+//! `Limits::read_rate_window`, counting only time during which output is pending.
 //!
 //! Invariants:
-//! - a client for which nothing waits is never too slow;
-//! - waiting that is interrupted goes on where it was, so crumbs at the right moment gain no time;
-//! - at less than the least rate, at most one window of waiting passes before the verdict.
+//! - a client with no pending output is never too slow;
+//! - pending time accumulates across interruptions, so well-timed small reads gain nothing;
+//! - a client below the minimum rate is detected within one window of pending time.
 //!
-//! Pure: time comes in as an argument.
+//! This module is pure: the caller supplies the current time.
 
 use std::time::{Duration, Instant};
 
-/// What must be taken in how much time of waiting.
+/// The minimum number of bytes to read per window of pending time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rate {
     pub(crate) window: Duration,
     pub(crate) bytes_min: usize,
 }
 
-/// How long something has waited in the present window, and what was taken meanwhile.
+/// Pending time and bytes consumed in the current window.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     waited: Duration,
     consumed: usize,
-    /// Set while something waits.
+    /// Set while output is pending.
     pending_since: Option<Instant>,
 }
 
 impl Pace {
-    /// The client took `taken` bytes, and now something waits for it or not.
+    /// Records that the client read `consumed` bytes, and whether output is still pending.
     pub(crate) fn record(&mut self, now: Instant, consumed: usize, has_pending: bool) {
         self.consumed = self.consumed.saturating_add(consumed);
         self.waited = self.waited_until(now);
         self.pending_since = has_pending.then_some(now);
     }
 
-    /// Whether the window is over and too little was taken in it. A window that was good enough is
-    /// followed by another.
+    /// Returns whether the window has elapsed with too few bytes read. Starts a new window once the
+    /// current one has elapsed.
     pub(crate) fn is_too_slow(&mut self, now: Instant, rate: Rate) -> bool {
         if self.waited_until(now) < rate.window {
             return false;
@@ -49,7 +49,7 @@ impl Pace {
         is_too_slow
     }
 
-    /// When [`Pace::is_too_slow`] has something to say, if the client goes on to wait.
+    /// Returns when the current window ends if output stays pending.
     pub(crate) fn deadline(&self, rate: Rate) -> Option<Instant> {
         self.pending_since?.checked_add(rate.window.saturating_sub(self.waited))
     }
@@ -69,8 +69,8 @@ mod tests {
 
     const RATE: Rate = Rate { window: Duration::from_secs(120), bytes_min: 256 << 10 };
 
-    /// Seconds until a client is ended that takes `bytes` every `every_s` seconds while something
-    /// waits; `None` where it never is.
+    /// Returns how long it takes to flag a client that reads `bytes` every `interval_s` seconds, or
+    /// `None` if it is never flagged.
     fn seconds_until_too_slow(bytes: usize, interval_s: u64) -> Option<u64> {
         let start = Instant::now();
         let mut pace = Pace::default();
@@ -92,7 +92,7 @@ mod tests {
             ("a kilobyte per second", 1_000, 1, Some(120)),
             ("33.6 kbit/s", 4_200, 1, None),
             ("64 kbit/s", 8_000, 1, None),
-            ("64 kbit/s in lumps of 50 s, as full buffers make them", 400_000, 50, None),
+            ("64 kbit/s in 50 s bursts, as caused by full buffers", 400_000, 50, None),
         ];
         for (name, bytes, interval_s, want) in cases {
             assert_eq!(seconds_until_too_slow(bytes, interval_s), want, "{name}");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the client does: no window of waiting passes without the bytes.
+        /// For any read pattern, a full window of pending time with too few bytes is flagged.
         #[test]
         fn counts_only_pending_time(
             steps in prop::collection::vec((0_u64..50, 0_usize..200_000, any::<bool>()), 1..60),

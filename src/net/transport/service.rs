@@ -1,11 +1,10 @@
-//! The seam between transports and services.
+//! The interface between transports and services.
 //!
-//! A transport (HTTP/2 gRPC, the JSON gateway) knows a method by its gRPC path and bodies as
-//! protobuf bytes; a service turns those bytes into an answer. So each service is written once
-//! and every transport has it.
+//! A transport (gRPC over HTTP/2, or the JSON gateway) identifies a method by its gRPC path and
+//! passes messages as protobuf bytes. Each service is therefore implemented once and is available
+//! on every transport.
 //!
-//! Everything here is thread-local (`!Send` futures): a connection lives and dies on one
-//! front-end thread.
+//! The futures are `!Send`, because a connection stays on one front-end thread for its lifetime.
 
 use std::{cell::Cell, fmt::Debug, net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -21,9 +20,9 @@ use tokio::{
 pub use super::outbox::OutboxWriter;
 use crate::durability::Durability;
 
-/// gRPC status codes in use. Numbers are the wire's.
+/// gRPC status codes, with their wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(missing_docs, reason = "gRPC's own names")]
+#[expect(missing_docs, reason = "standard gRPC names")]
 pub enum Code {
     Ok = 0,
     Cancelled = 1,
@@ -44,24 +43,24 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
-/// The end of a call that did not go well: a gRPC code and etcd's text.
+/// The error status of a call: a gRPC code and an etcd-compatible message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
     /// gRPC code.
     pub code: Code,
-    /// Text, as etcd prints it.
+    /// Error message.
     pub message: String,
 }
 
 impl Status {
-    /// A status from its parts.
+    /// Creates a status.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 }
 
-/// How the messages of a method flow, by the names gRPC's metrics use.
+/// The RPC type of a method, as labeled in gRPC metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcType {
     /// One request, one response.
@@ -70,11 +69,11 @@ pub enum RpcType {
     ClientStream,
     /// One request, many responses.
     ServerStream,
-    /// Many of both.
+    /// Many requests, many responses.
     BidiStream,
 }
 
-/// One method of a service, as metrics name it.
+/// The metric labels of a method.
 #[derive(Clone, Debug)]
 pub struct MethodName {
     /// `/package.Service/Method`.
@@ -83,33 +82,33 @@ pub struct MethodName {
     pub service: String,
     /// `Method`.
     pub name: String,
-    /// How its messages flow.
+    /// The RPC type.
     pub rpc_type: RpcType,
 }
 
-/// Counts the messages of one streaming call where the transport moves them: an answer's body may do so from
+/// Counts the messages of a streaming call in the transport. A response body may call it from
 /// another thread.
 pub trait MessageCounter: Debug + Send + Sync {
-    /// A request of so many bytes came.
+    /// Records a received request of the given size.
     fn received(&self, bytes: usize);
 
-    /// A response of so many bytes went.
+    /// Records a sent response of the given size.
     fn sent(&self, bytes: usize);
 }
 
-/// Where the messages of a streaming call are counted.
+/// A shared message counter for a streaming call.
 pub type SharedMessageCounter = Arc<dyn MessageCounter>;
 
-/// Minor versions of etcd's client library that are told apart.
+/// Number of distinct etcd client minor versions that are tracked.
 pub const CLIENT_MINOR_VERSIONS: usize = 16;
 
-/// The version of etcd's client library that a call comes from, as its metadata `client-api-version`
-/// says: 3.N. Other clients say nothing.
+/// The etcd client version (3.N) from a call's `client-api-version` metadata. Other clients do not
+/// send it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientVersion(Option<u8>);
 
 impl ClientVersion {
-    /// Reads the metadata; what is no version that could be told apart is unknown.
+    /// Parses the metadata value. Malformed or out-of-range versions are unknown.
     #[must_use]
     pub fn parse(value: &[u8]) -> Self {
         let minor = value.strip_prefix(b"3.").and_then(|text| std::str::from_utf8(text).ok());
@@ -117,84 +116,85 @@ impl ClientVersion {
         Self(minor.filter(|minor| usize::from(*minor) < CLIENT_MINOR_VERSIONS))
     }
 
-    /// N of 3.N.
+    /// Returns the minor version, if known.
     #[must_use]
     pub fn minor(self) -> Option<u8> {
         self.0
     }
 }
 
-/// Whom the verified certificate of a client names.
+/// The subject of a verified client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateIdentity {
-    /// Common name: for etcd and for Kubernetes the user.
+    /// Common name, used as the user name by etcd and Kubernetes.
     pub common_name: Option<String>,
-    /// Organizations: for Kubernetes the user's groups.
+    /// Organizations, used as the user's groups by Kubernetes.
     pub organizations: Vec<String>,
 }
 
 impl CertificateIdentity {
-    /// An owner with nothing but a common name.
+    /// Creates an identity with only a common name.
     #[must_use]
     pub fn with_common_name(common_name: &str) -> Option<Rc<Self>> {
         Some(Rc::new(Self { common_name: Some(common_name.to_owned()), ..Self::default() }))
     }
 }
 
-/// What a transport knows about the caller. Cheap to clone.
+/// Per-call information provided by the transport. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct CallContext {
     /// Value of the `token` or `authorization` metadata.
     pub token: Option<String>,
-    /// `hasleader` metadata was `true`: fail at once without a leader.
+    /// Set by the `hasleader` metadata: fail immediately if there is no leader.
     pub require_leader: bool,
-    /// `tripod-durability` metadata: what writes wait for, where the caller says it.
+    /// Write durability requested with the `tripod-durability` metadata.
     pub durability: Option<Durability>,
-    /// The caller's library.
+    /// Version of the caller's client library.
     pub client_version: ClientVersion,
     /// Deadline of the call relative to its arrival (`grpc-timeout`), if any.
     pub timeout: Option<std::time::Duration>,
     /// Peer address.
     pub remote: Option<SocketAddr>,
-    /// Who the caller is by his certificate, where the port believes those.
+    /// Identity from the client certificate, if the listener uses certificates for authentication.
     pub certificate: Option<Rc<CertificateIdentity>>,
-    /// His connection has a certificate, whatever the port believes.
+    /// Whether the client presented a certificate, regardless of whether it is used for
+    /// authentication.
     pub has_certificate: bool,
-    /// The call came through the JSON gateway.
+    /// Whether the call came through the JSON gateway.
     pub from_gateway: bool,
-    /// The connection is encrypted.
+    /// Whether the connection uses TLS.
     pub is_tls: bool,
-    /// What the request has to do with websockets.
+    /// WebSocket state of the request.
     pub websocket: Websocket,
-    /// What the request offers to become of its connection; `None` for most.
+    /// Set if the request asks for a protocol upgrade.
     pub upgrade: Option<Upgrade>,
-    /// A shorter way for messages of a streaming call, where the transport has one.
+    /// Fast path for streaming responses, if the transport has one.
     pub direct_writer: Option<Arc<OutboxWriter>>,
 }
 
 impl CallContext {
-    /// The common name of the caller's certificate.
+    /// Returns the common name of the caller's certificate.
     #[must_use]
     pub fn common_name(&self) -> Option<&str> {
         self.certificate.as_ref()?.common_name.as_deref()
     }
 }
 
-/// The bytes of a connection that HTTP has left, in both directions.
+/// A bidirectional byte stream, such as an upgraded connection.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Duplex for IO {}
 
-/// What goes on with a connection after HTTP.
+/// Takes over a connection after a protocol upgrade.
 pub(crate) type UpgradeHandler = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
 
-/// The way out of HTTP/1.1, for requests with an `Upgrade` header.
+/// A handle for upgrading an HTTP/1.1 connection, available for requests with an `Upgrade` header.
 #[derive(Clone, Default)]
 pub struct Upgrade(Rc<Cell<Option<UpgradeHandler>>>);
 
 impl Upgrade {
-    /// Hands the connection to `successor` once the answer is sent, if its status is 101. A graceful stop
-    /// gives it the drain timeout and then drops it.
+    /// Passes the connection to `handler` after a 101 response is sent. During graceful shutdown,
+    /// the handler is dropped once the drain timeout expires.
     pub fn on_upgrade<F>(&self, handler: impl FnOnce(Box<dyn Duplex>) -> F + 'static)
     where
         F: Future<Output = ()> + 'static,
@@ -207,26 +207,26 @@ impl Upgrade {
     }
 }
 
-/// An answer that goes on for as long as its client listens, as a watch does. Extension of a response: a
-/// graceful stop ends the body after a whole piece, where it waits for any other to be complete. A connection
-/// that leaves HTTP with it is dropped then.
+/// A response extension that marks an unbounded stream, such as a watch. Graceful shutdown waits
+/// for other responses to complete, but ends this one at the next chunk boundary. An upgraded
+/// connection with this marker is dropped.
 #[derive(Clone, Copy, Debug)]
 pub struct LongRunning;
 
-/// What a request has to do with websockets.
+/// The WebSocket state of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Websocket {
-    /// Nothing.
+    /// WebSocket is not available.
     #[default]
     Unavailable,
-    /// Its connection can become one.
+    /// The connection can be upgraded.
     Upgradable,
-    /// It is one: messages are its body, which goes on for as long as the client is there.
+    /// The connection is upgraded. Messages form the request body until the client disconnects.
     Open,
 }
 
 impl std::fmt::Debug for CallContext {
-    /// Without the token: whoever has it is its user.
+    /// Omits the token, which is a bearer credential.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CallContext")
             .field("remote", &self.remote)
@@ -236,30 +236,30 @@ impl std::fmt::Debug for CallContext {
     }
 }
 
-/// Messages a client has not yet had read from one streaming call; then flow control stops it.
+/// Maximum number of unread requests per streaming call before flow control blocks the client.
 pub const STREAM_REQUESTS_MAX: usize = 16;
-/// Messages a service may have waiting to be sent on one streaming call; then `send` waits.
+/// Maximum number of queued responses per streaming call before `send` waits.
 pub const STREAM_RESPONSES_MAX: usize = 16;
 
-/// How a method's messages flow.
+/// How the transport handles a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodKind {
     /// One request, one response.
     Unary,
-    /// Either side may be a stream, and it goes on until somebody ends it: Watch, LeaseKeepAlive. A
-    /// graceful stop does.
+    /// An unbounded stream, such as Watch or LeaseKeepAlive. Graceful shutdown cancels it.
     Streaming,
-    /// Either side may be a stream that comes to an end: Snapshot.
+    /// A finite stream, such as Snapshot.
     Transfer,
 }
 
-/// All services of a member behind one door. One instance per front-end thread.
+/// Dispatches calls to a member's gRPC services. There is one instance per front-end thread.
 pub trait Services: 'static {
-    /// The kind of `path` (for example `/etcdserverpb.KV/Put`); `None` for an unknown method.
+    /// Returns the kind of the method at `path` (for example `/etcdserverpb.KV/Put`), or `None` if
+    /// it is unknown.
     fn method(&self, path: &str) -> Option<MethodKind>;
 
-    /// Answers a unary call. The transport drops the future when the client goes away or the
-    /// deadline passes; services must be safe to drop at any await.
+    /// Handles a unary call. The transport drops the future if the client disconnects or the
+    /// deadline passes, so it must be cancel safe.
     fn unary(
         &self,
         path: &str,
@@ -267,16 +267,16 @@ pub trait Services: 'static {
         context: CallContext,
     ) -> LocalBoxFuture<'static, Result<Bytes, Status>>;
 
-    /// Where the transport counts the messages of a streaming call; `None`: nowhere.
+    /// Returns the message counter for a streaming call, if any.
     fn traffic(&self, _path: &str) -> Option<SharedMessageCounter> {
         None
     }
 
-    /// Runs a streaming call until it ends. `requests` closes when the client half-closes;
-    /// `responses` is bounded and closes when the client is gone; nothing but the returned future
-    /// sends there, and transports look into it after each poll. The context's tap may be used
-    /// while the future has nothing to send. The returned status ends the stream (`Ok(())` is
-    /// gRPC OK).
+    /// Runs a streaming call to completion. `requests` closes when the client half-closes.
+    /// `responses` is bounded and closes when the client disconnects; only the returned future may
+    /// send on it, because transports check it after each poll. The context's fast path may be used
+    /// while the future has nothing to send. The result is the final status of the stream (`Ok(())`
+    /// is gRPC OK).
     fn streaming(
         &self,
         path: &str,
@@ -286,7 +286,7 @@ pub trait Services: 'static {
     ) -> LocalBoxFuture<'static, Result<(), Status>>;
 }
 
-/// No gRPC services, and why there are none on this port.
+/// Rejects all gRPC calls with the given message.
 #[derive(Clone, Copy, Debug)]
 pub struct NoServices(pub &'static str);
 
@@ -321,14 +321,14 @@ impl Services for NoServices {
     }
 }
 
-/// Body of plain HTTP requests and answers, streaming ones included.
+/// The body of a plain HTTP request or response, possibly streaming.
 pub type HttpBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// An API over plain HTTP: of etcd's client port everything that is not gRPC. Reached over HTTP/1.1 and,
-/// with the same meaning, over HTTP/2.
+/// A plain HTTP API, served identically over HTTP/1.1 and HTTP/2. On the etcd client port, it
+/// receives all non-gRPC requests.
 pub trait HttpHandler: 'static {
-    /// Answers one request. The body is read by the handler, which bounds it. An answer that has no end
-    /// carries [`LongRunning`].
+    /// Handles one request. The handler must limit how much of the body it reads, and mark
+    /// unbounded responses with [`LongRunning`].
     fn handle(
         &self,
         request: Request<HttpBody>,
@@ -355,7 +355,7 @@ mod tests {
         }
     }
 
-    /// CVE-2021-28235, GHSA-528j: a token in a log is a login for whoever reads it.
+    /// CVE-2021-28235, GHSA-528j: a logged token lets anyone with log access authenticate.
     #[test]
     fn debug_output_omits_token() {
         let token = Some("S3cret.7".to_owned());

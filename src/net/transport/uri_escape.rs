@@ -1,7 +1,8 @@
-//! Characters that clients write into a path or a query and etcd takes, and that the `http` types refuse: quotes, angle
-//! brackets, bytes that are no ASCII. And `#`, behind which those types see no path.
+//! Percent-encodes path and query characters that etcd accepts but the `http` crate rejects:
+//! quotes, angle brackets and non-ASCII bytes. Also encodes `#`, which `http` treats as the start
+//! of a fragment.
 
-/// The same text with these characters escaped; `None` where there are none.
+/// Returns the escaped text, or `None` if nothing needs escaping.
 pub(super) fn escape(text: &[u8]) -> Option<Vec<u8>> {
     let needs_escape = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..);
     if !text.iter().any(needs_escape) {

@@ -1,8 +1,8 @@
-//! Websockets in front of the JSON gateway (RFC 6455).
+//! WebSocket support for the JSON gateway (RFC 6455).
 //!
-//! A websocket is one POST that goes on: the client's messages are the body of the request, one
-//! JSON document after the other, and each line of the answer is a message to the client. So
-//! everything that is checked for a POST is checked here, by the same code.
+//! A WebSocket is treated as one streaming POST: the client's messages form the request body as a
+//! sequence of JSON documents, and each response line is sent as a message. All checks on a POST
+//! therefore apply here, through the same code.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -11,19 +11,20 @@
 //! | `bridge` | read and write loops, keepalive pings, close handshake |
 //!
 //! Invariants:
-//! - payload goes on as it arrives: an announced length makes nobody allocate, and a message in
-//!   many small frames costs no more memory than one in a large frame;
-//! - every wait has an end: a silent client is asked and then given up, one that takes nothing
-//!   runs into the connection's write deadline, a call that takes no messages ends the websocket;
-//! - whatever ends a websocket, its call is dropped with it.
+//! - Payload is forwarded as it arrives. A declared length causes no allocation, and fragmentation
+//!   costs no extra memory.
+//! - Every wait is bounded. An idle client is pinged and then dropped, a client that stops reading
+//!   hits the write deadline, and a handler that stops reading closes the WebSocket.
+//! - Closing the WebSocket for any reason cancels its request.
 //!
 //! tungstenite provides the frame header codec and the accept key. Its message API is not used: it
 //! reserves the length that a frame announces and buffers whole messages, which breaks the first
 //! invariant.
 //!
-//! Absent: extensions (compression), websockets over HTTP/2 (RFC 8441), and, as in etcd, a check that
-//! a text is UTF-8 (the JSON reader does that).
-//! Source: RFC 6455; recorded frames of etcd 3.5.1, whose gateway stands behind a proxy of this kind.
+//! Not supported: extensions (compression) and WebSockets over HTTP/2 (RFC 8441). As in etcd, text
+//! frames are not checked for UTF-8; the JSON parser does that.
+//!
+//! Source: RFC 6455, and frames recorded from etcd 3.5.1, whose gateway uses a similar proxy.
 
 mod bridge;
 mod frame;

@@ -1,4 +1,4 @@
-//! Compiles the client of the container engine without protoc.
+//! Generates the CRI client without protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=cri.proto");

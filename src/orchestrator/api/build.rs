@@ -1,7 +1,7 @@
-//! Makes the tables of shapes and the OpenAPI documents.
+//! Generates the schema tables and the OpenAPI documents.
 //!
-//! Types, required fields and descriptions come from the `k8s-openapi` crate; what it leaves out (numbers of
-//! protobuf fields, keys of lists that merge) from `facts.txt`, whose head explains its lines.
+//! Types, required fields and descriptions come from the `k8s-openapi` crate. Protobuf field
+//! numbers and list merge keys come from `facts.txt`, whose header documents its format.
 
 #[path = "build/documents.rs"]
 mod documents;
@@ -19,20 +19,20 @@ use k8s_openapi::{api, apimachinery::pkg::apis::meta};
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
-/// Definitions by the name `k8s-openapi` gives them.
+/// Schema definitions by their `k8s-openapi` name.
 type Definitions = Map<String, Value>;
 
-/// What `facts.txt` says of a type.
+/// A type's entry in `facts.txt`.
 #[derive(Default)]
 struct TypeMetadata {
     is_atomic: bool,
-    /// Fields of the type itself.
+    /// The type's own fields.
     fields: BTreeMap<String, FieldMetadata>,
-    /// Types whose fields stand among this type's own in JSON, with their number in protobuf.
+    /// Embedded types whose fields are inlined in JSON, with their protobuf field numbers.
     inlined: Vec<(String, u32)>,
 }
 
-/// What it says of a field.
+/// A field's entry in `facts.txt`.
 #[derive(Clone, Default)]
 struct FieldMetadata {
     number: u32,
@@ -51,16 +51,15 @@ fn main() {
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let mut definitions = definitions();
-    let metadata = parse_metadata(
-        &std::fs::read_to_string("facts.txt").expect("facts.txt is beside this file"),
-    );
+    let metadata =
+        parse_metadata(&std::fs::read_to_string("facts.txt").expect("failed to read facts.txt"));
     relax_required(&mut definitions, &metadata);
     write(&out.join("types.rs"), &render_types(&definitions, &metadata));
     documents::write(&out, &definitions);
 }
 
 fn write(path: &Path, text: &str) {
-    std::fs::write(path, text).expect("the output folder can be written to");
+    std::fs::write(path, text).expect("failed to write to OUT_DIR");
 }
 
 fn definitions() -> Definitions {
@@ -115,7 +114,7 @@ fn add_stored_types(generator: &mut SchemaGenerator) {
     );
 }
 
-/// What is sent but not stored.
+/// Adds types that appear in requests but are not stored.
 fn add_request_types(generator: &mut SchemaGenerator) {
     macro_rules! add { ($($path:path),+ $(,)?) => { $( generator.subschema_for::<$path>(); )+ } }
     add!(
@@ -147,7 +146,7 @@ fn parse_metadata(text: &str) -> BTreeMap<String, TypeMetadata> {
                     word.strip_prefix('~').and_then(|word| word.split_once('='))
                 {
                     let group = name.rsplit_once('.').map_or("", |(group, _)| group);
-                    let number = number.parse().expect("a number behind =");
+                    let number = number.parse().expect("expected a number after =");
                     type_metadata.inlined.push((format!("{group}.{inlined}"), number));
                 } else {
                     let (field, field_metadata) = parse_field(word);
@@ -165,7 +164,7 @@ fn parse_field(word: &str) -> (String, FieldMetadata) {
         parts.next().and_then(|first| first.split_once('=')).expect("every field has a number");
     let mut field_metadata = FieldMetadata {
         omit_empty: number.ends_with('-'),
-        number: number.trim_end_matches('-').parse().expect("a number behind ="),
+        number: number.trim_end_matches('-').parse().expect("expected a number after ="),
         ..FieldMetadata::default()
     };
     for part in parts {
@@ -178,13 +177,14 @@ fn parse_field(word: &str) -> (String, FieldMetadata) {
             "map" => field_metadata.map_keys = keys.split(',').map(str::to_owned).collect(),
             "set" => field_metadata.is_set = true,
             "atomic" => field_metadata.is_atomic = true,
-            other => panic!("facts.txt: {other} of {field} says nothing"),
+            other => panic!("facts.txt: unknown marker {other} on field {field}"),
         }
     }
     (field.to_owned(), field_metadata)
 }
 
-/// Frees fields that JSON may leave out: `k8s-openapi` requires some that are always there in Rust, such as `metadata`.
+/// Removes `omitempty` fields from `required`. `k8s-openapi` lists some that are only non-optional
+/// in Rust, such as `metadata`.
 fn relax_required(definitions: &mut Definitions, metadata: &BTreeMap<String, TypeMetadata>) {
     for (name, schema) in definitions.iter_mut() {
         let Some(type_metadata) = metadata.get(&short_name(name)) else { continue };
@@ -204,7 +204,8 @@ fn relax_required(definitions: &mut Definitions, metadata: &BTreeMap<String, Typ
     }
 }
 
-/// `io.k8s.api.core.v1.Pod` is `core.v1.Pod`, what all groups share is `meta.v1.Name`.
+/// Shortens `io.k8s.api.core.v1.Pod` to `core.v1.Pod`. Types shared by all groups become
+/// `meta.v1.<Name>`.
 fn short_name(name: &str) -> String {
     let api = name.strip_prefix("io.k8s.api.").map(str::to_owned);
     let shared = || {
@@ -214,7 +215,7 @@ fn short_name(name: &str) -> String {
     api.unwrap_or_else(shared)
 }
 
-/// Types that JSON writes as one value.
+/// Returns the field type of a definition that is a single value in JSON.
 fn scalar(name: &str) -> Option<&'static str> {
     Some(match name {
         "meta.v1.Time" => "FieldType::Time",
@@ -227,7 +228,7 @@ fn scalar(name: &str) -> Option<&'static str> {
     })
 }
 
-/// The Rust source of the tables.
+/// Renders the schema table as Rust source.
 fn render_types(definitions: &Definitions, metadata: &BTreeMap<String, TypeMetadata>) -> String {
     let by_name: BTreeMap<String, &Value> =
         definitions.iter().map(|(name, schema)| (short_name(name), schema)).collect();
@@ -302,13 +303,14 @@ fn render_field(
     let is_required = required.contains(&field);
     let (is_set, is_atomic) = (field_metadata.is_set, field_metadata.is_atomic);
     format!(
-        "Field {{ name: {field:?}, shape: {field_type}, number: {number}, within: {inline_number}, omits_zero: {omit_empty}, \
-         is_required: {is_required}, merge: {merge}, retains_keys: {retains_keys}, map_keys: &{map_keys:?}, \
-         is_set: {is_set}, is_atomic: {is_atomic} }},\n"
+        "Field {{ name: {field:?}, field_type: {field_type}, number: {number}, \
+         inline_number: {inline_number}, omit_empty: {omit_empty}, is_required: \
+         {is_required}, merge: {merge}, retains_keys: {retains_keys}, map_keys: \
+         &{map_keys:?}, is_set: {is_set}, is_atomic: {is_atomic} }},\n"
     )
 }
 
-/// The shape of a schema, as Rust writes it.
+/// Renders the `FieldType` expression for a property schema.
 fn render_field_type(schema: &Value, indexes: &BTreeMap<&str, usize>) -> String {
     let reference = schema["$ref"].as_str().or_else(|| schema["allOf"][0]["$ref"].as_str());
     if let Some(reference) = reference {
@@ -316,7 +318,7 @@ fn render_field_type(schema: &Value, indexes: &BTreeMap<&str, usize>) -> String 
         return match (scalar(&name), indexes.get(name.as_str())) {
             (Some(scalar), _) => scalar.to_owned(),
             (None, Some(index)) => format!("FieldType::Object({index})"),
-            (None, None) => panic!("{name} is used and not defined"),
+            (None, None) => panic!("{name} is referenced but not defined"),
         };
     }
     match (schema["type"].as_str(), schema["format"].as_str()) {

@@ -17,7 +17,7 @@ fn flags_minority_but_not_slow_members() {
         ("one differs", &[(2, hash(1, 10, 5)), (3, hash(9, 10, 5))], &[3]),
         ("the leader differs", &[(2, hash(9, 10, 5)), (3, hash(9, 10, 5))], &[1]),
         ("two differ among themselves", &[(2, hash(8, 10, 5)), (3, hash(9, 10, 5))], &[2, 3]),
-        ("one to one: the leader's word", &[(2, hash(9, 10, 5))], &[2]),
+        ("tie: the leader wins", &[(2, hash(9, 10, 5))], &[2]),
         ("another revision", &[(2, hash(9, 11, 5))], &[]),
         ("another compaction", &[(2, hash(9, 10, 4))], &[]),
     ];
@@ -27,7 +27,7 @@ fn flags_minority_but_not_slow_members() {
     }
 }
 
-/// Three members in this process with their folders.
+/// Starts three in-process members with data directories under `dir`.
 async fn cluster(dir: &std::path::Path, configure: impl Fn(&mut Config)) -> Result<Vec<Member>> {
     let configs = configs(dir, configure)?;
     let starts = configs.into_iter().map(Member::start);
@@ -60,12 +60,12 @@ fn configs(dir: &std::path::Path, configure: impl Fn(&mut Config)) -> Result<Vec
     urls.iter().enumerate().map(config).collect()
 }
 
-/// Changes a value behind the back of consensus, in one member's state alone.
+/// Corrupts a value on one member, bypassing Raft.
 fn corrupt(member: &Member) -> Result<()> {
     write(member, "flipped")
 }
 
-/// Writes a value behind the back of consensus.
+/// Writes a value directly to a member's state, bypassing Raft.
 fn write(member: &Member, value: &'static str) -> Result<()> {
     let mut machine = member.client().node().state().write();
     let mark = machine.last_applied().cloned().context("something was applied")?;
@@ -105,13 +105,13 @@ async fn corrupt_value_raises_alarm_and_blocks_writes() -> Result<()> {
     let leader = leader(&members).await?;
     let victim = (leader + 1) % 3;
     corrupt(&members[victim])?;
-    // The others reach the revision that the odd one is at already.
+    // Bring the others up to the corrupt member's revision.
     members[leader].client().set("k", "w").await?;
     let alarms = wait_for_alarms(&members).await?;
     assert_eq!(alarms, [(members[victim].client().identity().member_id, AlarmKind::Corrupt)]);
     let rejected = members[leader].client().set("k", "x").await;
     assert_eq!(rejected.map_err(|e| e.to_string()), Err("etcdserver: corrupt cluster".to_owned()));
-    assert!(members[leader].client().get("k").await?.is_some(), "reads go on");
+    assert!(members[leader].client().get("k").await?.is_some(), "reads still work");
     for member in members {
         member.shutdown().await;
     }
@@ -151,15 +151,15 @@ async fn inconsistent_member_fails_to_start() -> Result<()> {
     let starts = starts.map(Member::start);
     let mut members = futures::future::try_join_all(starts).await?;
     members[0].client().set("k", "v").await?;
-    // All at one revision, so that they stay comparable whenever the member catches up.
+    // Keep all members at the same revision, so that their hashes stay comparable.
     write(&members[0], "right")?;
     write(&members[1], "right")?;
     corrupt(&members[2])?;
-    // The flipped value reaches the engine with the next flush, the mark with it.
+    // Flush the corrupt value and its mark to the engine.
     members[2].client().defragment().await?;
     members.pop().context("three")?.shutdown().await;
     let restarted = Member::start(configs[2].clone()).await;
-    let error = restarted.map(drop).expect_err("its data differ");
+    let error = restarted.map(drop).expect_err("data is inconsistent");
     ensure!(error.to_string().contains("found data inconsistency with peers"), "{error}");
     for member in members {
         member.shutdown().await;

@@ -1,4 +1,4 @@
-//! Files of a member's API server: certificates, and the administrator's way in.
+//! The API server's files: certificates and the admin kubeconfig.
 
 use std::{
     fs, io,
@@ -14,22 +14,22 @@ use tripod_control_plane::ca::{CertAndKey, ClusterCa, MASTERS_GROUP, Subject};
 
 use super::{StartError, start_error};
 
-/// Folder inside the data directory.
+/// Name of the subdirectory of the data directory.
 const DIR: &str = "kubernetes";
-/// The administrator's kubeconfig in it.
+/// File name of the admin kubeconfig.
 pub(super) const KUBECONFIG: &str = "admin.kubeconfig";
 
-/// An older one is made anew: its certificate lives for a year.
+/// Age at which the kubeconfig is regenerated. Its certificate is valid for a year.
 const KUBECONFIG_AGE_MAX: Duration = Duration::from_secs(180 * 24 * 3600);
 
-/// Where everything lies.
+/// Paths of the TLS files.
 pub(super) struct Files {
     pub(super) ca: PathBuf,
     pub(super) certificate: PathBuf,
     pub(super) key: PathBuf,
 }
 
-/// The administrator's kubeconfig of a member's data directory.
+/// Returns the path of the admin kubeconfig in a data directory.
 #[must_use]
 pub fn kubeconfig_path(data_dir: &Path) -> PathBuf {
     data_dir.join(DIR).join(KUBECONFIG)
@@ -47,8 +47,9 @@ pub(super) fn write(
     let io = |source| StartError::Io { action: format!("write to {}", dir.display()), source };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(io)?;
     let server = Subject { name: "kube-apiserver".to_owned(), groups: Vec::new(), hosts };
-    let issue =
-        |subject| ca.issue(subject, now).map_err(|reason| start_error("make certificates", reason));
+    let issue = |subject| {
+        ca.issue(subject, now).map_err(|reason| start_error("issue certificates", reason))
+    };
     let server = issue(&server)?;
     let admin = Subject {
         name: "kubernetes-admin".to_owned(),
@@ -56,7 +57,7 @@ pub(super) fn write(
         hosts: Vec::new(),
     };
     let admin = issue(&admin)?;
-    // Who listens everywhere is reached here, too.
+    // A wildcard listener is reachable on loopback.
     let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
     let server_url = format!("https://{}", SocketAddr::new(ip, address.port()));
     let files = Files {
@@ -78,8 +79,8 @@ pub(super) fn write(
     Ok(files)
 }
 
-/// Whether a kubeconfig leads to this server, and for a good while yet. It may have contexts and namespaces by now that
-/// its user has set.
+/// Returns whether an existing kubeconfig matches this server and is not close to expiry. Reusing
+/// it preserves the user's contexts and namespaces.
 fn is_reusable(path: &Path, server: &str, ca: &str) -> bool {
     let age = fs::metadata(path)
         .and_then(|metadata| metadata.modified())
@@ -91,7 +92,7 @@ fn is_reusable(path: &Path, server: &str, ca: &str) -> bool {
         && text.contains(&STANDARD.encode(ca))
 }
 
-/// Writes a file that its owner alone may read, as a whole or not at all.
+/// Atomically writes a file with mode 0600.
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let temp = path.with_extension("new");
     let _ = fs::remove_file(&temp);
@@ -101,7 +102,7 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(temp, path)
 }
 
-/// A kubeconfig with everything inside.
+/// Renders a kubeconfig with embedded credentials.
 fn kubeconfig(server: &str, ca: &str, user: &CertAndKey) -> String {
     let encoded = |text: &str| STANDARD.encode(text);
     format!(

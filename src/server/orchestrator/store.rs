@@ -1,4 +1,4 @@
-//! The store as the orchestrator sees it, and the authority that lies in it.
+//! Adapts the store to the orchestrator's traits, and loads the cluster CA from it.
 
 use futures::future::BoxFuture;
 use tripod_control_plane::{
@@ -13,7 +13,7 @@ use tripod_storage::{
 
 use crate::client::{self, CasOutcome, Client, Error, ListWatcher};
 
-/// See the module.
+/// Implements [`Store`] on an in-process client.
 #[derive(Clone, Debug)]
 pub(super) struct StoreClient(Client);
 
@@ -68,7 +68,7 @@ impl Store for StoreClient {
     }
 }
 
-/// Everything of the orchestrator, as it changes.
+/// Lists and watches all of the orchestrator's keys.
 pub(super) struct WatchSource(ListWatcher);
 
 impl WatchSource {
@@ -90,7 +90,7 @@ impl Source for WatchSource {
     }
 }
 
-/// The cluster's authority; made by whoever is first.
+/// Loads the cluster CA, creating it if this member is the first.
 pub(super) async fn load_or_create_ca(store: &StoreClient, now: i64) -> Result<ClusterCa, String> {
     let describe = |error: &dyn std::fmt::Display| error.to_string();
     let mut existing = store.0.get(ca::STORAGE_KEY).await.map_err(|error| describe(&error))?;
@@ -103,6 +103,6 @@ pub(super) async fn load_or_create_ca(store: &StoreClient, now: i64) -> Result<C
             CasOutcome::Conflict(stored) => existing = stored,
         }
     }
-    let stored = existing.ok_or("the cluster's authority went away while it was read")?;
+    let stored = existing.ok_or("the cluster CA was deleted while it was being read")?;
     serde_json::from_slice(&stored.value).map_err(|error| describe(&error))
 }

@@ -1,48 +1,48 @@
-//! The allocator of Tripod's programs, and giving back what it holds beyond what is in use.
+//! The global allocator of Tripod's binaries, and helpers that release unused memory.
 //!
-//! Every thread has a heap of its own, which keeps freed memory for the next request and looks after
-//! it only while the thread allocates. After a burst of writes that is some 20 MB that nobody uses and
-//! nobody returns, so threads that come to rest ask for it ([`IdleTracker`]).
+//! Each thread has its own heap, which caches freed memory and trims that cache only while the
+//! thread allocates. A burst of writes leaves about 20 MB cached, so threads release it explicitly
+//! when they become idle ([`IdleTracker`]).
 
-/// To be named by a program as its `#[global_allocator]`.
+/// The allocator for a binary to declare as its `#[global_allocator]`.
 pub use mimalloc::MiMalloc as Allocator;
 
-/// Returns to the system what the calling thread's heap holds and does not use. Takes up to
-/// milliseconds; does nothing in a program with another allocator.
+/// Releases the unused memory of the calling thread's heap to the OS. Can take a few milliseconds.
+/// Has no effect if the process uses another allocator.
 #[expect(unsafe_code, reason = "the allocator is written in C")]
 pub fn release_memory() {
     // SAFETY: takes a flag and no pointer, and may be called by any thread at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// Milliseconds that the allocator waits before it returns a page nobody uses.
+/// Milliseconds the allocator waits before it releases an unused page.
 const PURGE_DELAY_MS: std::ffi::c_long = 1_000;
-/// `mi_option_purge_delay`, which the bindings do not name. Source: `mimalloc.h` of version 2.
+/// `mi_option_purge_delay`, which the bindings do not export. Source: `mimalloc.h`, version 2.
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 
-/// Has the allocator keep a freed page for a second instead of its 10 ms: a busy member needs it again
-/// by then, and taking a page back costs it a fault and the other processors an interruption. To be
-/// called first of all by a program that names [`Allocator`]; does nothing in others.
+/// Keeps freed pages for one second instead of the default 10 ms. A busy member reuses them within
+/// that time, and remapping a page costs a page fault and interrupts the other CPUs. Call this at
+/// startup. Has no effect unless the process uses [`Allocator`].
 #[expect(unsafe_code, reason = "the allocator is written in C")]
 pub fn set_purge_delay() {
-    // SAFETY: stores a number at the place of an option that exists. The table has no lock, but a thread
-    // that reads a whole word beside it sees the old number or the new one, and works with either.
+    // SAFETY: sets a valid option to an integer. The option table is not locked, but a concurrent
+    // word-sized read sees either the old or the new value, and both are valid.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) }
 }
 
-/// Times that a thread at rest gives back: what it and others drop after the work is done (the engine
-/// syncs and the log is cut up to 5 s later) is freed by then.
+/// Number of times an idle thread releases memory. Repeating covers memory that is freed late: the
+/// engine sync and the log purge follow a write by up to 5 s.
 const IDLE_RELEASES: u8 = 8;
 
-/// Tells when a thread that has worked is at rest.
+/// Detects when a busy thread has become idle.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdleTracker {
     releases_left: u8,
 }
 
 impl IdleTracker {
-    /// Notes whether the thread worked since the last call. True for the first calls after work: each
-    /// is a time to [`release_memory`].
+    /// Records whether the thread was busy since the last call. Returns true for the first few idle
+    /// calls, each of which should be followed by [`release_memory`].
     #[must_use]
     pub fn should_release(&mut self, was_busy: bool) -> bool {
         if was_busy {
@@ -80,14 +80,14 @@ mod tests {
     #[test]
     #[expect(unsafe_code, reason = "the allocator is written in C")]
     fn sets_the_purge_delay_option() {
-        // SAFETY: takes one of the options by number.
+        // SAFETY: reads a valid option.
         let delay = || unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY_OPTION) };
-        assert_eq!(delay(), 10, "another version of the allocator numbers its options otherwise");
+        assert_eq!(delay(), 10, "this allocator version numbers its options differently");
         set_purge_delay();
         assert_eq!(delay(), PURGE_DELAY_MS);
     }
 
-    /// Bytes of memory that are in this process's pages.
+    /// Returns the resident set size of this process.
     fn resident_bytes() -> usize {
         let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
         statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096

@@ -1,4 +1,4 @@
-//! Writing behind: what is applied reaches the engine in large atomic batches.
+//! Write-behind: flushes applied changes to the engine in large atomic batches.
 
 use std::{
     collections::BTreeSet,
@@ -23,56 +23,57 @@ use crate::{
     types::Rev,
 };
 
-/// Stored blocks that one flush rewrites at most: bounds its memory and time, as the engine
-/// holds all pages of a batch until its end.
+/// Maximum number of blocks rewritten per flush. Bounds memory and time, because the engine holds
+/// all pages of a batch until it completes.
 const REWRITE_BLOCKS_MAX: usize = 32;
-/// Stored blocks that one flush removes at most, beside twice as many as it writes: what is dead never piles up.
+/// Maximum number of blocks removed per flush, plus two for each block written, so that dead blocks
+/// cannot accumulate.
 const REMOVE_BLOCKS_MAX: usize = 64;
 
-/// What compaction leaves to do in the engine.
+/// Engine cleanup that is pending after compaction.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    /// A pass over the index is complete: what it dropped is to be written.
+    /// A pruning pass has finished and its dead sets have yet to be written.
     pass_is_done: bool,
-    /// Blocks with nothing left, listed as such in the engine.
+    /// Blocks without live changes whose dead sets are already stored.
     empty: BTreeSet<Rev>,
     /// Blocks worth rewriting.
     sparse: BTreeSet<Rev>,
-    /// A flush is under way.
+    /// A flush is in progress.
     flushing: bool,
-    /// The engine knows its layout.
+    /// The format version has been written to the engine.
     format_is_stored: bool,
 }
 
-/// A block to be replaced: what was dropped from it when the flush began.
+/// A block to rewrite, with its dead set as of the start of the flush.
 #[derive(Debug)]
 struct MergeSource {
     first: Rev,
     dead: DeadSet,
-    /// No block that stays lies between this one and the source before it.
+    /// Whether this block directly follows the previous source.
     joins_previous: bool,
 }
 
-/// Changes on their way to the engine; made under the write lock, written without it.
+/// A batch of changes for the engine. Built under the write lock and written without it.
 #[derive(Debug)]
 pub struct Flush {
     index: u64,
     blocks: Vec<Arc<Block>>,
     rows: Rows,
-    /// Neighbouring sparse blocks to be merged.
+    /// Sparse blocks to merge with their neighbors.
     sources: Vec<MergeSource>,
     /// Whole blocks that this flush removes.
     removed: Vec<Rev>,
-    /// What the sources were merged into, known once written.
+    /// The blocks that replace `sources`. Set by `write`.
     merged: Mutex<Vec<Block>>,
 }
 
 impl Flush {
-    /// Writes the batch (without waiting for the disk). Call `engine.sync()` now and then:
-    /// only then may the log be purged up to `index()`.
+    /// Writes the batch without syncing. The log may be purged up to `index()` only after a later
+    /// `engine.sync()`.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn write(&self, engine: &dyn Engine) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
         for block in &self.blocks {
@@ -94,7 +95,7 @@ impl Flush {
         Ok(())
     }
 
-    /// Log index up to which the data is applied in this flush.
+    /// Returns the applied index that this flush persists.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
@@ -125,8 +126,8 @@ impl Flush {
 }
 
 impl StateMachine {
-    /// Moves what is pending into a flush; the data stays readable. `None`: nothing to do, or
-    /// a flush is under way.
+    /// Collects pending changes into a flush. They remain readable. Returns `None` if nothing is
+    /// pending or a flush is in progress.
     pub fn begin_flush(&mut self) -> Option<Flush> {
         if self.maintenance.flushing {
             return None;
@@ -155,16 +156,17 @@ impl StateMachine {
         Some(Flush { index, blocks, rows, sources, removed, merged: Mutex::default() })
     }
 
-    /// Rows that list what a pass of compaction dropped, all of them in one batch: where a
-    /// tombstone is dropped, older versions of its key must not come back. Only then may
-    /// blocks be removed or rewritten, a few with each flush.
+    /// Adds the dead sets of a finished pruning pass to `rows`. They must all go in one batch, or
+    /// dropping a tombstone could resurrect older versions of its key. Blocks are removed or
+    /// rewritten only afterward, a few per flush.
     fn write_dead_sets(&mut self, rows: &mut Rows) {
         if !std::mem::take(&mut self.maintenance.pass_is_done) {
             return;
         }
         for first in self.store.history.take_dirty() {
             let Some(info) = self.store.history.blocks.get(&first) else { continue };
-            // Rewritten meanwhile, without what was dropped from it: an empty list would say that nothing is left.
+            // The block was already rewritten without its dead changes. An empty row would mark all
+            // of it dead.
             if info.dead.len() == 0 {
                 continue;
             }
@@ -175,7 +177,8 @@ impl StateMachine {
         }
     }
 
-    /// Queues a block for removal or rewriting where it is worth that; its list is stored.
+    /// Queues a block for removal if it is empty, or for rewriting if it is sparse. Its dead set
+    /// must be stored.
     pub(super) fn queue_cleanup(&mut self, first: Rev) {
         let Some(info) = self.store.history.blocks.get(&first) else { return };
         if info.dead.len() >= info.count as usize {
@@ -205,7 +208,8 @@ impl StateMachine {
         }
         let history = &self.store.history;
         let blocks = &history.blocks;
-        // What a pass under way has dropped is not listed yet: a tombstone must not go before the versions that it hides.
+        // Skip blocks whose dead sets are not stored yet: a tombstone must not be removed before
+        // the versions it shadows.
         let ready = self.maintenance.sparse.range(..stored_below);
         let ready = ready.filter(|first| !history.is_dirty(**first)).take(REWRITE_BLOCKS_MAX);
         for first in ready.copied().collect::<Vec<_>>() {
@@ -219,7 +223,7 @@ impl StateMachine {
         sources
     }
 
-    /// The flush reached the engine: memory may let go of it.
+    /// Completes a flush that has been written to the engine, and frees its memory.
     pub fn end_flush(&mut self, flush: Flush) {
         let history = &mut self.store.history;
         history.end_flush(flush.blocks.len());
@@ -227,7 +231,7 @@ impl StateMachine {
         for first in &flush.removed {
             history.unregister(*first);
         }
-        // What was dropped from the sources since the flush began.
+        // Changes in the source blocks that were pruned during the flush.
         let mut newly_dead = Vec::new();
         for source in &flush.sources {
             if let Some(info) = history.unregister(source.first) {
@@ -249,17 +253,17 @@ impl StateMachine {
         self.store.index.evict(self.options.cache_bytes, unflushed);
     }
 
-    /// Bytes applied but not yet handed to the engine.
+    /// Returns the number of bytes applied but not yet flushed.
     #[must_use]
     pub fn pending_bytes(&self) -> u64 {
         self.store.history.pending_bytes() + self.tables.dirty_bytes() + self.v2.dirty_bytes()
     }
 
-    /// Prunes up to `keys_max` keys of compacted history; true when more is left. While an
-    /// export or a hash is alive nothing is pruned. The engine follows with the flushes after it.
+    /// Prunes the compacted history of up to `keys_max` keys and returns true if more remains. Does
+    /// nothing during an export or hash. Later flushes update the engine.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn compact_step(&mut self, keys_max: usize) -> Result<bool, Error> {
         if self.is_pinned() {
             return Ok(false);
@@ -286,9 +290,9 @@ impl StateMachine {
         Arc::strong_count(&self.pin) > 1
     }
 
-    /// Begins to write the whole state out, as of now. See [`Export`].
+    /// Starts exporting a snapshot of the current state. See [`Export`].
     pub fn export(&mut self) -> Export {
-        // So that all of it lies in blocks that do not change any more.
+        // Seal the open block so that all exported history is immutable.
         self.store.history.seal();
         let header = Header {
             revision: self.store.revision,
@@ -306,14 +310,14 @@ impl StateMachine {
         Export::new(header, rows, Arc::clone(&self.pin))
     }
 
-    /// Begins to write the whole state out as an etcd backend, as of now. See [`Backup`].
+    /// Starts exporting the current state as an etcd backend. See [`Backup`].
     pub fn backup(&mut self) -> Backup {
         self.store.history.seal();
         Backup::new(self, self.auth.to_backend(), Arc::clone(&self.pin))
     }
 
-    /// Blocks of history that wait to be removed or rewritten in the engine; 0 while an export
-    /// or a hash keeps them.
+    /// Returns the number of history blocks waiting to be removed or rewritten, or 0 while an
+    /// export or hash pins them.
     #[must_use]
     pub fn pending_maintenance(&self) -> usize {
         let Maintenance { empty, sparse, pass_is_done, .. } = &self.maintenance;

@@ -1,4 +1,4 @@
-//! Bringing a state machine back from its engine.
+//! Loads a state machine from its engine.
 
 use std::{
     collections::BTreeMap,
@@ -25,21 +25,21 @@ use crate::{
     watch::EventRing,
 };
 
-/// Layout of everything in the engine. A new number needs a way to read the old one.
+/// Version of the data layout in the engine. A new version must still read the previous one.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Blocks and rows read at once.
+/// Page sizes for engine scans.
 const BLOCKS_PER_SCAN: usize = 16;
 const ROWS_PER_SCAN: usize = 1024;
 
 impl StateMachine {
-    /// Opens the state in `engine`, a fresh one where it is empty.
+    /// Loads the state from `engine`, or creates a new state if the engine is empty.
     ///
-    /// The result equals the state before a crash as of the mark: apply the log from there on.
-    /// Cost: reads all history once.
+    /// The result is the state as of the stored applied index; replay the log from there. Reads the
+    /// entire history once.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] where what is stored does not fit together, and the engine's own.
+    /// Returns [`Error::Corrupt`] if the stored data is inconsistent, or an engine error.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<Self, Error> {
         check_format(&*engine)?;
         let mut tables = Tables::default();
@@ -68,7 +68,7 @@ impl StateMachine {
         v2.finish_load();
         if let Some(row) = engine.get(keys::COMPACT_ROW)? {
             let row = (row[..].try_into())
-                .map_err(|_| corrupt("compact revision", "its row has a wrong length"))?;
+                .map_err(|_| corrupt("compact revision", "invalid row length"))?;
             store.compact_revision = Revision::from_le_bytes(row);
         }
         let last_applied =
@@ -101,9 +101,9 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Puts `new` in the place of this state, which it returns; `new` reads its history from
-    /// `engine` then. Whoever holds this one's [`StateMachine::auth_enabled_flag`] sees that of the new one,
-    /// listeners are listeners of the new one, and counts go on. Quick.
+    /// Replaces this state with `new`, which then reads its history from `engine`, and returns the
+    /// old state. The [`StateMachine::auth_enabled_flag`], listeners and counters carry over. This
+    /// is cheap.
     pub fn replace(&mut self, mut new: Self, engine: Arc<dyn Engine>) -> Self {
         new.store.history.set_engine(engine);
         new.store.counters = self.store.counters;
@@ -114,7 +114,7 @@ impl StateMachine {
         std::mem::replace(self, new)
     }
 
-    /// Follows the compact revision at once, as the state before the crash had or would have.
+    /// Prunes everything below the compact revision, finishing any pass that a crash interrupted.
     fn prune_all(&mut self) {
         self.pruning.start_full_pass(self.store.compact_revision);
         while self.prune(usize::MAX) {}
@@ -128,7 +128,10 @@ impl StateMachine {
                 continue;
             }
             if !leases.contains(lease) {
-                return Err(corrupt(format!("lease {lease:x}"), "a key names it and it is gone"));
+                return Err(corrupt(
+                    format!("lease {lease:x}"),
+                    "referenced by a key but not found",
+                ));
             }
             leases.attach(lease, key);
         }
@@ -138,12 +141,12 @@ impl StateMachine {
 
 fn check_format(engine: &dyn Engine) -> Result<(), Error> {
     if engine.get(keys::IMPORTING_ROW)?.is_some() {
-        return Err(corrupt("state", "the import of a snapshot was interrupted"));
+        return Err(corrupt("state", "snapshot import was interrupted"));
     }
     match engine.get(keys::FORMAT_ROW)?.as_deref() {
         None if engine.scan((Bound::Unbounded, Bound::Unbounded), 1)?.is_empty() => Ok(()),
         Some([FORMAT]) => Ok(()),
-        None => Err(corrupt("state", "it has rows and no format")),
+        None => Err(corrupt("state", "missing format version")),
         Some(other) => {
             Err(corrupt("state", format!("unknown format {other:?}, this version reads {FORMAT}")))
         }
@@ -171,8 +174,8 @@ fn load_history(store: &mut Store, engine: &dyn Engine, cache_bytes: u64) -> Res
         from = next_rev(last.last());
     }
     if let Some(first) = dead.keys().next() {
-        let subject = format!("list of dropped changes {}.{}", first.main, first.sub);
-        return Err(corrupt(subject, "its block is gone"));
+        let subject = format!("dead set {}.{}", first.main, first.sub);
+        return Err(corrupt(subject, "history block not found"));
     }
     Ok(())
 }
@@ -188,7 +191,7 @@ fn load_block(
         let change = block.change_at(i)?;
         if change.rev.main < store.revision || change.rev <= last {
             let subject = format!("history block {}.{}", block.first().main, block.first().sub);
-            return Err(corrupt(subject, "its revisions do not ascend"));
+            return Err(corrupt(subject, "revisions are out of order"));
         }
         (store.revision, last) = (change.rev.main, change.rev);
         if !dead.contains(change.rev) {
@@ -214,13 +217,13 @@ fn for_each_row(
             visit(key, row)?;
         }
         let Some((last, _)) = rows.last() else { return Ok(()) };
-        // The least key above the last one.
+        // Continue at the smallest key after the last one.
         from = last.to_vec();
         from.push(0);
     }
 }
 
-/// The stored row of a mark.
+/// Encodes the applied state for storage.
 pub(crate) fn encode_last_applied(last_applied: &LastApplied) -> Vec<u8> {
     [&last_applied.index.to_le_bytes()[..], &last_applied.payload].concat()
 }

@@ -1,4 +1,4 @@
-//! Reads of the state machine.
+//! Read-only operations of the state machine.
 
 use std::sync::{Arc, atomic::AtomicBool};
 
@@ -16,22 +16,22 @@ use crate::{
     watch::Listener,
 };
 
-/// Changes that one [`StateMachine::history`] call looks at, wanted or not: bounds the time a
-/// reader holds the lock.
+/// Maximum number of changes, matching or not, that one [`StateMachine::history`] call scans.
+/// Bounds how long a reader holds the lock.
 const HISTORY_CHANGES_MAX: usize = 20_000;
-/// Bytes of keys and values after which a page of history ends, with the revision it is in.
+/// Key and value bytes after which a history page ends at the next revision boundary.
 const HISTORY_PAGE_BYTES: usize = 128 << 10;
 
-/// What a watcher behind the ring reads from history.
+/// A page of past events for a watcher that has fallen behind the ring buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
-    /// Whole revisions only, ascending.
+    /// Events in ascending order. A revision is never split across pages.
     pub events: Vec<Event>,
-    /// Next revision to ask for; above the current one at the end.
+    /// First revision of the next page. Exceeds the current revision on the last page.
     pub next: Revision,
 }
 
-/// A hash of the key space under way. While it is alive, compacted history is not pruned.
+/// An in-progress hash of the keyspace. Compacted history is not pruned until it is dropped.
 #[derive(Debug)]
 pub struct HashKv {
     state: HashState,
@@ -39,11 +39,11 @@ pub struct HashKv {
 }
 
 impl HashKv {
-    /// Hashes up to `changes_max` more changes of `machine`, the one it was begun on; it may
-    /// change between steps. At the end (hash, revision hashed, compact revision).
+    /// Hashes up to `changes_max` more changes. `machine` must be the one that started the hash,
+    /// and may change between steps. Returns `(hash, hashed revision, compact revision)` when done.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn step(
         &mut self,
         machine: &StateMachine,
@@ -56,48 +56,47 @@ impl HashKv {
 }
 
 impl StateMachine {
-    /// The mark found in the engine at open, then that of the last applied entry.
+    /// Returns the index and Raft metadata of the last applied entry, if any.
     #[must_use]
     pub fn last_applied(&self) -> Option<&LastApplied> {
         self.last_applied.as_ref()
     }
 
-    /// What it was opened with.
+    /// Returns the options passed to `open`.
     #[must_use]
     pub fn options(&self) -> &Options {
         &self.options
     }
 
-    /// Main revision of the newest change; 1 for a fresh store.
+    /// Returns the current revision, which is 1 for a new store.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.store.revision
     }
 
-    /// Reads below it are refused; -1 where nothing was ever compacted.
+    /// Returns the oldest readable revision, or -1 if the store was never compacted.
     #[must_use]
     pub fn compact_revision(&self) -> Revision {
         self.store.compact_revision
     }
 
-    /// Answers a range request from the present state.
+    /// Serves a range request from the local state.
     ///
-    /// Cost: O(keys in range); values of the answer are read from the engine where they are
-    /// not in memory.
+    /// Cost: O(keys in range). Uncached values are read from the engine.
     ///
     /// # Errors
-    /// Outer: [`Error`], the node must stop. Inner: [`Rejected::FutureRevision`],
-    /// [`Rejected::Compacted`], [`Rejected::InvalidSortOption`].
+    /// The outer [`Error`] is fatal. The inner error is [`Rejected::FutureRevision`],
+    /// [`Rejected::Compacted`] or [`Rejected::InvalidSortOption`].
     pub fn range(&self, range: &Range) -> Result<Result<RangeResponse, Rejected>, Error> {
         self.store.range(range, self.store.revision)
     }
 
-    /// Part of a large read: up to `keys_max` pairs of `range` at `revision` (0 and below:
-    /// now), from `from_key` on (empty: from the start). Pages of one read must name the
-    /// revision of the first.
+    /// Returns one page of a large read: up to `keys_max` pairs of `range` at `revision` (current
+    /// if not positive), starting at `from_key` (the start of the range if empty). Later pages must
+    /// pass the revision of the first.
     ///
     /// # Errors
-    /// As [`StateMachine::range`].
+    /// Same as [`StateMachine::range`].
     pub fn range_page(
         &self,
         range: &KeyRange,
@@ -108,28 +107,28 @@ impl StateMachine {
         self.store.range_page(range, revision, from_key, keys_max)
     }
 
-    /// Answers a transaction of ranges only
-    /// ([`validate::is_read_only`](crate::mvcc::validate::is_read_only)) from the present state.
+    /// Serves a read-only transaction
+    /// ([`validate::is_read_only`](crate::mvcc::validate::is_read_only)) from the local state.
     ///
     /// # Errors
-    /// As [`StateMachine::range`].
+    /// Same as [`StateMachine::range`].
     pub fn read_txn(&self, txn: &Txn) -> Result<Result<TxnResponse, Rejected>, Error> {
         self.store.read_txn(txn)
     }
 
-    /// Bytes that the reads of a transaction answer in the present state, about.
+    /// Estimates the size of a transaction's response in the current state.
     ///
     /// Cost: O(keys in its ranges); values that are not in memory are read from the engine.
     ///
     /// # Errors
-    /// Outer: [`Error`], the node must stop. Inner: [`Rejected::ResponseTooLarge`].
+    /// The outer [`Error`] is fatal. The inner error is [`Rejected::ResponseTooLarge`].
     pub fn txn_response_bytes(&self, txn: &Txn) -> Result<Result<u64, Rejected>, Error> {
         self.store.txn_response_bytes(txn)
     }
 
-    /// Bytes of the previous values that a delete answers in the present state, about.
+    /// Estimates the size of the previous values that a delete would return in the current state.
     ///
-    /// Cost, errors: as [`StateMachine::txn_response_bytes`].
+    /// Cost and errors are the same as for [`StateMachine::txn_response_bytes`].
     pub fn delete_response_bytes(
         &self,
         delete: &DeleteRange,
@@ -137,14 +136,14 @@ impl StateMachine {
         self.store.delete_response_bytes(delete)
     }
 
-    /// etcd HashKV at `revision` (0: now): (hash, revision hashed, compact revision), equal to
-    /// etcd's for an equal history. Members
-    /// with equal revisions and compact revisions have equal hashes, whatever they pruned.
+    /// Computes etcd's HashKV at `revision` (current if 0) and returns `(hash, hashed revision,
+    /// compact revision)`. The hash matches etcd's for the same history. Members with the same
+    /// revision and compact revision have the same hash, regardless of pruning progress.
     ///
-    /// Cost: reads all history; [`StateMachine::begin_hash`] does it in steps.
+    /// Reads the entire history. [`StateMachine::begin_hash`] does so incrementally.
     ///
     /// # Errors
-    /// As [`StateMachine::range`].
+    /// Same as [`StateMachine::range`].
     pub fn hash_kv(
         &self,
         revision: Revision,
@@ -160,7 +159,7 @@ impl StateMachine {
         }
     }
 
-    /// Begins [`StateMachine::hash_kv`] in steps, so that no step holds a lock for long.
+    /// Starts an incremental [`StateMachine::hash_kv`], so that the lock is never held for long.
     ///
     /// # Errors
     /// [`Rejected::FutureRevision`], [`Rejected::Compacted`].
@@ -169,31 +168,31 @@ impl StateMachine {
         Ok(HashKv { state, _pin: Arc::clone(&self.pin) })
     }
 
-    /// A lease; `None` where there is no such lease.
+    /// Returns the lease with this ID, if it exists.
     #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.store.leases.info(id)
     }
 
-    /// Keys attached to a lease, ascending.
+    /// Returns the keys attached to a lease, sorted.
     #[must_use]
     pub fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
         self.store.leases.keys_owned(id)
     }
 
-    /// All leases by id.
+    /// Returns all leases, sorted by ID.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseInfo> {
         self.store.leases.iter().collect()
     }
 
-    /// Raised alarms by member.
+    /// Returns the active alarms, sorted by member ID.
     #[must_use]
     pub fn alarms(&self) -> Vec<(u64, AlarmKind)> {
         self.tables.alarms().collect()
     }
 
-    /// Decides whether `caller` may do `ask` in the present state.
+    /// Checks whether `caller` is permitted to perform `request`.
     ///
     /// # Errors
     /// [`Rejected::UserEmpty`], [`Rejected::InvalidAuthToken`], [`Rejected::AuthOldRevision`],
@@ -202,26 +201,26 @@ impl StateMachine {
         self.auth.authorize(&self.store.leases, caller, request)
     }
 
-    /// Authentication is on.
+    /// Returns true if authentication is enabled.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
         self.auth.is_enabled()
     }
 
-    /// Tells whether authentication is on without the lock of this state: true as soon as it is
-    /// on, and for a moment longer perhaps.
+    /// Returns a flag that shows whether authentication is enabled without taking the lock. It is
+    /// set as soon as authentication is enabled, and may be cleared slightly late.
     #[must_use]
     pub fn auth_enabled_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.auth_enabled_flag)
     }
 
-    /// Changes of users and roles, from 1.
+    /// Returns the auth revision, which starts at 1 and counts changes to users and roles.
     #[must_use]
     pub fn auth_revision(&self) -> u64 {
         self.auth.revision()
     }
 
-    /// The hash that a user's password must match.
+    /// Returns the password hash of a user.
     ///
     /// # Errors
     /// [`Rejected::AuthNotEnabled`], [`Rejected::AuthFailed`] for no such user,
@@ -230,13 +229,13 @@ impl StateMachine {
         self.auth.password(user)
     }
 
-    /// All users by name.
+    /// Returns all user names, sorted.
     #[must_use]
     pub fn users(&self) -> Vec<String> {
         self.auth.user_names()
     }
 
-    /// Roles of a user by name.
+    /// Returns the roles of a user, sorted.
     ///
     /// # Errors
     /// [`Rejected::UserNotFound`].
@@ -244,13 +243,13 @@ impl StateMachine {
         self.auth.user_roles(user)
     }
 
-    /// All roles by name.
+    /// Returns all role names, sorted.
     #[must_use]
     pub fn roles(&self) -> Vec<String> {
         self.auth.role_names()
     }
 
-    /// Permissions of a role by key.
+    /// Returns the permissions of a role, sorted by key.
     ///
     /// # Errors
     /// [`Rejected::RoleNotFound`].
@@ -258,7 +257,8 @@ impl StateMachine {
         self.auth.permissions(role)
     }
 
-    /// A hash of users, roles and the switch: equal on members that applied the same.
+    /// Returns a hash of the users, roles and auth status. Members at the same applied index have
+    /// the same hash.
     #[must_use]
     pub fn auth_hash(&self) -> u32 {
         self.auth.rows().iter().fold(0, |hash, (key, row)| {
@@ -267,58 +267,59 @@ impl StateMachine {
         })
     }
 
-    /// Login changes wait to be taken.
+    /// Returns true if login changes are pending.
     #[must_use]
     pub fn has_login_changes(&self) -> bool {
         self.login_feed.has_pending()
     }
 
-    /// Takes the login changes applied since the last call, for this member's tokens.
+    /// Drains the login changes applied since the last call, for this member's token store.
     pub fn take_login_changes(&mut self) -> LoginChanges {
         self.login_feed.take()
     }
 
-    /// The members outside the home site that confirm writes for it.
+    /// Returns the members outside the home site that acknowledge its writes.
     #[must_use]
     pub fn remote_members(&self) -> &[u64] {
         self.tables.remote_members()
     }
 
-    /// What a member published; `None` before it did.
+    /// Returns the attributes of a member, if it has published them.
     #[must_use]
     pub fn member_attributes(&self, member_id: u64) -> Option<&MemberAttributes> {
         self.tables.member(member_id)
     }
 
-    /// The v2 tree.
+    /// Returns the v2 tree.
     #[must_use]
     pub fn v2(&self) -> &Tree {
         &self.v2
     }
 
-    /// What all members published: id, name and client URLs of each.
+    /// Returns the ID, name and client URLs of every member that has published attributes.
     #[must_use]
     pub fn all_member_attributes(&self) -> Vec<(u64, String, Vec<String>)> {
         let rows = self.tables.members();
         rows.map(|(id, member)| (id, member.name.clone(), member.client_urls.clone())).collect()
     }
 
-    /// Bytes of live and historic data, about, for quota and status.
+    /// Returns the approximate size of current and historical data, for the quota and status.
     #[must_use]
     pub fn size_in_use_bytes(&self) -> u64 {
         self.store.history.live_bytes + self.v2.bytes()
     }
 
-    /// True where the quota leaves no room for `cost_bytes` more
-    /// ([`validate::quota_cost_bytes`](crate::mvcc::validate::quota_cost_bytes)). A member's own
-    /// view: it raises the NOSPACE alarm with it, and only the alarm decides at apply.
+    /// Returns true if `cost_bytes` more
+    /// ([`validate::quota_cost_bytes`](crate::mvcc::validate::quota_cost_bytes)) would reach the
+    /// quota. The result is local to this member and only used to raise the NOSPACE alarm; apply
+    /// checks just the alarm.
     #[must_use]
     pub fn is_over_quota(&self, cost_bytes: u64) -> bool {
         self.reaches_quota(self.size_in_use_bytes() + cost_bytes)
     }
 
-    /// True where `write` would make the v2 tree fill the quota all by itself. As in etcd, neither v3 keys nor
-    /// the NOSPACE alarm close the tree; unlike there, it has this bound.
+    /// Returns true if the v2 tree alone would reach the quota after `write`. As in etcd, v3 keys
+    /// and the NOSPACE alarm do not block v2 writes. etcd has no equivalent of this limit.
     #[must_use]
     pub fn is_v2_over_quota(&self, write: &Write) -> bool {
         let cost_bytes = write.cost_bytes();
@@ -329,62 +330,61 @@ impl StateMachine {
         u64::try_from(self.options.quota_bytes).is_ok_and(|quota| quota > 0 && bytes >= quota)
     }
 
-    /// How often this member did what.
+    /// Returns this member's operation counters.
     #[must_use]
     pub fn counters(&self) -> OpCounters {
         self.store.counters
     }
 
-    /// Number of leases.
+    /// Returns the number of leases.
     #[must_use]
     pub fn leases_count(&self) -> usize {
         self.store.leases.len()
     }
 
-    /// Keys in the index, deleted ones that compaction has not dropped yet included.
+    /// Returns the number of keys in the index, including deleted keys not yet compacted.
     #[must_use]
     pub fn keys_count(&self) -> usize {
         self.store.index.len()
     }
 
-    /// Keys that are there: deleted ones do not count.
+    /// Returns the number of keys, excluding deleted ones.
     #[must_use]
     pub fn live_keys_count(&self) -> usize {
         self.store.index.live_len()
     }
 
-    /// Bytes of current keys and values held in memory.
+    /// Returns the bytes of current keys and values held in memory.
     #[must_use]
     pub fn cached_bytes(&self) -> u64 {
         self.store.index.cached_bytes
     }
 
-    /// Has events kept from the next change on, for as long as the listener lives.
+    /// Buffers events from the next change until the returned listener is dropped.
     #[must_use]
     pub fn listen(&self) -> Listener {
         self.store.ring.listen()
     }
 
-    /// Events with `from <= mod_revision`, whole revisions, at most about `max` events, from
-    /// the ring; `None` when the ring does not reach back to `from`, as it does to no time without a
-    /// [listener](Self::listen).
+    /// Returns roughly `max` events with `mod_revision >= from` from the ring buffer, without
+    /// splitting a revision. Returns `None` if the buffer does not reach back to `from`. Nothing is
+    /// buffered without a [listener](Self::listen).
     ///
-    /// Compaction takes nothing from the ring: who was listening when a change was made sees it,
-    /// however soon it was compacted. Whether a revision may still be asked for is `history`'s to
-    /// say.
+    /// Compaction does not affect the buffer, so a listener sees a change even if it is compacted
+    /// immediately. `history` is what rejects compacted revisions.
     ///
-    /// An event without `prev_kv` may still have one that was not in memory: see
+    /// `prev_kv` is unset if the previous value was not cached; see
     /// [`StateMachine::event_prev_kv`].
     #[must_use]
     pub fn recent_events(&self, from: Revision, max: usize) -> Option<Vec<Arc<Event>>> {
         self.store.ring.since(from, max)
     }
 
-    /// The version that `event` replaced, for watchers that asked for it: absent for a create,
-    /// and where it is compacted.
+    /// Returns the version that `event` replaced, or `None` if the event created the key or that
+    /// version is compacted.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn event_prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Error> {
         let is_create = event.kind == EventKind::Put && event.kv.version == 1;
         if is_create || event.prev_kv.is_some() {
@@ -393,22 +393,22 @@ impl StateMachine {
         self.version_at(&event.kv.key, event.kv.mod_revision - 1)
     }
 
-    /// The version of `key` visible at `revision`; `None` where there is none, also where it
-    /// is compacted.
+    /// Returns the version of `key` visible at `revision`, or `None` if it is absent or compacted.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn version_at(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, Error> {
         self.store.version_at(key, revision)
     }
 
-    /// Events of `range` from history, for watchers behind the ring: those with
-    /// `from <= mod_revision` that compaction keeps, whole revisions, about `max` at most.
-    /// Bounded work: a page may be empty and still have a `next`.
+    /// Reads events in `range` from history, for watchers that have fallen behind the ring buffer.
+    /// Returns up to roughly `max` uncompacted events with `mod_revision >= from`, without
+    /// splitting a revision. Work per call is bounded, so an empty page is not necessarily the
+    /// last.
     ///
     /// # Errors
-    /// Outer: [`Error`], the node must stop. Inner: [`Rejected::Compacted`] where `from` is
-    /// below the compact revision.
+    /// The outer [`Error`] is fatal. The inner error is [`Rejected::Compacted`] if `from` is below
+    /// the compact revision.
     pub fn history(
         &self,
         range: &KeyRange,

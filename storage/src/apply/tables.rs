@@ -1,4 +1,4 @@
-//! Small replicated tables, and which of their rows the engine does not have yet.
+//! Replicated metadata tables and their unflushed rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +10,11 @@ use crate::{
     mvcc::NEVER_COMPACTED,
 };
 
-/// Rows of the engine to write (`None`: delete) with the next flush.
+/// Engine rows to write in the next flush. `None` deletes the row.
 pub(super) type Rows = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Alarms, member attributes and the list of remote members; the rows of the lease table and the compact revision pass
-/// through here on their way to the engine.
+/// Alarms, member attributes and the list of remote members. Also buffers lease rows and the
+/// compact revision until the next flush.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
     alarms: BTreeSet<(u64, AlarmKind)>,
@@ -31,13 +31,13 @@ impl Tables {
         self.dirty.insert(key, row);
     }
 
-    /// Rows changed since the last call.
+    /// Drains the rows changed since the last call.
     pub(super) fn take_dirty(&mut self) -> Rows {
         self.dirty_bytes = 0;
         std::mem::take(&mut self.dirty)
     }
 
-    /// About the bytes of changed rows.
+    /// Returns the approximate size of the changed rows.
     pub(super) fn dirty_bytes(&self) -> u64 {
         self.dirty_bytes
     }
@@ -84,7 +84,7 @@ impl Tables {
         }
     }
 
-    /// False where it was not raised.
+    /// Clears an alarm. Returns false if it was not raised.
     pub(super) fn clear(&mut self, member_id: u64, alarm: AlarmKind) -> bool {
         let was_raised = self.alarms.remove(&(member_id, alarm));
         if was_raised {
@@ -101,7 +101,7 @@ impl Tables {
         self.alarms.iter().copied()
     }
 
-    /// All rows, for a snapshot.
+    /// Returns all rows, for a snapshot.
     pub(super) fn rows(&self, compact_revision: Revision) -> Vec<(Vec<u8>, Vec<u8>)> {
         let alarm = |&(member_id, alarm): &(u64, AlarmKind)| {
             (keys::alarm_key(member_id, alarm.number()), Vec::new())
@@ -119,7 +119,7 @@ impl Tables {
         rows
     }
 
-    /// Takes a stored row of these tables in.
+    /// Loads a stored alarm or member row.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
         let member_id = keys::decode_u64_key(key)?;
         match key.first() {

@@ -23,14 +23,14 @@ pub(crate) fn options() -> Options {
     Options { cache_bytes: 1 << 20, events_max: 1000, events_bytes_max: 1 << 20, quota_bytes: 0 }
 }
 
-/// A fresh one, whose events are kept.
+/// Creates an empty state machine that buffers events.
 pub(crate) fn machine() -> StateMachine {
     let machine = StateMachine::open(Arc::new(MemoryEngine::default()), options()).unwrap();
     std::mem::forget(machine.listen());
     machine
 }
 
-/// Three keys, each with its name as its value.
+/// Creates a state machine with the keys a, b and c, each set to its own name.
 fn abc_machine() -> StateMachine {
     let mut machine = machine();
     for key in ["a", "b", "c"] {
@@ -60,7 +60,7 @@ fn all() -> Range {
 }
 
 impl StateMachine {
-    /// Applies one command as an entry of its own.
+    /// Applies a single command in its own entry.
     pub(crate) fn apply_one(&mut self, command: Command) -> Applied {
         let index = self.last_applied().map_or(1, |last_applied| last_applied.index + 1);
         let last_applied = LastApplied { index, payload: Bytes::from(index.to_string()) };
@@ -77,7 +77,7 @@ impl StateMachine {
         assert_eq!(
             (self.revision(), self.hash_kv(0).unwrap()),
             before,
-            "a refusal changes nothing"
+            "a rejected command must not change state"
         );
         rejected
     }
@@ -106,7 +106,7 @@ impl StateMachine {
         self.range(range).unwrap().unwrap()
     }
 
-    /// "key=value@mod" of everything that a range answers.
+    /// Formats the result of a range as "key=value@mod" strings.
     fn get_formatted(&self, range: &Range) -> Vec<String> {
         self.get(range).kvs.iter().map(format_kv).collect()
     }

@@ -1,16 +1,16 @@
-//! May this caller do that? The only place that decides it.
+//! Authorization. All permission checks are made here.
 //!
-//! | what | needs |
+//! | operation | requires |
 //! |---|---|
-//! | range, watch | READ on all of it |
-//! | put | WRITE; READ with `prev_kv`; WRITE on what else hangs on its lease |
-//! | delete | WRITE on all of it; READ with `prev_kv` |
-//! | transaction | READ for compares; the above for the operations of **both** branches, nested ones too |
-//! | lease revoke, keep-alive | WRITE on all its keys |
-//! | lease keys, lease list | READ on all its keys, on all keys of all leases |
-//! | lease grant, TTL, status, members, alarm list | any user |
-//! | own user, own role | the user |
-//! | all else | the role root |
+//! | range, watch | READ on the whole range |
+//! | put | WRITE; READ with `prev_kv`; WRITE on all keys attached to its lease |
+//! | delete | WRITE on the whole range; READ with `prev_kv` |
+//! | transaction | READ for compares; the above for **both** branches, recursively |
+//! | lease revoke, keep-alive | WRITE on all attached keys |
+//! | lease keys, lease list | READ on all keys attached to the lease, or to any lease |
+//! | lease grant, TTL, status, members, alarm list | any authenticated user |
+//! | get user, get role | being that user, or having that role |
+//! | everything else | the root role |
 
 use super::{Auth, AuthChange, Caller, ROOT, tables::User};
 use crate::{
@@ -21,40 +21,40 @@ use crate::{
     v2,
 };
 
-/// What somebody wants.
+/// An operation to authorize.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum AccessRequest<'a> {
-    /// To run a command.
+    /// Apply a command.
     Command(&'a Command),
-    /// To read.
+    /// Read a range.
     Range(&'a Range),
-    /// To run a transaction of reads.
+    /// Run a read-only transaction.
     Txn(&'a Txn),
-    /// To see the changes of a key or range (in etcd's convention) from now on.
+    /// Watch a key or range.
     Watch {
         /// First key.
         key: &'a [u8],
-        /// Exclusive end; empty: one key; `\0`: no end.
+        /// Exclusive end. Empty selects a single key; `\0` means unbounded.
         range_end: &'a [u8],
     },
-    /// To keep a lease alive.
+    /// Keep a lease alive.
     LeaseRenew(LeaseId),
-    /// To see the keys of a lease.
+    /// List the keys attached to a lease.
     LeaseKeys(LeaseId),
-    /// To see all leases.
+    /// List all leases.
     LeaseList,
-    /// Something open to every user.
+    /// An operation open to any authenticated user.
     Authenticated,
-    /// Something for root only: members, maintenance, users and roles.
+    /// An operation that requires root: membership, maintenance, or user and role management.
     Admin,
-    /// To see the roles of a user.
+    /// Get the roles of a user.
     User(&'a str),
-    /// To see the permissions of a role.
+    /// Get the permissions of a role.
     Role(&'a str),
 }
 
-/// A caller that is a user, while authentication is on.
+/// Permission checks for an authenticated user.
 struct UserAccess<'a> {
     auth: &'a Auth,
     leases: &'a LeaseTable,
@@ -64,7 +64,7 @@ struct UserAccess<'a> {
 }
 
 impl Auth {
-    /// Decides whether `caller` may do `ask`.
+    /// Checks whether `caller` is permitted to perform `request`.
     ///
     /// # Errors
     /// [`Rejected::UserEmpty`], [`Rejected::InvalidAuthToken`], [`Rejected::AuthOldRevision`],
@@ -77,12 +77,12 @@ impl Auth {
     ) -> Result<(), Rejected> {
         if let AccessRequest::Command(command) = request {
             match (command, caller) {
-                // What members do by themselves is never done for somebody.
+                // Internal commands never run on behalf of a caller.
                 (internal, Caller::Anonymous) if is_internal(internal) => return Ok(()),
                 (internal, _) if is_internal(internal) => return Err(Rejected::PermissionDenied),
                 (Command::As { .. }, _) => return Err(Rejected::PermissionDenied),
-                // Who logs in has no name yet; the password was checked, and the change checks
-                // that nothing has changed since.
+                // A login has no identity yet. The password is already verified, and applying the
+                // login checks that the auth revision is unchanged.
                 (Command::Auth(AuthChange::Login { .. }), _) => return Ok(()),
                 _ => {}
             }
@@ -112,7 +112,7 @@ impl Auth {
     }
 }
 
-/// Commands that no client sends.
+/// Returns true for commands that only members propose.
 fn is_internal(command: &Command) -> bool {
     match command {
         Command::LeaseExpire { .. }
@@ -125,8 +125,8 @@ fn is_internal(command: &Command) -> bool {
     }
 }
 
-/// Rights on keys are those of the revision that the caller has proven himself at; what needs
-/// root or any user goes by the present tables, as in etcd.
+/// Returns true for requests that need credentials from the current auth revision. As in etcd,
+/// other requests are checked against the current tables regardless of revision.
 fn accesses_keys(request: &AccessRequest<'_>) -> bool {
     match request {
         AccessRequest::Command(command) => matches!(
@@ -185,7 +185,7 @@ impl UserAccess<'_> {
         }
     }
 
-    /// Deeper transactions than apply runs are refused, so the recursion is bounded.
+    /// Rejects transactions nested deeper than apply allows, which bounds the recursion.
     fn txn(&self, txn: &Txn) -> Result<(), Rejected> {
         if txn::depth(txn) > txn::TXN_DEPTH_MAX {
             return Err(Rejected::TooManyOps);
@@ -211,7 +211,7 @@ impl UserAccess<'_> {
         if put.prev_kv {
             self.check_read(&put.key, b"")?;
         }
-        // Otherwise the lease would delete what this user may not write.
+        // Otherwise the user could share a lease with keys it may not write.
         if put.lease != 0 { self.check_lease_write(put.lease) } else { Ok(()) }
     }
 

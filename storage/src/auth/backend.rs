@@ -1,10 +1,10 @@
-//! The tables as an etcd backend has them, and back.
+//! Converts the auth tables to and from etcd's backend format.
 
 use super::{FIRST_REVISION, PasswordHash, Permission, tables};
 use crate::etcd::{self, AuthTables};
 
 impl tables::Auth {
-    /// The tables for a backend.
+    /// Converts the tables to the backend format.
     pub(crate) fn to_backend(&self) -> AuthTables {
         let user = |(name, user): (&String, &tables::User)| etcd::User {
             name: name.as_bytes().to_vec(),
@@ -25,11 +25,11 @@ impl tables::Auth {
         }
     }
 
-    /// The tables in a backend; `None` where they cannot be: a name that is no text, a kind of
-    /// permission beyond any number etcd has.
+    /// Builds the tables from a backend. Returns `None` if a name is not UTF-8 or a permission type
+    /// is out of range.
     pub(crate) fn from_backend(backend: &AuthTables) -> Option<Self> {
         let mut auth = Self { enabled: backend.enabled, ..Self::default() };
-        // A row is written from the first change on, so that there is one where there are users.
+        // Rows are only written past the initial revision, so non-empty tables must be past it.
         let min_revision = FIRST_REVISION + u64::from(!backend.is_empty());
         auth.revision = backend.revision.max(min_revision);
         for role in &backend.roles {

@@ -1,39 +1,39 @@
-//! What happened to logins since somebody last looked: from apply to a member's tokens.
+//! A queue that carries login changes from apply to the member's token store.
 
 use std::sync::Arc;
 
 use super::TokenDigest;
 
-/// Changes kept for the member to take.
+/// Maximum number of queued changes.
 const CHANGES_MAX: usize = 65_536;
 
-/// One change of who is logged in.
+/// A change to the set of valid tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoginChange {
-    /// A token was handed out.
+    /// A token was issued.
     Issued {
-        /// To whom.
+        /// User name.
         name: Arc<str>,
-        /// What it is known by.
+        /// Digest of the token.
         token: TokenDigest,
         /// Log index of the login: part of the token.
         index: u64,
     },
-    /// A user's tokens end: his account or password changed.
+    /// A user's tokens were revoked because the user was deleted or its password changed.
     Revoked {
         /// User name.
         name: String,
     },
-    /// All tokens end: authentication was switched off.
+    /// All tokens were revoked because authentication was disabled.
     AllRevoked,
 }
 
-/// What a member takes from the feed.
+/// The changes drained from the feed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoginChanges {
-    /// Changes before these are lost: no earlier token is to be trusted.
+    /// Earlier changes were lost, so all earlier tokens must be invalidated.
     pub gap: bool,
-    /// Changes in their order.
+    /// The changes, in apply order.
     pub changes: Vec<LoginChange>,
 }
 
@@ -42,7 +42,7 @@ pub struct LoginChanges {
 pub(crate) struct LoginFeed(LoginChanges);
 
 impl Default for LoginFeed {
-    /// What happened before is not known.
+    /// Starts with a gap, because earlier changes are unknown.
     fn default() -> Self {
         Self(LoginChanges { gap: true, changes: Vec::new() })
     }
@@ -60,7 +60,7 @@ impl LoginFeed {
         self.0.gap || !self.0.changes.is_empty()
     }
 
-    /// The changes since the last call.
+    /// Drains the changes queued since the last call.
     pub(crate) fn take(&mut self) -> LoginChanges {
         std::mem::take(&mut self.0)
     }
@@ -75,7 +75,7 @@ mod tests {
         let mut feed = LoginFeed::default();
         feed.push(LoginChange::AllRevoked);
         let first = LoginChanges { gap: true, changes: vec![LoginChange::AllRevoked] };
-        assert_eq!(feed.take(), first, "a login right after a start or snapshot counts");
+        assert_eq!(feed.take(), first, "a login right after startup or a snapshot is kept");
         assert!(!feed.has_pending());
         for _ in 0..=CHANGES_MAX {
             feed.push(LoginChange::AllRevoked);

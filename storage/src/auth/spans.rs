@@ -1,22 +1,22 @@
-//! Key ranges granted to a user, merged, so that neighbouring rights cover what spans them.
+//! The key ranges granted to a user, merged so that a request can span adjacent permissions.
 
 use bytes::Bytes;
 
-/// Disjoint half-open spans by start, none touching the next.
+/// Disjoint, non-adjacent, half-open spans, sorted by start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Spans(Vec<Span>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Span {
     start: Bytes,
-    /// Exclusive; `None`: no end.
+    /// Exclusive end, or `None` if unbounded.
     end: Option<Bytes>,
 }
 
-/// Exclusive end of a range of etcd's convention.
+/// Converts an etcd `range_end` to an exclusive bound.
 fn exclusive_end(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
     match range_end {
-        // The least key above a single one.
+        // A single key ends at its immediate successor.
         [] => Some([key, &[0]].concat().into()),
         [0] => None,
         end => Some(Bytes::copy_from_slice(end)),
@@ -24,7 +24,7 @@ fn exclusive_end(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
 }
 
 impl Spans {
-    /// Merges ranges given as first key and end in etcd's convention; empty ones are left out.
+    /// Merges etcd-style `(key, range_end)` pairs, skipping empty ranges.
     pub(super) fn from_ranges<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut spans: Vec<_> = ranges
             .map(|(key, range_end)| Span { start: key.clone(), end: exclusive_end(key, range_end) })
@@ -50,9 +50,9 @@ impl Spans {
         Self(merged)
     }
 
-    /// True where every key of the range is granted.
+    /// Returns true if every key in the range is granted.
     ///
-    /// A range whose end is not above its key holds no key; as in etcd it goes by its key alone.
+    /// As in etcd, an empty or inverted range is checked by its start key alone.
     pub(super) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let is_range = range_end == [0] || range_end > key;
         let end = exclusive_end(key, if is_range { range_end } else { &[] });

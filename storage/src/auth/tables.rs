@@ -1,4 +1,4 @@
-//! The tables and the rules of their changes.
+//! The auth tables and the commands that change them.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use crate::{
     keys::{self, corrupt},
 };
 
-/// Rows of the engine: key and value, `None` to delete.
+/// Engine rows to write. A `None` value deletes the key.
 pub(crate) type Rows = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// A user, with what his roles grant.
+/// A user and the key ranges that its roles grant.
 #[derive(Debug, Default)]
 pub(super) struct User {
     /// `None`: no password.
     pub(super) password: Option<PasswordHash>,
-    /// Ascending.
+    /// Sorted by name.
     pub(super) roles: Vec<String>,
     pub(super) readable: Spans,
     pub(super) writable: Spans,
@@ -30,11 +30,11 @@ impl User {
     }
 }
 
-/// See the module [`crate::auth`].
+/// The replicated auth store: users, roles, the enabled flag and the auth revision.
 #[derive(Debug)]
 pub(crate) struct Auth {
     pub(super) users: BTreeMap<String, User>,
-    /// Permissions by key; see [`sort_like_go`] for those of one key.
+    /// Each role's permissions, sorted by key. See [`sort_like_go`] for the order of ties.
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     pub(super) enabled: bool,
     pub(super) revision: u64,
@@ -51,12 +51,12 @@ impl Default for Auth {
     }
 }
 
-/// What a change left to do.
+/// Side effects of a change, for the caller to carry out.
 #[derive(Debug, Default)]
 pub(crate) struct Effect {
     /// Rows to write.
     pub(crate) rows: Rows,
-    /// What it means for tokens.
+    /// The effect on tokens.
     pub(crate) login: Option<LoginChange>,
 }
 
@@ -77,17 +77,17 @@ impl Auth {
         self.roles.keys().cloned().collect()
     }
 
-    /// Roles of a user.
+    /// Returns the roles of a user.
     pub(crate) fn user_roles(&self, name: &str) -> Result<Vec<String>, Rejected> {
         Ok(self.users.get(name).ok_or(Rejected::UserNotFound)?.roles.clone())
     }
 
-    /// Permissions of a role.
+    /// Returns the permissions of a role.
     pub(crate) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Rejected> {
         self.roles.get(role).cloned().ok_or(Rejected::RoleNotFound)
     }
 
-    /// The hash that a password must match. Inner `None`: nothing matches.
+    /// Returns the password hash of a user.
     pub(crate) fn password(&self, name: &str) -> Result<PasswordHash, Rejected> {
         if !self.enabled {
             return Err(Rejected::AuthNotEnabled);
@@ -96,7 +96,7 @@ impl Auth {
         user.password.clone().ok_or(Rejected::NoPasswordUser)
     }
 
-    /// Applies a change; `index` is the log's. A refused change has changed nothing.
+    /// Applies the change at log index `index`. A rejected change has no effect.
     pub(crate) fn change(&mut self, change: AuthChange, index: u64) -> Result<Effect, Rejected> {
         let mut effect = Effect::default();
         match change {
@@ -123,7 +123,7 @@ impl Auth {
             }
             AuthChange::UserChangePassword { name, password } => {
                 let user = self.users.get_mut(&name).ok_or(Rejected::UserNotFound)?;
-                // A user without a password gets none this way, and that is no error in etcd.
+                // As in etcd, this succeeds without setting a password on a no-password user.
                 if user.password.is_some() {
                     user.password = Some(password.ok_or(Rejected::NoPasswordUser)?);
                 }
@@ -207,7 +207,7 @@ impl Auth {
         Ok(())
     }
 
-    /// While authentication is on, the user and the role root stay.
+    /// Protects the root user and role while authentication is enabled.
     fn check_not_root(&self, name: &str) -> Result<(), Rejected> {
         if self.enabled && name == ROOT { Err(Rejected::InvalidAuthManagement) } else { Ok(()) }
     }
@@ -219,7 +219,7 @@ impl Auth {
         effect: &mut Effect,
     ) -> Result<(), Rejected> {
         let user = self.users.get_mut(name).ok_or(Rejected::UserNotFound)?;
-        // The role root means something without being in the table.
+        // The root role is valid even if it is not in the table.
         if role != ROOT && !self.roles.contains_key(&role) {
             return Err(Rejected::RoleNotFound);
         }
@@ -258,8 +258,8 @@ impl Auth {
         Ok(())
     }
 
-    /// As every etcd release does, only the first permission of a key is replaced; the list
-    /// stays ordered by key alone.
+    /// As in every etcd release, only the first permission with the same key can be updated, and
+    /// the list is sorted by key only.
     fn grant_permission(
         &mut self,
         name: &str,
@@ -290,7 +290,7 @@ impl Auth {
         self.users.iter().filter(has_role).map(|(name, _)| name.clone()).collect()
     }
 
-    /// A user changed: what his roles grant is merged anew, and his row is written.
+    /// Rebuilds the spans of a changed user and queues its row.
     fn update_user(&mut self, name: &str, effect: &mut Effect) {
         self.rebuild_spans(name);
         if let Some(user) = self.users.get(name) {
@@ -322,7 +322,7 @@ impl Auth {
         codec::encode(&(self.enabled, self.revision))
     }
 
-    /// All rows, for a snapshot; none where nothing was ever changed.
+    /// Returns all rows for a snapshot, or no rows if the tables were never changed.
     pub(crate) fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         if self.revision == FIRST_REVISION && !self.enabled {
             return Vec::new();
@@ -333,14 +333,14 @@ impl Auth {
         users.chain(roles).chain([status]).collect()
     }
 
-    /// Takes a stored row in; [`Auth::complete`] once all are.
+    /// Loads a stored row. Call [`Auth::finish_load`] after the last one.
     ///
     /// # Errors
     /// [`Error::Corrupt`].
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
         let bad = |detail: String| corrupt("auth row", detail);
         let malformed = |error: codec::Error| bad(error.to_string());
-        let (&table, name) = key.split_first().ok_or_else(|| bad("it has no key".to_owned()))?;
+        let (&table, name) = key.split_first().ok_or_else(|| bad("empty key".to_owned()))?;
         let name = || {
             let name = std::str::from_utf8(name).map_err(|error| bad(error.to_string()))?;
             Ok::<_, Error>(name.to_owned())
@@ -359,7 +359,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Merges what all roles grant, after the last row is loaded.
+    /// Builds the spans of all users after the last row is loaded.
     pub(crate) fn finish_load(&mut self) {
         for name in self.user_names() {
             self.rebuild_spans(&name);
@@ -367,8 +367,8 @@ impl Auth {
     }
 }
 
-/// Sorts by key. Permissions of one key come out as Go's sort of a short list leaves them, since
-/// clients see the order: a pass over pairs six apart, then insertion.
+/// Sorts by key. Clients can see the order of ties, so this reproduces Go's sort for short slices:
+/// one Shell sort pass with gap 6, then insertion sort.
 fn sort_like_go(role: &mut [Permission]) {
     const GAP: usize = 6;
     let less = |role: &[Permission], i: usize, other: usize| {

@@ -48,7 +48,8 @@ impl StateMachine {
         self.apply_one(command).outcome
     }
 
-    /// A machine with root, users with the given permissions in a role each, and auth on.
+    /// Creates a state machine with auth enabled, root, and the given users, each with its own
+    /// role.
     fn with_users(users: &[(&str, Vec<Permission>)]) -> Self {
         let mut machine = machine();
         let mut change = |change| machine.auth_change(change).map(drop).unwrap();
@@ -91,7 +92,7 @@ fn changes_follow_etcd_rules_and_bump_revision() {
     let delete_user = |name: &str| AuthChange::UserDelete { name: name.into() };
     let delete_role = |name: &str| AuthChange::RoleDelete { name: name.into() };
     let no_permission = AuthChange::RoleGrantPermission { name: "r".into(), permission: None };
-    // Each change, its refusal, and the auth revision after it.
+    // (change, expected error, resulting auth revision)
     let steps: Vec<(AuthChange, Option<Rejected>, u64)> = vec![
         (AuthChange::Enable, Some(Rejected::RootUserMissing), 1),
         (AuthChange::Disable, None, 1),
@@ -147,7 +148,7 @@ fn changes_follow_etcd_rules_and_bump_revision() {
     }
     assert_eq!(machine.users(), ["u"]);
     assert_eq!(machine.user_roles("u"), Ok(vec![]), "the role was deleted");
-    assert_eq!(machine.revision(), 1, "users and roles are no keys");
+    assert_eq!(machine.revision(), 1, "auth changes do not bump the store revision");
 }
 
 #[test]
@@ -160,9 +161,9 @@ fn permissions_are_listed_in_etcd_order() {
     let listed = machine.role_permissions("d").unwrap();
     let listed: Vec<_> = listed.iter().map(|p| (p.kind, &p.range_end[..])).collect();
     let want: [(i32, &[u8]); 5] = [(1, b"c"), (1, b"d"), (2, b"d"), (0, b""), (1, b"")];
-    assert_eq!(listed, want, "as etcd lists it");
+    assert_eq!(listed, want, "order must match etcd");
 
-    // From seven on, Go's sort moves what is far away first.
+    // With seven or more elements, Go's sort starts with a Shell sort pass.
     machine.auth_change(role_add("r")).unwrap();
     for (kind, key, end) in [
         (0, "b", ""),
@@ -186,7 +187,7 @@ fn permissions_are_listed_in_etcd_order() {
         (0, b"b", b""),
         (1, b"c", b"\0"),
     ];
-    assert_eq!(listed, want, "as etcd lists it");
+    assert_eq!(listed, want, "order must match etcd");
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn login_requires_current_auth_revision() {
         Command::Auth(AuthChange::Login { name: name.into(), auth_revision, token })
     };
     let revision = machine.auth_revision();
-    assert!(machine.take_login_changes().gap, "nobody has looked before");
+    assert!(machine.take_login_changes().gap, "the first read reports a gap");
     assert!(machine.apply_one(login("u", revision, Some([7; 32]))).outcome.is_ok());
     let index = machine.last_applied().unwrap().index;
     let issued = LoginChange::Issued { name: "u".into(), token: [7; 32], index };
@@ -246,7 +247,7 @@ fn only_internal_commands_need_no_caller() {
     }
 }
 
-/// CVE-2026-44283: a put in a transaction hung keys on leases of others.
+/// CVE-2026-44283: a put in a transaction could attach keys to other users' leases.
 #[test]
 fn lease_access_requires_permission_on_attached_keys() {
     let all = vec![permission(2, "\0", "\0")];
@@ -258,14 +259,14 @@ fn lease_access_requires_permission_on_attached_keys() {
     let (all, w, r) = (machine.caller("all"), machine.caller("w"), machine.caller("r"));
     let put = |key: &str| Command::Put(Put { key: b(key), lease: 1, ..Put::default() });
     machine.apply_one(as_caller(&w, Command::LeaseGrant { id: 1, ttl_s: 10 })).outcome.unwrap();
-    assert!(machine.authorize(&w, &AccessRequest::LeaseRenew(1)).is_ok(), "nothing hangs on it");
+    assert!(machine.authorize(&w, &AccessRequest::LeaseRenew(1)).is_ok(), "no keys are attached");
     machine.apply_one(as_caller(&w, put("w"))).outcome.unwrap();
     machine.apply_one(as_caller(&all, put("k"))).outcome.unwrap();
     let denied = Err(Rejected::PermissionDenied);
     assert_eq!(
         machine.apply_one(as_caller(&w, put("w"))).outcome,
         denied,
-        "it would expire k with it"
+        "k is attached to the lease"
     );
     let nested = Txn { success: vec![TxnOp::Txn(Txn::default())], ..Txn::default() };
     let mut hidden = nested.clone();
@@ -291,8 +292,7 @@ fn lease_access_requires_permission_on_attached_keys() {
     machine.apply_one(as_caller(&all, Command::LeaseRevoke { id: 1 })).outcome.unwrap();
 }
 
-/// CVE-2026-33343, and Consul CVE-2021-38698: a transaction is no way around the rights of what is
-/// in it, however deep.
+/// CVE-2026-33343 and Consul CVE-2021-38698: nesting must not bypass permission checks.
 #[test]
 fn authorizes_nested_txns_and_limits_depth() {
     let machine = StateMachine::with_users(&[("u", vec![permission(2, "k", "")])]);
@@ -313,7 +313,8 @@ fn authorizes_nested_txns_and_limits_depth() {
     assert_eq!(machine.authorize(&caller, &AccessRequest::Txn(&txn)), Err(Rejected::TooManyOps));
 }
 
-/// CVE-2021-28235, GHSA-528j: passwords went into logs. Only a hash gets here, and not even that is shown.
+/// CVE-2021-28235, GHSA-528j: passwords leaked into logs. Commands carry only a hash, which is
+/// redacted.
 #[test]
 fn secrets_are_not_in_debug_output() {
     let change = AuthChange::UserAdd {
@@ -354,7 +355,7 @@ fn tables_survive_a_restart_and_a_snapshot() {
         importer.add_chunk(&chunk).unwrap();
     }
     importer.finish().unwrap();
-    // A member that installs a snapshot keeps its switch, and hears of it there.
+    // Installing a snapshot updates the existing flag.
     let mut installed = self::machine();
     let flag = installed.auth_enabled_flag();
     assert!(!flag.load(std::sync::atomic::Ordering::Acquire));
@@ -373,14 +374,14 @@ fn tables_survive_a_restart_and_a_snapshot() {
         let range = |key: &str| Range { key: b(key), ..Range::default() };
         assert!(
             other.authorize(&u, &AccessRequest::Range(&range("b"))).is_ok(),
-            "grants are merged anew"
+            "spans are rebuilt"
         );
         assert!(other.authorize(&u, &AccessRequest::Range(&range("c"))).is_err());
-        assert!(other.take_login_changes().gap, "tokens of before are not known");
+        assert!(other.take_login_changes().gap, "earlier tokens are unknown");
     }
 }
 
-// ---- an independent evaluator of rights: point by point instead of by merged spans
+// Reference implementation that checks individual keys instead of merged spans.
 
 fn contains(permission: &Permission, key: &[u8]) -> bool {
     match &permission.range_end[..] {
@@ -395,10 +396,10 @@ fn is_permitted(permissions: &[Permission], kinds: [i32; 2], key: &[u8], range_e
     let requested =
         Permission { kind: 0, key: key.to_vec().into(), range_end: range_end.to_vec().into() };
     if !range_end.is_empty() && range_end != [0] && range_end <= key {
-        // Holds no key: nothing can be got by it. It goes by its key.
+        // An empty range exposes nothing and is checked by its start key.
         return granted.iter().any(|p| contains(p, key));
     }
-    // Where coverage can change: at the start, and wherever a grant ends or begins.
+    // Coverage can only change at the start key and at the bounds of a permission.
     let mut points = vec![key.to_vec()];
     for p in &granted {
         points.push(p.key.to_vec());
@@ -406,7 +407,7 @@ fn is_permitted(permissions: &[Permission], kinds: [i32; 2], key: &[u8], range_e
         points.push(p.range_end.to_vec());
     }
     points.retain(|point| contains(&requested, point));
-    // From-key ranges also need somebody who grants without an end.
+    // An unbounded range also needs an unbounded permission.
     let open = range_end != [0] || granted.iter().any(|p| p.range_end[..] == [0]);
     open && points.iter().all(|point| granted.iter().any(|p| contains(p, point)))
 }
@@ -419,11 +420,11 @@ fn can_write(permissions: &[Permission], key: &[u8], range_end: &[u8]) -> bool {
     is_permitted(permissions, [1, 2], key, range_end)
 }
 
-/// Keys of the leases in the tests of transactions; other ids are of no lease.
+/// Leases and their keys in the transaction tests. No other leases exist.
 const LEASED: [(LeaseId, &[&str]); 3] = [(1, &["a", "ca"]), (2, &["e"]), (3, &[])];
 
-/// Whether all keys that hang on a lease may be written: whoever puts a key on it can keep it alive
-/// no longer than they live, and ends them with it.
+/// Returns true if all keys attached to the lease are writable, which attaching another key
+/// requires.
 fn can_write_lease(permissions: &[Permission], lease: LeaseId) -> bool {
     let keys = LEASED.iter().find(|(id, _)| *id == lease).map_or(&[][..], |(_, keys)| *keys);
     keys.iter().all(|key| can_write(permissions, key.as_bytes(), b""))
@@ -451,7 +452,7 @@ fn any_key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["a", "a\0", "b", "c", "ca", "d", "e"]).prop_map(b)
 }
 
-/// An end above the key, none, or no end at all.
+/// Generates a range end: bounded, empty or unbounded.
 fn any_end() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["", "", "\0", "a\0", "b", "c", "ca", "d", "e", "f"]).prop_map(b)
 }
@@ -474,7 +475,7 @@ fn any_op() -> impl Strategy<Value = TxnOp> {
             range_end,
             ..Range::default()
         })),
-        // Half of the puts without a lease, some on one that does not exist.
+        // Half of the puts have no lease, and some use a nonexistent one.
         (any_key(), any::<bool>(), prop::sample::select(vec![0, 0, 0, 0, 1, 2, 3, 4])).prop_map(
             |(key, prev_kv, lease)| TxnOp::Put(Put { key, prev_kv, lease, ..Put::default() })
         ),
@@ -509,7 +510,7 @@ fn any_txn() -> impl Strategy<Value = Txn> {
     })
 }
 
-/// Permissions spread over the roles of a user, as they are granted.
+/// Creates a state machine whose user has one role per permission.
 fn machine_for(permissions: &[Permission]) -> StateMachine {
     let mut machine = StateMachine::with_users(&[("u", vec![])]);
     let mut change = |change| machine.auth_change(change).map(drop).unwrap();
@@ -533,8 +534,8 @@ fn machine_for(permissions: &[Permission]) -> StateMachine {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// CVE-2026-33343, CVE-2026-44283: nested operations, `prev_kv` and leases of puts in
-    /// transactions were not asked about. Consul CVE-2021-38698: neither was one kind of operation.
+    /// CVE-2026-33343, CVE-2026-44283: nested operations, `prev_kv` and put leases in transactions
+    /// were not authorized. Consul CVE-2021-38698: one operation type was not authorized.
     #[test]
     fn authorization_matches_reference(
         permissions in any_permissions(),
@@ -548,14 +549,15 @@ proptest! {
         prop_assert_eq!(machine.authorize(&caller, &AccessRequest::Range(&range)).is_ok(), is_readable);
         let is_allowed = can_run_txn(&permissions, &txn);
         let result = machine.authorize(&caller, &AccessRequest::Txn(&txn));
-        prop_assert_eq!(result.is_ok(), is_allowed, "on the way of transactions that only read");
+        prop_assert_eq!(result.is_ok(), is_allowed, "read-only transaction path");
         let before = machine.revision();
         let outcome = machine.apply_one(as_caller(&caller, Command::Txn(txn))).outcome;
         prop_assert_eq!(outcome != Err(Rejected::PermissionDenied), is_allowed);
         prop_assert!(is_allowed || machine.revision() == before, "a rejected transaction changes nothing");
     }
 
-    /// GHSA-xg4h-6gfc-h4m8, by others CVE-2026-73499: the right on one key was enough to watch all keys behind it.
+    /// GHSA-xg4h-6gfc-h4m8 (also cited as CVE-2026-73499): permission on one key allowed watching
+    /// all later keys.
     #[test]
     fn watch_covers_only_readable_keys(
         permissions in any_permissions(),
@@ -575,7 +577,7 @@ proptest! {
             }
             prop_assert!(
                 range_end[..] != [0] || permissions.iter().any(|p| p.range_end[..] == [0]),
-                "a watch without end needs a right without end"
+                "an unbounded watch needs an unbounded permission"
             );
         }
     }

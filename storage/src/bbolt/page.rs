@@ -1,12 +1,12 @@
-//! Numbers of the format, page headers and meta pages.
+//! Format constants, page headers and meta pages.
 
-/// Bytes before the body of a page.
+/// Size of a page header.
 pub(super) const HEADER_BYTES: usize = 16;
-/// Bytes of a leaf or branch element.
+/// Size of a leaf or branch element.
 pub(super) const ELEMENT_BYTES: usize = 16;
-/// Bytes of a bucket's value before an inline page.
+/// Size of a bucket header, which precedes the inline page.
 pub(super) const BUCKET_BYTES: usize = 16;
-/// Bytes of a meta page that are in use, its header included.
+/// Used size of a meta page, including its header.
 pub(super) const META_BYTES: usize = HEADER_BYTES + 64;
 
 pub(super) const BRANCH: u16 = 0x01;
@@ -20,7 +20,7 @@ pub(super) const IS_BUCKET: u32 = 0x01;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// Page sizes that a file can have.
+/// Range of supported page sizes.
 pub(super) const PAGE_BYTES_MIN: usize = 512;
 pub(super) const PAGE_BYTES_MAX: usize = 64 << 10;
 
@@ -65,7 +65,7 @@ impl Header {
     }
 }
 
-/// What a meta page says.
+/// The contents of a meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) page_bytes: usize,
@@ -77,7 +77,7 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    /// The meta in the page that begins `bytes`, where it is whole.
+    /// Decodes the meta page at the start of `bytes`. Returns `None` if it is invalid.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let header = Header::decode(bytes)?;
         let body = bytes.get(HEADER_BYTES..META_BYTES)?;
@@ -97,7 +97,7 @@ impl Meta {
         })
     }
 
-    /// The whole page number `id` (0 or 1).
+    /// Encodes a full meta page with the given `id` (0 or 1).
     pub(super) fn encode(self, id: u64) -> Vec<u8> {
         let header = Header { id, flags: META, count: 0, overflow: 0 };
         let mut page = header.encode().to_vec();

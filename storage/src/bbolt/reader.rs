@@ -1,4 +1,4 @@
-//! Reading a database in order of its keys.
+//! Reads a database in key order.
 
 use std::{cell::Cell, fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
@@ -10,32 +10,32 @@ use super::{
     },
 };
 
-/// Levels of a tree at most; a branch page of the smallest size has room for several children,
-/// so a real tree is far lower.
+/// Maximum tree depth. Even the smallest branch page holds several children, so real trees are far
+/// shallower.
 const DEPTH_MAX: usize = 32;
 
-/// Largest page with its overflow that is read: a page holds one value beyond its size, and etcd
-/// takes no request of this size.
+/// Maximum size of a page including overflow. A page overflows by one value, and etcd accepts no
+/// request this large.
 const RUN_BYTES_MAX: u64 = 1 << 30;
 
-/// Bytes that can be read at any place.
+/// A random-access source of bytes.
 pub trait Source {
-    /// Fills `out` from `at` on.
+    /// Fills `out` with the bytes at `offset`.
     ///
     /// # Errors
-    /// The system's; [`io::ErrorKind::UnexpectedEof`] where there are fewer bytes.
+    /// Returns an I/O error, which is [`io::ErrorKind::UnexpectedEof`] if the source is too short.
     fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Bytes there are.
+    /// Returns the length in bytes.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any I/O error.
     fn len(&self) -> io::Result<u64>;
 
-    /// True where there are no bytes.
+    /// Returns true if the source is empty.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -64,12 +64,12 @@ impl Source for Vec<u8> {
     }
 }
 
-/// What [`Reader::walk`] has come to.
+/// An item visited by [`Reader::walk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item<'a> {
-    /// A bucket begins.
+    /// The start of the named bucket.
     Bucket(&'a [u8]),
-    /// A pair of the bucket begun last: key and value.
+    /// A key and value in the current bucket.
     Pair(&'a [u8], &'a [u8]),
 }
 
@@ -78,14 +78,14 @@ pub enum Item<'a> {
 pub struct Reader<S> {
     source: S,
     meta: Meta,
-    /// Pages that may still be read in this walk: each is reached once in a sound file.
+    /// Number of pages the current walk may still read. In a valid file each page is reached once.
     budget: Cell<u64>,
 }
 
-/// Takes a leaf element: its page, flags, and where key and value lie; false ends the walk.
+/// Callback for a leaf element: its page, flags, key range and value range. Returns false to stop.
 type Visit<'a, E> = &'a mut dyn FnMut(&Page, u32, Range<usize>, Range<usize>) -> Result<bool, E>;
 
-/// Takes a pair; false ends the walk.
+/// Callback for a key and value. Returns false to stop.
 type VisitPair<'a, E> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, E>;
 
 /// A page or an inline page in memory.
@@ -100,7 +100,7 @@ impl Page {
         Error::Corrupt { page: self.id, detail }
     }
 
-    /// Where key and value of leaf element `at` lie, and its flags.
+    /// Returns the flags, key range and value range of the leaf element at `index`.
     fn leaf(&self, index: usize) -> Option<(u32, Range<usize>, Range<usize>)> {
         let element = HEADER_BYTES + index * ELEMENT_BYTES;
         let field = |field: usize| u32_at(&self.bytes, element + 4 * field);
@@ -110,7 +110,7 @@ impl Page {
         (end <= self.bytes.len()).then_some((field(0)?, key..value, value..end))
     }
 
-    /// Child page of branch element `at`.
+    /// Returns the child page of the branch element at `index`.
     fn child(&self, index: usize) -> Option<u64> {
         u64_at(&self.bytes, HEADER_BYTES + index * ELEMENT_BYTES + 8)
     }
@@ -136,7 +136,7 @@ impl<S: Source> Reader<S> {
             Ok(Meta::decode(&bytes))
         };
         let mut newest = meta_at(0)?;
-        // Where the second one lies depends on the page size, which the first may not tell.
+        // The first meta page may be corrupt, so look for the second at every possible page size.
         let mut page_bytes = PAGE_BYTES_MIN;
         while page_bytes <= PAGE_BYTES_MAX {
             if let Some(meta) = meta_at(page_bytes as u64)?
@@ -148,7 +148,7 @@ impl<S: Source> Reader<S> {
             page_bytes *= 2;
         }
         let Some(meta) = newest else {
-            return Err(Error::NotADatabase("it has no valid meta page"));
+            return Err(Error::NotADatabase("no valid meta page"));
         };
         let expected = meta.pages.saturating_mul(meta.page_bytes as u64);
         if expected > len {
@@ -157,20 +157,20 @@ impl<S: Source> Reader<S> {
         Ok(Self { source, meta, budget: Cell::new(0) })
     }
 
-    /// Bytes of the database: pages in use times the page size. The file may be longer.
+    /// Returns the page count times the page size. The file may be larger.
     pub fn size_bytes(&self) -> u64 {
         self.meta.pages.saturating_mul(self.meta.page_bytes as u64)
     }
 
-    /// Gives the source back.
+    /// Returns the underlying source.
     pub fn into_source(self) -> S {
         self.source
     }
 
-    /// Visits all buckets and their pairs in order, until `each` returns false.
+    /// Visits all buckets and their pairs in order, until `visitor` returns false.
     ///
     /// # Errors
-    /// [`Error`], and what `each` returns.
+    /// Returns an [`Error`] or the error from `visitor`.
     pub fn walk<E: From<Error>>(
         &self,
         mut visitor: impl FnMut(Item<'_>) -> Result<bool, E>,
@@ -178,7 +178,7 @@ impl<S: Source> Reader<S> {
         self.budget.set(self.meta.pages);
         self.walk_tree(self.meta.root, 0, &mut None, &mut |page, flags, key, value| {
             if flags & IS_BUCKET == 0 {
-                return Err(page.corrupt("a pair lies outside of any bucket").into());
+                return Err(page.corrupt("key is not in a bucket").into());
             }
             if !visitor(Item::Bucket(&page.bytes[key]))? {
                 return Ok(false);
@@ -188,11 +188,11 @@ impl<S: Source> Reader<S> {
         Ok(())
     }
 
-    /// Visits the pairs of one bucket in order, until `each` returns false. `Ok(false)`: there is
-    /// no such bucket.
+    /// Visits the pairs of one bucket in order, until `visitor` returns false. Returns `Ok(false)`
+    /// if the bucket does not exist.
     ///
     /// # Errors
-    /// [`Error`], and what `each` returns.
+    /// Returns an [`Error`] or the error from `visitor`.
     pub fn pairs<E: From<Error>>(
         &self,
         bucket: &[u8],
@@ -211,7 +211,7 @@ impl<S: Source> Reader<S> {
         Ok(found)
     }
 
-    /// Visits the pairs of the bucket whose value lies at `value` in `page`.
+    /// Visits the pairs of the bucket whose header is at `value` in `page`.
     fn walk_bucket<E: From<Error>>(
         &self,
         page: &Page,
@@ -221,7 +221,7 @@ impl<S: Source> Reader<S> {
         let value = &page.bytes[value];
         let mut visit = |page: &Page, flags: u32, key: Range<usize>, value: Range<usize>| {
             if flags & IS_BUCKET != 0 {
-                return Err(page.corrupt("a bucket lies in a bucket").into());
+                return Err(page.corrupt("unexpected nested bucket").into());
             }
             visitor(&page.bytes[key], &page.bytes[value])
         };
@@ -229,19 +229,19 @@ impl<S: Source> Reader<S> {
             Some(0) => {
                 let bytes = value.get(BUCKET_BYTES..).unwrap_or_default().to_vec();
                 let header = Header::decode(&bytes)
-                    .ok_or_else(|| page.corrupt("an inline bucket is cut short"))?;
+                    .ok_or_else(|| page.corrupt("truncated inline bucket"))?;
                 let inline = Page { id: page.id, header, bytes };
                 if header.flags & LEAF == 0 {
-                    return Err(page.corrupt("an inline bucket is no leaf").into());
+                    return Err(page.corrupt("inline bucket is not a leaf").into());
                 }
                 Self::walk_leaf(&inline, &mut None, &mut visit)
             }
             Some(root) => self.walk_tree(root, 0, &mut None, &mut visit),
-            None => Err(page.corrupt("a bucket is cut short").into()),
+            None => Err(page.corrupt("truncated bucket header").into()),
         }
     }
 
-    /// Visits the leaf elements below page `id`; false where a visit said so.
+    /// Visits the leaf elements under page `id`. Returns false if the visitor stopped the walk.
     fn walk_tree<E: From<Error>>(
         &self,
         id: u64,
@@ -254,13 +254,13 @@ impl<S: Source> Reader<S> {
             return Self::walk_leaf(&page, last, visitor);
         }
         if page.header.flags & BRANCH == 0 {
-            return Err(page.corrupt("it is neither branch nor leaf").into());
+            return Err(page.corrupt("not a branch or leaf page").into());
         }
         if depth >= DEPTH_MAX {
             return Err(page.corrupt("the tree is too deep").into());
         }
         if !page.elements_fit() {
-            return Err(page.corrupt("its count does not fit its size").into());
+            return Err(page.corrupt("element count exceeds page size").into());
         }
         for i in 0..usize::from(page.header.count) {
             let child = page.child(i).ok_or_else(|| page.corrupt("a child is missing"))?;
@@ -271,21 +271,21 @@ impl<S: Source> Reader<S> {
         Ok(true)
     }
 
-    /// Visits the elements of a leaf. `last` is the key before the first one.
+    /// Visits the elements of a leaf. `last` is the previously visited key.
     fn walk_leaf<E: From<Error>>(
         page: &Page,
         last: &mut Option<Vec<u8>>,
         visitor: Visit<'_, E>,
     ) -> Result<bool, E> {
         if !page.elements_fit() {
-            return Err(page.corrupt("its count does not fit its size").into());
+            return Err(page.corrupt("element count exceeds page size").into());
         }
         for i in 0..usize::from(page.header.count) {
             let (flags, key, value) =
-                page.leaf(i).ok_or_else(|| page.corrupt("an element reaches beyond it"))?;
+                page.leaf(i).ok_or_else(|| page.corrupt("element is out of bounds"))?;
             let bytes = &page.bytes[key.clone()];
             if last.as_deref().is_some_and(|last| last >= bytes) {
-                return Err(page.corrupt("its keys do not ascend").into());
+                return Err(page.corrupt("keys are out of order").into());
             }
             let last = last.get_or_insert_default();
             last.clear();
@@ -301,26 +301,26 @@ impl<S: Source> Reader<S> {
     fn read_page(&self, id: u64) -> Result<Page, Error> {
         let corrupt = |detail| Error::Corrupt { page: id, detail };
         if id < 2 || id >= self.meta.pages {
-            return Err(corrupt("there is no such page"));
+            return Err(corrupt("page ID is out of range"));
         }
         let offset = id * self.meta.page_bytes as u64;
         let mut head = [0; HEADER_BYTES];
         self.source.read_at(&mut head, offset)?;
-        let header = Header::decode(&head).ok_or_else(|| corrupt("it has no header"))?;
+        let header = Header::decode(&head).ok_or_else(|| corrupt("missing header"))?;
         if header.id != id {
-            return Err(corrupt("it bears another number"));
+            return Err(corrupt("page ID mismatch"));
         }
         let run = u64::from(header.overflow) + 1;
         if run > self.meta.pages - id {
-            return Err(corrupt("it reaches beyond the end"));
+            return Err(corrupt("overflow extends past the end of the file"));
         }
         let remaining = self.budget.get().checked_sub(run);
-        self.budget.set(remaining.ok_or_else(|| corrupt("pages are reached more than once"))?);
+        self.budget.set(remaining.ok_or_else(|| corrupt("a page is referenced more than once"))?);
         let len = run * self.meta.page_bytes as u64;
         if len > RUN_BYTES_MAX {
-            return Err(corrupt("it is too long"));
+            return Err(corrupt("page is too large"));
         }
-        let mut bytes = vec![0; usize::try_from(len).map_err(|_| corrupt("it is too long"))?];
+        let mut bytes = vec![0; usize::try_from(len).map_err(|_| corrupt("page is too large"))?];
         self.source.read_at(&mut bytes, offset)?;
         Ok(Page { id, header, bytes })
     }

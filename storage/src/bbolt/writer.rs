@@ -1,8 +1,8 @@
-//! Writing a database from sorted buckets, front to back.
+//! Writes a database sequentially from sorted buckets.
 //!
-//! Leaves are written as they fill; each level of branches above keeps the children that are not
-//! yet in a page. The pages of every bucket come before the root, and the meta pages are written
-//! last, so a file that was cut short has none.
+//! Leaves are written as they fill, and each branch level buffers the children that are not yet in
+//! a page. Bucket pages precede the root. The meta pages are written last, so an incomplete file
+//! has none.
 
 use std::io::{Seek, SeekFrom, Write};
 
@@ -14,17 +14,17 @@ use super::{
     },
 };
 
-/// Page size of files written here: what etcd has on most machines.
+/// Page size of written files, which matches etcd on most platforms.
 const PAGE_BYTES: usize = 4096;
-/// Elements of a page at most; the count has 16 bits and one value is special.
+/// Maximum number of elements per page. The count is 16 bits wide and one value is reserved.
 const ELEMENTS_MAX: usize = 0xFFF0;
-/// Longest key, as bbolt has it.
+/// bbolt's maximum key size.
 const KEY_BYTES_MAX: usize = 32 << 10;
-/// Two metas and the freelist come first.
+/// The two meta pages and the freelist come first.
 const FREELIST_PAGE: u64 = 2;
 const FIRST_FREE: u64 = 3;
-/// Children that a branch keeps back, so that the last page of a level never has a lone one:
-/// bbolt cannot delete from such a page.
+/// Number of children reserved for the last page of a level, because bbolt cannot delete from a
+/// branch page with a single child.
 const CHILDREN_MIN: usize = 2;
 
 /// Elements for one page.
@@ -49,7 +49,7 @@ impl Elements {
     }
 }
 
-/// Children of one level that are in no page yet.
+/// Children of one level that have not been written to a branch page yet.
 type Level = Vec<(Vec<u8>, u64)>;
 
 /// A bucket being written.
@@ -73,10 +73,10 @@ pub struct Writer<W> {
 }
 
 impl<W: Write + Seek> Writer<W> {
-    /// Begins at the start of `out`. Wrap a file in a buffer.
+    /// Creates a writer at the start of `out`, which should be buffered.
     ///
     /// # Errors
-    /// [`Error::Io`], here and below.
+    /// Returns [`Error::Io`] if writing fails.
     pub fn new(mut out: W) -> Result<Self, Error> {
         out.seek(SeekFrom::Start(0))?;
         out.write_all(&[0; PAGE_BYTES * 2])?;
@@ -87,10 +87,10 @@ impl<W: Write + Seek> Writer<W> {
         Ok(Self { out, next_page: FIRST_FREE, bucket: None, roots: Vec::new() })
     }
 
-    /// Begins a bucket. Names ascend.
+    /// Starts a bucket. Names must be ascending.
     ///
     /// # Errors
-    /// As [`Writer::new`]; [`Error::NotEtcd`] for a name out of order.
+    /// Same as [`Writer::new`], or [`Error::NotEtcd`] if the name is out of order.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         self.finish_bucket()?;
         if self.roots.last().is_some_and(|(last, _)| last.as_slice() >= name) {
@@ -101,10 +101,10 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Adds a pair to the bucket. Keys ascend.
+    /// Adds a pair to the current bucket. Keys must be ascending.
     ///
     /// # Errors
-    /// As [`Writer::bucket`]; also for an empty key or one of more than 32 KiB.
+    /// Same as [`Writer::bucket`]. Also fails if the key is empty or longer than 32 KiB.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let Some(mut bucket) = self.bucket.take() else { return Err(out_of_order()) };
         let is_ascending = bucket.last.as_deref().is_none_or(|last| last < key);
@@ -122,10 +122,10 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Ends the file. Returns `out`, flushed, and the bytes of the file.
+    /// Finishes the file. Returns the flushed `out` and the file size.
     ///
     /// # Errors
-    /// As [`Writer::new`].
+    /// Same as [`Writer::new`].
     pub fn finish(mut self) -> Result<(W, u64), Error> {
         self.finish_bucket()?;
         let mut root =
@@ -161,7 +161,7 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Writes the leaf being filled and hands it to the level above.
+    /// Writes the current leaf and adds it to the lowest branch level.
     fn flush_leaf(&mut self, bucket: &mut Bucket) -> Result<(), Error> {
         let leaf = std::mem::take(&mut bucket.leaf);
         let first = leaf.items.first().map(|item| item.1.clone()).unwrap_or_default();
@@ -169,7 +169,7 @@ impl<W: Write + Seek> Writer<W> {
         self.add_child(bucket, 0, first, page)
     }
 
-    /// Adds a child to a level; writes the level's pages that are full.
+    /// Adds a child to a level and writes a branch page once it is full.
     fn add_child(
         &mut self,
         bucket: &mut Bucket,
@@ -191,7 +191,7 @@ impl<W: Write + Seek> Writer<W> {
         self.add_child(bucket, height + 1, first, page)
     }
 
-    /// Writes what is left of a tree; its root page.
+    /// Writes the remaining pages of a tree and returns its root page ID.
     fn finish_tree(&mut self, mut bucket: Bucket) -> Result<u64, Error> {
         if bucket.levels.is_empty() {
             return self.write_leaf(&bucket.leaf);
@@ -235,7 +235,7 @@ impl<W: Write + Seek> Writer<W> {
         self.write_page(LEAF, leaf.items.len(), &table, &body)
     }
 
-    /// Writes a branch page; its first key and number.
+    /// Writes a branch page and returns its first key and page ID.
     fn write_branch(&mut self, children: Level) -> Result<(Vec<u8>, u64), Error> {
         let mut table = Vec::with_capacity(children.len() * ELEMENT_BYTES);
         let mut body = Vec::new();
@@ -273,7 +273,8 @@ impl<W: Write + Seek> Writer<W> {
     }
 }
 
-/// How many of `children` fit into one page; two at least, so that a tree gets narrower upwards.
+/// Returns how many of `children` fit in one page, but at least two so that each level is smaller
+/// than the one below.
 fn branch_capacity(children: &[(Vec<u8>, u64)]) -> usize {
     let mut bytes = HEADER_BYTES;
     let mut count = 0;
@@ -288,9 +289,9 @@ fn branch_capacity(children: &[(Vec<u8>, u64)]) -> usize {
 }
 
 fn to_u32(number: usize) -> Result<u32, Error> {
-    u32::try_from(number).map_err(|_| Error::NotEtcd("a value of 4 GiB does not fit".to_owned()))
+    u32::try_from(number).map_err(|_| Error::NotEtcd("value exceeds the 4 GiB limit".to_owned()))
 }
 
 fn out_of_order() -> Error {
-    Error::NotEtcd("keys and buckets must ascend and be of 1 to 32768 bytes".to_owned())
+    Error::NotEtcd("keys and bucket names must be ascending and 1 to 32768 bytes long".to_owned())
 }

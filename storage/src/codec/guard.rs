@@ -1,8 +1,8 @@
-//! A serde deserializer around bincode's that trusts no length and no nesting.
+//! A wrapper around bincode's deserializer that bounds lengths and nesting.
 //!
-//! bincode allocates an owned string or byte vector of the length it reads before it looks
-//! whether the bytes are there. The guard asks for borrowed ones instead, which are slices of
-//! the input, and caps what a sequence announces by the size of the input.
+//! bincode allocates an owned string or byte vector from its length prefix before checking that the
+//! input is long enough. The wrapper requests borrowed slices instead, and caps size hints at the
+//! input size.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ use super::{DEPTH_MAX, Error};
 
 pub(super) const CONFIG: Configuration = bincode::config::standard();
 
-/// Appends what bincode writes to a vector.
+/// A bincode writer that appends to a vector.
 pub(super) struct Appender<'a>(pub(super) &'a mut Vec<u8>);
 
 impl Writer for Appender<'_> {
@@ -46,13 +46,13 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
 
 fn describe(error: &DecodeError) -> String {
     match error {
-        DecodeError::UnexpectedEnd { .. } => "it ends too early".to_owned(),
+        DecodeError::UnexpectedEnd { .. } => "unexpected end of input".to_owned(),
         DecodeError::OtherString(text) => text.clone(),
         other => other.to_string(),
     }
 }
 
-/// What a value may still claim.
+/// The limits that apply to the value being decoded.
 #[derive(Clone, Copy)]
 struct Limits {
     depth_left: u32,
@@ -74,7 +74,7 @@ struct Guarded<I> {
     limits: Limits,
 }
 
-/// The seed of the whole value.
+/// The seed for the top-level value.
 struct Root<T>(std::marker::PhantomData<T>);
 
 impl<'de, T: serde::Deserialize<'de>> DeserializeSeed<'de> for Root<T> {
@@ -91,7 +91,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Guarded<S> {
     }
 }
 
-/// Passes scalars through: they claim nothing.
+/// Forwards scalars, which need no limits.
 macro_rules! forward {
     ($($method:ident)*) => {$(
         #[inline]
@@ -101,7 +101,7 @@ macro_rules! forward {
     )*};
 }
 
-/// Passes containers with one more level taken.
+/// Forwards containers, using up one level of depth.
 macro_rules! descend {
     ($($method:ident($($arg:ident: $type:ty),*))*) => {$(
         #[inline]
@@ -134,7 +134,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guarded<D> {
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
 
-    // Borrowed: a slice of the input, copied once its length is known to be real.
+    // Borrow from the input, so that data is copied only after its length is checked.
     #[inline]
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.inner.deserialize_str(visitor)
@@ -158,7 +158,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Guarded<D> {
     }
 }
 
-/// Only the container visits: scalars reach the original visitor directly.
+/// Handles only containers. Scalars go directly to the inner visitor.
 impl<'de, V: Visitor<'de>> Visitor<'de> for Guarded<V> {
     type Value = V::Value;
 

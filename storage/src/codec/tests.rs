@@ -7,7 +7,7 @@ use crate::command::{Command, Put, Txn, TxnOp};
 
 #[test]
 fn encoding_is_stable() {
-    // Golden: a change here is a change of the stored format.
+    // Golden bytes: changing them changes the on-disk format.
     let put = Command::Put(Put {
         key: Bytes::from_static(b"k"),
         value: Bytes::from_static(b"vv"),
@@ -25,7 +25,7 @@ fn rejects_invalid_input() {
         ("empty", &[], "empty record"),
         ("other format", &[9, 0], "unknown record format 9, this version reads 1"),
         ("truncated", &[1, 5, b'a'], "malformed record: unexpected end of input"),
-        ("left over", &[1, 1, b'a', 7, 7], "2 bytes left over after a record"),
+        ("left over", &[1, 1, b'a', 7, 7], "2 trailing bytes after record"),
         ("not UTF-8", &[1, 1, 0xff], "malformed record: "),
         ("huge length", &[1, 253, 255, 255, 255, 255, 255, 255, 255, 127], "malformed record: "),
     ];
@@ -39,10 +39,10 @@ fn rejects_invalid_input() {
     );
 }
 
-/// CVE-2020-15106, for stored records and what peers send.
+/// CVE-2020-15106, for stored records and peer messages.
 #[test]
 fn a_forged_length_allocates_nothing() {
-    // Each claims 2^62 bytes or elements; believing one would abort the process.
+    // The length prefix is 2^62. Allocating that much would abort the process.
     let forged = [1, 253, 0, 0, 0, 0, 0, 0, 0, 0x40];
     assert!(decode::<String>(&forged).is_err());
     assert!(decode::<Bytes>(&forged).is_err());

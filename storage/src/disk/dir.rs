@@ -1,4 +1,4 @@
-//! A directory of the real file system.
+//! A [`Disk`] backed by a real directory.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,30 +19,30 @@ use rustix::{
 
 use super::{Disk, DiskFile, DiskLock};
 
-/// Mode of files that hold a whole state.
+/// File mode for snapshots and backups.
 const PRIVATE_MODE: u32 = 0o600;
-/// File whose `flock` marks the directory as taken.
+/// The file whose `flock` locks the directory.
 const LOCK_FILE: &str = "lock";
-/// A program that closes a store and opens it again may have threads that still let go of it: so often,
-/// and so far apart, a taken lock is tried.
+/// Locking is retried because a process that closes and reopens a store may have threads that have
+/// not released it yet.
 const LOCK_ATTEMPTS_MAX: u32 = 40;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
-/// Smallest page of memory. What is shorter never covers one whole.
+/// Minimum memory page size. A shorter write never covers a whole page.
 const PAGE_BYTES: u64 = 4096;
 
 /// A directory of the file system.
 #[derive(Debug)]
 pub struct DirDisk {
     path: PathBuf,
-    /// Open for its sync.
+    /// Directory handle, used for fsync.
     dir: File,
 }
 
 impl DirDisk {
-    /// Opens `path`, making it (and what leads to it) durably if need be.
+    /// Opens `path`, durably creating it and its parents if needed.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns any I/O error.
     pub fn open(path: &Path) -> io::Result<Self> {
         if !path.is_dir() {
             fs::create_dir_all(path)?;
@@ -56,21 +56,22 @@ impl DirDisk {
     }
 }
 
-/// Makes all names that lead to `path` durable. Each may be new; a sync of one that is not costs nothing.
+/// Syncs all ancestors of `path`. Any of them may be new, and syncing a clean directory is cheap.
 ///
 /// # Errors
-/// What the system says.
+/// Returns any I/O error.
 pub fn sync_ancestors(path: &Path) -> io::Result<()> {
     let device = path.metadata()?.dev();
     for dir in path.ancestors().skip(1) {
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        // Nothing above a mount is new, and not every file system knows a sync: a system's read-only image does not.
+        // Stop at the mount point. Nothing above it is new, and a read-only root image may not
+        // support fsync.
         if dir.metadata()?.dev() != device {
             break;
         }
         match File::open(dir) {
             Ok(dir) => dir.sync_all()?,
-            // This user may pass it and not read it: the whole file system instead, with all that is above.
+            // The directory is searchable but not readable. Sync the whole file system instead.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Ok(rustix::fs::syncfs(File::open(path)?)?);
             }
@@ -80,16 +81,16 @@ pub fn sync_ancestors(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The lock goes with the open file.
+/// Holds the lock until the file is closed.
 #[derive(Debug)]
-struct Flock(#[expect(dead_code, reason = "held, not used")] File);
+struct Flock(#[expect(dead_code, reason = "only held to keep the lock")] File);
 impl DiskLock for Flock {}
 
 impl Disk for DirDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
-            // A name that is no text is not one of ours.
+            // Skip non-UTF-8 names, which we never create.
             names.extend(entry?.file_name().into_string());
         }
         names.sort_unstable();
@@ -132,7 +133,7 @@ impl Disk for DirDisk {
     }
 
     fn salt(&self) -> u64 {
-        // std seeds this from the system's randomness.
+        // `RandomState` is seeded by the OS.
         RandomState::new().build_hasher().finish()
     }
 
@@ -164,11 +165,11 @@ impl DiskFile for RealFile {
         }
     }
 
-    /// Linux begins to write what it is told is not needed, and then drops the pages covered whole,
-    /// which takes it long for those on their way to the disk. So only short writes are announced.
+    /// `POSIX_FADV_DONTNEED` makes Linux start writeback and then drop fully covered pages, which
+    /// is slow for pages under writeback. It is therefore used only for writes shorter than a page.
     fn start_writeback(&self, offset: u64, bytes: u64) {
         if let Some(bytes) = NonZeroU64::new(bytes).filter(|bytes| bytes.get() < PAGE_BYTES) {
-            // A file system that takes no advice does without.
+            // Best effort: not every file system supports fadvise.
             let _ = rustix::fs::fadvise(&self.0, offset, Some(bytes), Advice::DontNeed);
         }
     }
@@ -186,11 +187,11 @@ impl DiskFile for RealFile {
     }
 }
 
-/// A new, empty file that its owner alone may open, from its first moment on: it is to hold every
-/// key and password hash. Whatever had that name is gone.
+/// Creates an empty file, replacing any existing one. It is owner-only from creation because it
+/// will hold all keys and password hashes.
 ///
 /// # Errors
-/// What the system says.
+/// Returns any I/O error.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,4 +1,4 @@
-//! A disk in memory that fails as real ones do, the same way for the same seed.
+//! An in-memory disk with deterministic, seeded fault injection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,24 +8,23 @@ use std::{
 
 use super::{Disk, DiskFile, DiskLock};
 
-/// What a disk writes as a whole or not at all.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
-/// Faults to come. The default is none.
+/// The faults to inject. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// The power fails in the middle of this operation (1: the next). Everything fails from
-    /// then on, until [`FaultDisk::power_cycle`] brings the disk back.
+    /// Power is lost during the nth operation from now (1-based). All operations then fail until
+    /// [`FaultDisk::power_cycle`].
     pub power_fails_at_operation: Option<u64>,
-    /// This sync (1: the next), of a file or the directory, fails with `EIO`. The file's
-    /// writes are forgotten as page caches do: readers see them, later syncs succeed without
-    /// them.
+    /// The nth file or directory sync from now (1-based) fails with `EIO`. As in a real page cache,
+    /// the dirty pages are marked clean: reads still see them, but later syncs do not persist them.
     pub sync_fails_at: Option<u64>,
-    /// Bytes that files may still grow by before the disk is full.
+    /// Free space left before the disk is full.
     pub free_bytes: Option<u64>,
 }
 
-/// A directory in memory. Clones are the same disk.
+/// An in-memory directory. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
     state: Arc<Mutex<State>>,
@@ -36,7 +35,7 @@ struct State {
     random: u64,
     faults: Faults,
     powered: bool,
-    /// Counts power cuts; handles from before one are dead.
+    /// Incremented on power loss or process kill to invalidate open handles.
     epoch: u64,
     locked: bool,
     operations: u64,
@@ -92,7 +91,7 @@ impl State {
         mixed ^ (mixed >> 31)
     }
 
-    /// Counts an operation. `Ok(true)`: the power fails while it runs.
+    /// Counts an operation. Returns `Ok(true)` if power is lost during it.
     fn count_operation(&mut self) -> io::Result<bool> {
         if !self.powered {
             return Err(eio());
@@ -105,12 +104,12 @@ impl State {
         Ok(!self.powered)
     }
 
-    /// As `operation`, for those that do nothing at all if the power fails.
+    /// Like `count_operation`, for operations that have no effect if power is lost.
     fn count_atomic_operation(&mut self) -> io::Result<()> {
         if self.count_operation()? { Err(eio()) } else { Ok(()) }
     }
 
-    /// Counts a sync; true if it has to fail.
+    /// Counts a sync and returns true if it should fail.
     fn sync_fails(&mut self) -> bool {
         self.syncs += 1;
         let Some(remaining) = &mut self.faults.sync_fails_at else { return false };
@@ -138,7 +137,7 @@ impl State {
     }
 
     fn power_cycle(&mut self) {
-        // The file system's journal keeps name changes in order: some first ones survive.
+        // The journal orders directory operations, so a prefix of them survives.
         let changes = std::mem::take(&mut self.unsynced_dir_ops);
         let surviving = self.random() % (changes.len() as u64 + 1);
         for (_, change) in (0..surviving).zip(changes) {
@@ -149,7 +148,7 @@ impl State {
         self.files.retain(|inode, _| linked.contains(inode));
         let mut files = std::mem::take(&mut self.files);
         for file in files.values_mut() {
-            // Sectors reach the platter in any order, or not.
+            // Any subset of the unsynced sectors may have been persisted.
             let bias = self.random() % 3;
             for sector in std::mem::take(&mut file.unsynced_sectors) {
                 let survives = match bias {
@@ -194,7 +193,7 @@ impl Inode {
 }
 
 impl FaultDisk {
-    /// An empty disk; `seed` decides what a power cut spares.
+    /// Creates an empty disk. `seed` determines which unsynced writes survive a power loss.
     pub fn new(seed: u64) -> Self {
         let state = State {
             random: seed,
@@ -213,18 +212,18 @@ impl FaultDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Replaces the faults to come.
+    /// Replaces the pending faults.
     pub fn set_faults(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// The power goes and comes back: what was not durable is torn or lost, open handles are
-    /// dead, the lock is free, faults are over.
+    /// Simulates a power loss and reboot: tears or drops unsynced writes, invalidates handles,
+    /// releases the lock and clears pending faults.
     pub fn power_cycle(&self) {
         self.state().power_cycle();
     }
 
-    /// The process dies, the machine lives on: nothing is lost, open handles are dead.
+    /// Simulates a process crash: invalidates handles, but loses no written data.
     pub fn kill_process(&self) {
         let mut state = self.state();
         state.epoch += 1;
@@ -233,13 +232,13 @@ impl FaultDisk {
         state.faults = Faults::default();
     }
 
-    /// Operations and syncs so far.
+    /// Returns the number of operations and syncs so far.
     pub fn counts(&self) -> (u64, u64) {
         let state = self.state();
         (state.operations, state.syncs)
     }
 
-    /// Decay: flips one bit of a file. False if there is no such byte.
+    /// Simulates bit rot by flipping one bit. Returns false if the byte does not exist.
     pub fn flip_bit(&self, name: &str, offset: usize, bit: u32) -> bool {
         let mut state = self.state();
         let Some(&inode) = state.names.get(name) else { return false };
@@ -253,7 +252,7 @@ impl FaultDisk {
         true
     }
 
-    /// The bytes of a file as a reader sees them now.
+    /// Returns the contents of a file, including unsynced writes.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.state();
         state.files.get(state.names.get(name)?).map(|file| file.cached.clone())
@@ -321,7 +320,7 @@ impl Disk for FaultDisk {
         let mut state = self.state();
         state.count_atomic_operation()?;
         if state.sync_fails() {
-            // Unlike a page, a change of names stays in the journal.
+            // Unlike dirty pages, directory operations stay in the journal after a failed sync.
             return Err(eio());
         }
         for change in std::mem::take(&mut state.unsynced_dir_ops) {
@@ -360,7 +359,7 @@ struct FaultFile {
 }
 
 impl FaultFile {
-    /// Runs `act` on the live file; it learns whether the power fails meanwhile.
+    /// Runs `op` on the inode, passing whether power is lost during the operation.
     fn with_inode<T>(
         &self,
         op: impl FnOnce(&mut State, &mut Inode, bool) -> io::Result<T>,
@@ -404,7 +403,7 @@ impl DiskFile for FaultFile {
                 Some(free) => *free -= growth,
                 None => {}
             }
-            // At a power cut only a first part was handed over.
+            // A power loss leaves a partial write.
             let written = if power_lost { bytes.len() / 2 } else { bytes.len() };
             file.write(&bytes[..written], start);
             Ok(())
@@ -416,11 +415,11 @@ impl DiskFile for FaultFile {
             let sync_failed = state.sync_fails();
             let mut sectors = std::mem::take(&mut file.unsynced_sectors);
             if sync_failed {
-                // The system forgets the pages it could not write.
+                // The kernel marks the pages clean even though they were not written.
                 return Err(eio());
             }
             if power_lost {
-                // Half done: some are down, the others still at risk.
+                // The sync is interrupted, so only half of the sectors are persisted.
                 let half = sectors.len() / 2;
                 let middle = sectors.iter().nth(half).copied();
                 file.unsynced_sectors = middle.map(|m| sectors.split_off(&m)).unwrap_or_default();

@@ -70,9 +70,9 @@ fn power_loss_affects_only_unsynced_data() {
         disk.create("unnamed").unwrap().sync().unwrap();
         disk.power_cycle();
 
-        assert!(file.len().is_err(), "a handle outlived its power");
+        assert!(file.len().is_err(), "a handle survived the power loss");
         let bytes = disk.contents("named").unwrap();
-        assert_eq!(bytes[..512], [1; 512], "a synced sector that nobody wrote to has changed");
+        assert_eq!(bytes[..512], [1; 512], "an untouched synced sector changed");
         for sector in bytes[512..4096].chunks(512) {
             assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is torn");
             if sector[0] == 1 { old += 1 } else { new += 1 }
@@ -92,7 +92,7 @@ fn failed_sync_drops_dirty_pages() {
     file.write_at(&[2; 512], 0).unwrap();
     disk.set_faults(Faults { sync_fails_at: Some(1), ..Faults::default() });
     assert!(file.sync().is_err());
-    file.sync().expect("the second sync lies");
+    file.sync().expect("the second sync falsely succeeds");
     assert_eq!(disk.contents("f").unwrap(), [2; 512]);
     disk.power_cycle();
     assert_eq!(disk.contents("f").unwrap(), [1; 512]);

@@ -1,20 +1,19 @@
-//! A member's data directory: a log holds all pairs, an index says where.
+//! The on-disk engine: a log stores all pairs, and an index maps keys to locations in the log.
 //!
 //! ```text
 //! DIR/<sequence>.wal    the log, one entry per batch (see `batch`)
 //! DIR/index-*           the index, rebuilt at every startup
 //! ```
 //! Invariants:
-//! - the log alone is the truth. It is read once at every start, which verifies all of it and makes the
-//!   index anew;
-//! - every value is read with its checksum;
-//! - the newest row of a key counts. A row leaves the log, from the front only, when it holds the newest
-//!   value of no key. So a removal is never forgotten before what it removed;
-//! - rows belong to a key space by its generation. One record of the log says which generation is in
-//!   use: whole states change places at once.
+//! - the log is the source of truth. It is read once at startup to verify it and rebuild the index;
+//! - every value is checksummed when read;
+//! - the newest entry for a key wins. Entries are purged only from the front, and only when they
+//!   hold no live value, so a delete is never purged before the value it deleted;
+//! - each entry belongs to a keyspace, identified by its generation. A single meta record selects
+//!   the active generation, which makes installing a snapshot atomic.
 //!
-//! Space: when more than half of the log is of no use, the pairs of the oldest rows that are still
-//! needed are written again at its end, a little with each batch.
+//! Garbage collection: while more than half of the log is garbage, each write also relocates some
+//! live pairs from the oldest entries to the end of the log.
 
 mod batch;
 mod index;
@@ -48,39 +47,39 @@ use crate::{
     log::{Position, Preallocation, Wal, WalOptions, corrupt_segment},
 };
 
-/// Sizes of a member's store. An empty one takes one segment.
+/// Production sizes. An empty store occupies one segment.
 const SIZES: Sizes = Sizes { segment_bytes: 8 << 20, garbage_bytes: 32 << 20 };
-/// Meta record: generation of the key space in use; 0 without one.
+/// The meta record holding the active generation, which defaults to 0.
 const META_GENERATION: u8 = 1;
-/// What a batch may move of old rows, besides twice its own bytes.
+/// Bytes of old entries that each write may relocate, in addition to twice its own size.
 const RELOCATE_BYTES: u64 = 256 << 10;
-/// Old rows are moved together up to this many bytes.
+/// Maximum bytes of old entries relocated in one step.
 const RELOCATE_STEP_BYTES: u64 = 1 << 20;
-/// Bytes of rows moved between two syncs.
+/// Bytes relocated between syncs during defragmentation.
 const SYNC_BYTES: u64 = 64 << 20;
-/// Keys put into the index at a time at the start.
+/// Keys per batch when rebuilding the index.
 const INDEX_BATCH_KEYS: usize = 1 << 10;
-/// How often a value may move while it is being looked up.
+/// Maximum number of attempts to read a value that is being relocated concurrently.
 const LOOKUPS_MAX: usize = 1000;
 
-/// The engine of a member's data directory. See the module.
+/// A log-structured [`Engine`] in a member's data directory, with sled as a disposable index.
 #[derive(Debug)]
 pub struct DiskEngine {
     store: Arc<Store>,
     keyspace: RwLock<Arc<KeySpace>>,
-    /// This is the key space that a start finds, and not one on its way there.
+    /// False for a staged replacement, which a restart would discard.
     is_active: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
-    /// Of the log's segments.
+    /// Size of a log segment.
     segment_bytes: u64,
-    /// What the log may hold for nothing, besides as much as it holds for use.
+    /// Amount by which garbage may exceed live data before it is collected.
     garbage_bytes: u64,
 }
 
-/// Pairs of one generation. Its index goes with the last reader.
+/// The pairs of one generation. Its index is removed when the last reference is dropped.
 #[derive(Debug)]
 struct KeySpace {
     generation: u64,
@@ -97,12 +96,12 @@ impl KeySpace {
 impl Drop for KeySpace {
     fn drop(&mut self) {
         if let Err(error) = self.indexes.remove(self.generation) {
-            tracing::warn!(%error, "an index that is not needed cannot be removed before the next start");
+            tracing::warn!(%error, "failed to remove unused index; it will be removed at the next startup");
         }
     }
 }
 
-/// What all key spaces share.
+/// State shared by all keyspaces.
 #[derive(Debug)]
 struct Store {
     dir: String,
@@ -118,20 +117,20 @@ struct Store {
 struct Writer {
     log: Wal,
     usage: LogUsage,
-    /// All key spaces that rows may belong to.
+    /// The active and staged keyspaces, by generation.
     keyspaces: BTreeMap<u64, Arc<KeySpace>>,
     next_generation: u64,
 }
 
-/// Places of one key space while the log is read.
+/// The value locations of one keyspace, collected during replay.
 type Locations = BTreeMap<Vec<u8>, Location>;
 
 impl DiskEngine {
-    /// Opens the store in `dir`, making it if need be. Cost: reads all of it once.
+    /// Opens the store in `dir`, creating it if needed. Reads the entire log once.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] with file and offset where it is damaged; [`Error::Io`] where another process
-    /// has it open or the disk refuses; [`Error::Engine`] where no index can be made.
+    /// Returns [`Error::Corrupt`] with the file and offset of any corruption, [`Error::Io`] if the
+    /// store is locked or I/O fails, and [`Error::Engine`] if the index cannot be created.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let disk = DirDisk::open(dir).map_err(|source| Error::Io {
             action: format!("open the store in {}", dir.display()),
@@ -144,7 +143,8 @@ impl DiskEngine {
         Self::open_in(Arc::new(disk), SIZES, open_indexes)
     }
 
-    /// As [`DiskEngine::open`], on any disk and with any index, which is made once the log is locked.
+    /// Like [`DiskEngine::open`], with a custom disk and index. `open_indexes` runs after the log
+    /// is locked.
     fn open_in(
         disk: Arc<dyn Disk>,
         sizes: Sizes,
@@ -178,7 +178,7 @@ impl DiskEngine {
             let is_tracked = usage.add_live(location.entry, pair_bytes(key, location.len));
             let is_purged = log.purged().is_some_and(|(purged, _)| location.entry <= purged);
             if !is_tracked || is_purged {
-                let detail = format!("row {} was removed while it was in use", location.entry);
+                let detail = format!("entry {} was purged but is still referenced", location.entry);
                 return Err(corrupt(format!("the store in {dir}"), detail));
             }
         }
@@ -206,7 +206,7 @@ impl DiskEngine {
         self.keyspace.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Puts `next` into the place of this key space, for good. Returns when that is on disk.
+    /// Replaces the current keyspace with `next` and waits until the switch is durable.
     fn activate(&self, next: Arc<KeySpace>) -> Result<(), Error> {
         let mut writer = self.store.writer();
         if self.is_active {
@@ -220,8 +220,8 @@ impl DiskEngine {
         self.store.discard(&mut writer, previous.generation)
     }
 
-    /// Reads from the key space in use; anew where another one took its place meanwhile, as the pairs of
-    /// the one before may be gone by then.
+    /// Runs `read` on the current keyspace. Retries on error if the keyspace was replaced
+    /// concurrently, because its data may have been purged.
     fn read<T>(&self, read: impl Fn(&KeySpace) -> Result<T, Error>) -> Result<T, Error> {
         loop {
             let keyspace = self.keyspace();
@@ -232,7 +232,7 @@ impl DiskEngine {
         }
     }
 
-    /// The value at `place`, where `key` had it a moment ago.
+    /// Reads the value of `key` from `location`, following any concurrent relocation.
     fn read_value(
         &self,
         keyspace: &KeySpace,
@@ -243,19 +243,19 @@ impl DiskEngine {
             if let Some(value) = self.store.read(location)? {
                 return Ok(Some(value));
             }
-            // Moved meanwhile, and the file has another life; or damaged.
+            // Either the value was relocated and its segment recycled, or it is corrupt.
             match keyspace.index.get(key)? {
                 None => return Ok(None),
                 Some(current) if current == location => break,
                 Some(current) => location = current,
             }
         }
-        let detail = "a value there does not verify";
+        let detail = "value checksum mismatch";
         Err(corrupt_segment(&self.store.dir, location.segment, u64::from(location.offset), detail))
     }
 }
 
-/// What the rows say, while the log is read.
+/// State rebuilt while replaying the log.
 #[derive(Default)]
 struct Replay {
     keyspaces: BTreeMap<u64, Locations>,
@@ -272,7 +272,7 @@ impl Replay {
         let batch = batch::decode(payload)?;
         let usage = self.usage.get_or_insert_with(|| LogUsage::starting_at(index));
         if usage.next_index() != index {
-            return Err(format!("row {index} is there where {} has to follow", usage.next_index()));
+            return Err(format!("found entry {index}, expected {}", usage.next_index()));
         }
         usage.push(batch.generation, payload.len() as u64);
         let locations = self.keyspaces.entry(batch.generation).or_default();
@@ -308,7 +308,7 @@ fn first_and_last(mut sequences: impl DoubleEndedIterator<Item = u64>) -> Option
 }
 
 impl Store {
-    // No change below panics half way, so a poisoned lock still guards a whole state.
+    // No update panics midway, so the state is consistent even if the lock is poisoned.
     fn writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -317,7 +317,7 @@ impl Store {
         corrupt(format!("the store in {}", self.dir), detail)
     }
 
-    /// The value at `place`; `None` where something else lies there.
+    /// Reads the value at `location`. Returns `None` if it is missing or fails its checksum.
     fn read(&self, location: Location) -> Result<Option<Bytes>, Error> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let Some(file) = files.get(&location.segment).cloned() else { return Ok(None) };
@@ -336,7 +336,7 @@ impl Store {
         Ok((crc32c::crc32c(&value) == location.crc).then(|| value.into()))
     }
 
-    /// Appends a row and tells the index. Of `changes`, each key is there once.
+    /// Appends a log entry and updates the index. Keys in `changes` must be unique.
     fn append(
         &self,
         writer: &mut Writer,
@@ -347,7 +347,7 @@ impl Store {
         let mut effective = Vec::with_capacity(changes.len());
         for change in changes {
             let location = keyspace.index.get(&change.0)?;
-            // The removal of a key that is not there need not be remembered.
+            // Skip deletes of keys that do not exist.
             if location.is_some() || change.1.is_some() {
                 previous.push(location);
                 effective.push(change);
@@ -359,7 +359,7 @@ impl Store {
         let index = writer.usage.next_index();
         let (header, extents) =
             batch::encode(keyspace.generation, &effective).ok_or_else(|| Error::Io {
-                action: "write a batch of 4 GiB and more".to_owned(),
+                action: "write a batch of 4 GiB or more".to_owned(),
                 source: io::ErrorKind::InvalidInput.into(),
             })?;
         let values = effective.iter().filter_map(|(_, value)| value.as_deref());
@@ -384,10 +384,10 @@ impl Store {
         Ok(bytes)
     }
 
-    /// Lets readers find the segments that are in use now.
+    /// Publishes the current set of segments to readers.
     fn publish_files(&self, writer: &Writer) {
         let is_current = {
-            // Their numbers follow each other.
+            // Sequence numbers are contiguous, so comparing the first and last is enough.
             let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
             first_and_last(files.keys().copied())
                 == first_and_last(writer.log.segments().map(|(sequence, _)| sequence))
@@ -397,7 +397,7 @@ impl Store {
         }
     }
 
-    /// Forgets the oldest rows as far as nothing in them is needed.
+    /// Purges the leading entries that hold no live pairs.
     fn purge_dead(&self, writer: &mut Writer) -> Result<(), Error> {
         if let Some(last) = writer.usage.pop_dead() {
             writer.log.purge_to(last, &[])?;
@@ -407,8 +407,8 @@ impl Store {
         Ok(())
     }
 
-    /// Writes what is needed of the oldest rows again, up to row `last` and about `bytes_max` of
-    /// them. Returns how many bytes of rows it went through.
+    /// Re-appends the live pairs of the oldest entries, stopping after entry `last` or about
+    /// `bytes_max`. Returns the size of the entries processed.
     fn relocate_oldest(
         &self,
         writer: &mut Writer,
@@ -417,8 +417,7 @@ impl Store {
     ) -> Result<u64, Error> {
         let Some((first, oldest)) = writer.usage.oldest() else { return Ok(0) };
         let keyspace = writer.keyspaces.get(&oldest.generation).cloned();
-        let keyspace =
-            keyspace.ok_or_else(|| self.corrupt("a row in use belongs to no key space"))?;
+        let keyspace = keyspace.ok_or_else(|| self.corrupt("live entry belongs to no keyspace"))?;
         let (mut index, mut bytes) = (first, 0);
         let mut changes = BTreeMap::new();
         while let Some(entry) = writer.usage.get(index)
@@ -429,8 +428,7 @@ impl Store {
             let live = self.live_changes(writer, &keyspace, index)?;
             if live.len() != entry.live_pairs as usize {
                 let (expected, actual) = (entry.live_pairs, live.len());
-                let detail =
-                    format!("of row {index}, {expected} pairs are needed and {actual} there");
+                let detail = format!("entry {index} has {actual} live pairs, expected {expected}");
                 return Err(self.corrupt(detail));
             }
             changes.extend(live);
@@ -442,7 +440,7 @@ impl Store {
         Ok(bytes)
     }
 
-    /// The pairs of a row that no later one has changed.
+    /// Returns the pairs of an entry that have not been overwritten or deleted.
     fn live_changes(
         &self,
         writer: &Writer,
@@ -451,7 +449,8 @@ impl Store {
     ) -> Result<Vec<Change>, Error> {
         let entries = writer.log.read(index, index + 1, 1)?;
         let entry = entries.into_iter().next();
-        let payload = entry.ok_or_else(|| self.corrupt(format!("row {index} is gone")))?.payload;
+        let payload =
+            entry.ok_or_else(|| self.corrupt(format!("entry {index} is missing")))?.payload;
         let batch = batch::decode(&payload).map_err(|detail| self.corrupt(detail))?;
         let mut live = Vec::new();
         for (key, extent) in batch.changes {
@@ -465,14 +464,14 @@ impl Store {
         Ok(live)
     }
 
-    /// Nobody needs the pairs of a generation any more.
+    /// Discards all pairs of a generation.
     fn discard(&self, writer: &mut Writer, generation: u64) -> Result<(), Error> {
         writer.keyspaces.remove(&generation);
         writer.usage.discard(generation);
         self.purge_dead(writer)
     }
 
-    /// An empty key space of a generation that never was.
+    /// Creates an empty keyspace with a new generation.
     fn new_keyspace(&self, writer: &mut Writer) -> Result<Arc<KeySpace>, Error> {
         let generation = writer.next_generation;
         writer.next_generation += 1;
@@ -522,7 +521,8 @@ impl Engine for DiskEngine {
                         pairs.push((key, value));
                     }
                 }
-                // Pairs that were removed at this moment leave room: the page ends only where the range does.
+                // Concurrent deletes can leave the page short. Continue until it is full or the
+                // range ends.
                 match last.filter(|_| !is_last && pairs.len() < limit) {
                     Some(last) => from = Bound::Excluded(last),
                     None => return Ok(pairs),
@@ -534,7 +534,7 @@ impl Engine for DiskEngine {
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
         self.read(|keyspace| {
             while let Some((last_key, location)) = keyspace.index.last_at_or_below(key)? {
-                // Removed at this moment: the one before it is the last then.
+                // If the key was deleted concurrently, retry to find its predecessor.
                 if let Some(value) = self.read_value(keyspace, &last_key, location)? {
                     return Ok(Some((last_key, value)));
                 }
@@ -563,7 +563,7 @@ impl Engine for DiskEngine {
         self.store.writer().sync()
     }
 
-    /// Bytes of all rows, useless ones among them, but not the space reserved for those to come.
+    /// Returns the size of all entries, including garbage but excluding preallocated space.
     fn size_bytes(&self) -> Result<u64, Error> {
         Ok(self.store.bytes.load(Ordering::Relaxed))
     }
@@ -577,7 +577,7 @@ impl Engine for DiskEngine {
         let last = self.store.writer().usage.next_index().saturating_sub(1);
         let mut unsynced = 0;
         loop {
-            // Others may write between two steps.
+            // Lock per step so that writes can interleave.
             let mut writer = self.store.writer();
             let has_more = writer.usage.oldest().is_some_and(|(index, _)| index <= last);
             if !has_more {
@@ -586,7 +586,7 @@ impl Engine for DiskEngine {
             }
             unsynced += self.store.relocate_oldest(&mut writer, last, RELOCATE_STEP_BYTES)?;
             if unsynced >= SYNC_BYTES {
-                // Only then are the segments it went through used again.
+                // Purged segments are recycled only after a sync.
                 writer.sync()?;
                 unsynced = 0;
             }

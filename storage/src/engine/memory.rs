@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Engine, Replacement, WriteBatch, is_empty_range};
 use crate::Error;
 
-/// Keeps everything in memory. [`MemoryEngine::crash`] forgets what was not synced.
+/// An in-memory [`Engine`]. [`MemoryEngine::crash`] discards unsynced writes.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,
@@ -20,7 +20,7 @@ pub struct MemoryEngine {
 #[derive(Debug, Default)]
 struct State {
     pairs: BTreeMap<Bytes, Bytes>,
-    /// What each key written since the last sync held at that sync.
+    /// The last synced value of each key written since the last sync.
     undo: BTreeMap<Bytes, Option<Bytes>>,
     bytes: u64,
 }
@@ -46,12 +46,12 @@ impl State {
 }
 
 impl MemoryEngine {
-    /// An empty store.
+    /// Creates an empty engine.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What a power cut does: everything written after the last sync is gone.
+    /// Simulates a power loss by discarding all writes since the last sync.
     pub fn crash(&self) {
         let mut state = self.write_lock();
         for (key, value) in std::mem::take(&mut state.undo) {
@@ -59,7 +59,7 @@ impl MemoryEngine {
         }
     }
 
-    // No operation here panics half way, so a poisoned lock still guards a whole state.
+    // No update panics midway, so the state is consistent even if the lock is poisoned.
     fn read_lock(&self) -> RwLockReadGuard<'_, State> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! One test set for every engine.
+//! A test suite shared by all engines.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An engine that can be shut and opened again.
+/// An engine that can be closed and reopened.
 trait Fixture {
     fn engine(&self) -> &dyn Engine;
     /// Syncs, closes and opens.
@@ -145,7 +145,7 @@ fn clear_is_durable_and_allows_new_writes() {
     }
 }
 
-/// A snapshot is installed so: readers have the old state until the new one is whole.
+/// Snapshot installation relies on readers seeing the old state until the new one is complete.
 #[test]
 fn replacement_is_invisible_until_committed() {
     let all = |engine: &dyn Engine| {
@@ -156,13 +156,13 @@ fn replacement_is_invisible_until_committed() {
         let aborted = fixture.engine().stage_replacement().unwrap();
         aborted.engine().write(batch(&[("b", Some("2"))])).unwrap();
         drop(aborted);
-        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: given up");
+        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: aborted");
         let mut replacement = fixture.engine().stage_replacement().unwrap();
-        assert_eq!(all(&*replacement.engine()), [""; 0], "{name}: it begins empty");
+        assert_eq!(all(&*replacement.engine()), [""; 0], "{name}: starts empty");
         replacement.engine().write(batch(&[("c", Some("3"))])).unwrap();
-        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: not yet");
+        assert_eq!(all(fixture.engine()), ["a=1"], "{name}: before commit");
         replacement.commit().unwrap();
-        assert_eq!(all(fixture.engine()), ["c=3"], "{name}: taken over");
+        assert_eq!(all(fixture.engine()), ["c=3"], "{name}: after commit");
         drop(replacement);
         fixture.engine().write(batch(&[("d", Some("4"))])).unwrap();
         fixture.reopen();

@@ -2,12 +2,12 @@
 
 use super::wire::{Value, for_each_field, put_bytes, put_number};
 
-/// The authentication tables of a backend, in order of names.
+/// The auth tables of a backend, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthTables {
-    /// Authentication is on.
+    /// Whether authentication is enabled.
     pub enabled: bool,
-    /// Counts changes of these tables.
+    /// The auth revision.
     pub revision: u64,
     /// Users.
     pub users: Vec<User>,
@@ -16,7 +16,7 @@ pub struct AuthTables {
 }
 
 impl AuthTables {
-    /// True where nothing was ever set up.
+    /// Returns true if authentication is disabled and there are no users or roles.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.enabled && self.users.is_empty() && self.roles.is_empty()
@@ -32,21 +32,21 @@ pub struct User {
     pub password_hash: Vec<u8>,
     /// Names of roles.
     pub roles: Vec<String>,
-    /// Logs in by certificate alone.
+    /// Whether the user can authenticate only by certificate.
     pub no_password: bool,
-    /// Whether the message has options at all, which makes a byte of difference.
+    /// Whether the message has an `options` field. Needed for byte-exact round trips.
     pub has_options: bool,
 }
 
 impl std::fmt::Debug for User {
-    /// Without the hash: it must not reach a log.
+    /// Omits the password hash to keep it out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("User").field("roles", &self.roles.len()).finish_non_exhaustive()
     }
 }
 
 impl User {
-    /// The stored message.
+    /// Encodes the user as protobuf.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -63,7 +63,7 @@ impl User {
         out
     }
 
-    /// Reads a stored message; `None` where it is malformed.
+    /// Decodes a protobuf message. Returns `None` if it is malformed.
     #[must_use]
     pub fn decode(message: &[u8]) -> Option<Self> {
         let mut user = Self::default();
@@ -93,11 +93,11 @@ impl User {
 pub struct Role {
     /// Name.
     pub name: Vec<u8>,
-    /// What it permits.
+    /// The permissions that the role grants.
     pub permissions: Vec<Permission>,
 }
 
-/// What a role permits (etcd `authpb.Permission`).
+/// A permission of a role (etcd `authpb.Permission`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permission {
     /// 0 read, 1 write, 2 both.
@@ -109,7 +109,7 @@ pub struct Permission {
 }
 
 impl Role {
-    /// The stored message.
+    /// Encodes the role as protobuf.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -128,7 +128,7 @@ impl Role {
         out
     }
 
-    /// Reads a stored message; `None` where it is malformed.
+    /// Decodes a protobuf message. Returns `None` if it is malformed.
     #[must_use]
     pub fn decode(message: &[u8]) -> Option<Self> {
         let mut role = Self::default();

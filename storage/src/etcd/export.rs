@@ -1,4 +1,4 @@
-//! A live state as an etcd backend.
+//! Exports a live state machine as an etcd backend.
 
 use std::{
     io::{Seek, Write},
@@ -20,13 +20,13 @@ use crate::{
 
 /// A page of changes is closed once it has this many bytes.
 const PAGE_BYTES_TARGET: usize = 1 << 20;
-/// Changes looked at for one page at most: bounds the time a reader holds the lock.
+/// Maximum number of changes scanned per page. Bounds how long a reader holds the lock.
 const PAGE_CHANGES_MAX: usize = 20_000;
 
-/// The release whose fields the file has.
+/// The etcd schema version that the file conforms to.
 const STORAGE_VERSION: &[u8] = b"3.6.0";
 
-/// What the file says about the cluster besides its data.
+/// Cluster metadata stored in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupMetadata {
     /// Raft term.
@@ -40,22 +40,22 @@ pub struct BackupMetadata {
 /// One member in the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupMember {
-    /// Member id.
+    /// Member ID.
     pub id: u64,
-    /// Where other members reach it.
+    /// Advertised peer URLs.
     pub peer_urls: Vec<String>,
-    /// It has no vote.
+    /// Whether the member is a learner.
     pub is_learner: bool,
 }
 
-/// Changes of one page, ready to be written: the key of each, then its value.
+/// A page of changes, encoded as bbolt keys and values.
 #[derive(Debug, Default)]
 pub struct Page {
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A consistent view of a state machine as of the call that made it. While it is alive,
-/// compacted history is not pruned: finish or drop it soon.
+/// A point-in-time view of a state machine. It blocks pruning of compacted history, so finish or
+/// drop it promptly.
 #[derive(Debug)]
 pub struct Backup {
     revision: Revision,
@@ -84,23 +84,23 @@ impl Backup {
         }
     }
 
-    /// True where `machine` is the one the backup is from: an installed snapshot replaces it.
+    /// Returns true if the backup was started on `machine`. Installing a snapshot makes this false.
     #[must_use]
     pub fn belongs_to(&self, machine: &StateMachine) -> bool {
         machine.is_pinned_by(&self.pin)
     }
 
-    /// Revision that the file will be of.
+    /// Returns the revision of the backup.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The next changes, about 1 MiB; `None` after the last. `machine` is the one the backup is
-    /// from; it may change between calls.
+    /// Returns the next page of about 1 MiB, or `None` at the end. `machine` must be the one that
+    /// started the backup, and may change between calls.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn next_page(&mut self, machine: &StateMachine) -> Result<Option<Page>, Error> {
         let mut page = Page::default();
         let (mut bytes, mut scanned) = (0, 0);
@@ -118,7 +118,7 @@ impl Backup {
         Ok(Some(page))
     }
 
-    /// Adds what this view has of a block; the bytes added.
+    /// Adds the changes of `block` that belong in the backup to `page`. Returns the bytes added.
     fn add_block(
         &self,
         machine: &StateMachine,
@@ -145,17 +145,18 @@ impl Backup {
     }
 }
 
-/// Writes a [`Backup`] to a file: [`BackupWriter::begin`], every page, [`BackupWriter::finish`].
+/// Writes a [`Backup`] to a file. Call [`BackupWriter::begin`], write each page, then call
+/// [`BackupWriter::finish`].
 #[derive(Debug)]
 pub struct BackupWriter<W> {
     writer: Writer<W>,
 }
 
 impl<W: Write + Seek> BackupWriter<W> {
-    /// Writes what comes before the changes.
+    /// Writes the buckets that precede the `key` bucket.
     ///
     /// # Errors
-    /// [`bbolt::Error`], here and below: the file cannot be written.
+    /// Returns [`bbolt::Error`] if the file cannot be written.
     pub fn begin(out: W, backup: &Backup, metadata: &BackupMetadata) -> Result<Self, bbolt::Error> {
         let mut writer = Writer::new(out)?;
         writer.bucket(bucket::ALARM)?;
@@ -191,15 +192,15 @@ impl<W: Write + Seek> BackupWriter<W> {
     /// Writes a page of changes.
     ///
     /// # Errors
-    /// As [`BackupWriter::begin`].
+    /// Same as [`BackupWriter::begin`].
     pub fn write_page(&mut self, page: &Page) -> Result<(), bbolt::Error> {
         page.pairs.iter().try_for_each(|(key, value)| self.writer.put(key, value))
     }
 
-    /// Writes the rest; the file and its bytes.
+    /// Writes the remaining buckets. Returns the output and the file size.
     ///
     /// # Errors
-    /// As [`BackupWriter::begin`].
+    /// Same as [`BackupWriter::begin`].
     pub fn finish(
         mut self,
         backup: &Backup,
@@ -207,7 +208,7 @@ impl<W: Write + Seek> BackupWriter<W> {
     ) -> Result<(W, u64), bbolt::Error> {
         let writer = &mut self.writer;
         writer.bucket(bucket::LEASE)?;
-        // In order of their bytes: negative ids come last.
+        // Sort in byte order, which puts negative IDs last.
         let mut leases: Vec<&LeaseInfo> = backup.leases.iter().collect();
         leases.sort_unstable_by_key(|lease| lease.id.cast_unsigned());
         for lease in leases {
@@ -235,7 +236,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             writer.put(b"finishedCompactRev", &revision)?;
             writer.put(b"scheduledCompactRev", &revision)?;
         }
-        // Since 3.6; earlier releases leave it alone.
+        // Added in etcd 3.6. Earlier releases ignore it.
         writer.put(b"storageVersion", STORAGE_VERSION)?;
         writer.put(b"term", &metadata.term.to_be_bytes())?;
         self.writer.finish()

@@ -1,4 +1,4 @@
-//! An etcd backend into an engine.
+//! Imports an etcd backend into an engine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,53 +23,53 @@ use crate::{
     types::Rev,
 };
 
-/// Bytes of rows written in one batch, about.
+/// Approximate size of a write batch.
 const BATCH_BYTES: usize = 2 << 20;
-/// Bytes written without a sync, so that the engine's memory stays small.
+/// Bytes written between syncs. Bounds the engine's memory use.
 const SYNC_BYTES: usize = 64 << 20;
-/// Bytes of authentication tables that are taken in: they are held in memory.
+/// Maximum size of the auth tables, which are held in memory.
 const AUTH_BYTES_MAX: usize = 64 << 20;
 
-/// Raising the revision, for clusters that go back in time: clients that have seen later
-/// revisions must not meet them again with other contents.
+/// A revision increase applied on restore, so that revisions that clients have already seen are not
+/// reused for different data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionBump {
-    /// Added to the revision. Everything up to the sum counts as compacted.
+    /// The amount to add. The store is marked as compacted at the resulting revision.
     pub amount: u64,
 }
 
-/// Why a file is not taken in.
+/// An error importing an etcd backend.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The file is to blame.
+    /// The file is invalid or unreadable.
     #[error(transparent)]
     File(#[from] bbolt::Error),
-    /// The engine is.
+    /// The engine failed.
     #[error(transparent)]
     Engine(#[from] crate::Error),
 }
 
-/// What was taken in.
+/// The result of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSummary {
-    /// Revision of the state, any bump included.
+    /// The resulting revision, including any bump.
     pub revision: Revision,
-    /// Reads below it are refused; -1 where nothing was compacted.
+    /// The compact revision, or -1 if the store was never compacted.
     pub compact_revision: Revision,
-    /// Changes, old versions and deletes included.
+    /// Number of changes, including old versions and deletes.
     pub changes: u64,
-    /// Leases.
+    /// Number of leases.
     pub leases: u64,
-    /// Keys that named a lease which is not there; they have none now.
+    /// Number of keys detached from a lease that no longer exists.
     pub orphans: u64,
-    /// Users.
+    /// Number of users.
     pub users: u64,
-    /// Authentication is on.
+    /// Whether authentication is enabled.
     pub auth_enabled: bool,
 }
 
-/// Rows on their way into the engine.
+/// Writes rows to the engine in batches.
 struct RowWriter<'a> {
     engine: &'a dyn Engine,
     batch: WriteBatch,
@@ -95,14 +95,14 @@ impl RowWriter<'_> {
     }
 }
 
-/// Fills `engine` from a backend; it is durable and ready to be opened then. `mark` is what the
-/// state counts as applied. Members, cluster version and Raft's own rows stay behind: a restored
+/// Imports a backend into `engine` and records `last_applied`. On success the engine is durable and
+/// ready to open. Members, the cluster version and Raft metadata are skipped, because a restored
 /// cluster has its own.
 ///
-/// Memory: the lease ids, the authentication tables, a batch of rows.
+/// Holds only the lease IDs, the auth tables and one batch in memory.
 ///
 /// # Errors
-/// [`ImportError`]. The engine is of no use then: remove it.
+/// Returns [`ImportError`]. The engine is then unusable and must be removed.
 pub fn import<S: Source>(
     reader: &Reader<S>,
     engine: &Arc<dyn Engine>,
@@ -118,7 +118,7 @@ pub fn import<S: Source>(
     import_alarms(reader, &mut rows)?;
     let tables = read_auth(reader)?;
     let auth =
-        Auth::from_backend(&tables).ok_or_else(|| invalid_backend("a user or role has no name"))?;
+        Auth::from_backend(&tables).ok_or_else(|| invalid_backend("invalid user or role"))?;
     for (key, row) in auth.rows() {
         rows.put(key, row)?;
     }
@@ -132,8 +132,7 @@ pub fn import<S: Source>(
         let amount = i64::try_from(bump.amount).ok();
         let bumped = amount.and_then(|amount| summary.revision.checked_add(amount));
         let bumped = bumped.filter(|&bumped| bumped < i64::MAX / 2);
-        summary.revision =
-            bumped.ok_or_else(|| invalid_backend("its revision cannot be raised so far"))?;
+        summary.revision = bumped.ok_or_else(|| invalid_backend("revision bump is too large"))?;
         summary.compact_revision = summary.revision;
     }
     if summary.compact_revision > NEVER_COMPACTED {
@@ -161,11 +160,11 @@ fn import_leases<S: Source>(
         let id = key
             .try_into()
             .map(i64::from_be_bytes)
-            .map_err(|_| invalid_backend("a lease has no id"))?;
+            .map_err(|_| invalid_backend("malformed lease ID"))?;
         let [stored_id, ttl_s, remaining_s] =
             decode_three_ints(value).ok_or_else(|| invalid_backend("a lease is malformed"))?;
         if id == 0 || stored_id != id {
-            return Err(invalid_backend("a lease bears another id"));
+            return Err(invalid_backend("lease ID does not match its key"));
         }
         ids.insert(id);
         let remaining_s = if (1..ttl_s).contains(&remaining_s) { remaining_s } else { 0 };
@@ -183,7 +182,7 @@ fn import_alarms<S: Source>(
     reader.pairs(bucket::ALARM, |key, _| {
         let [member_id, alarm, _] =
             decode_three_ints(key).ok_or_else(|| invalid_backend("an alarm is malformed"))?;
-        // Kinds that only a later etcd knows are left out.
+        // Skip alarm types added by later etcd releases.
         if let Some(alarm) = u8::try_from(alarm).ok().and_then(AlarmKind::from_number) {
             rows.put(keys::alarm_key(member_id.cast_unsigned(), alarm.number()), Vec::new())?;
         }
@@ -198,7 +197,7 @@ fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
     let mut check_size = |value: &[u8]| {
         bytes += value.len();
         if bytes > AUTH_BYTES_MAX {
-            Err(invalid_backend("its users and roles are too large"))
+            Err(invalid_backend("auth tables are too large"))
         } else {
             Ok(())
         }
@@ -232,13 +231,14 @@ fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
     Ok(tables)
 }
 
-/// The later of the compactions finished and scheduled: etcd would go on with the latter.
+/// Returns the later of the finished and scheduled compactions, because etcd would resume the
+/// scheduled one.
 fn read_compact_revision<S: Source>(reader: &Reader<S>) -> Result<Revision, ImportError> {
     let mut revision = NEVER_COMPACTED;
     reader.pairs(bucket::META, |key, value| {
         if key == b"finishedCompactRev" || key == b"scheduledCompactRev" {
             let decoded = decode_rev_key(value)
-                .ok_or_else(|| invalid_backend("a compaction is malformed"))?;
+                .ok_or_else(|| invalid_backend("malformed compact revision"))?;
             revision = revision.max(decoded.0.main);
         }
         Ok::<_, ImportError>(true)
@@ -249,7 +249,7 @@ fn read_compact_revision<S: Source>(reader: &Reader<S>) -> Result<Revision, Impo
 struct HistoryStats {
     count: u64,
     revision: Revision,
-    /// Changes that are the newest of their key and name a lease which is not there.
+    /// Revisions of current keys that reference a missing lease.
     orphans: BTreeSet<Rev>,
 }
 
@@ -266,7 +266,7 @@ fn import_history<S: Source>(
         let change =
             decode_change(key, value).ok_or_else(|| invalid_backend("a change is malformed"))?;
         if change.rev <= last {
-            return Err(invalid_backend("its revisions do not ascend"));
+            return Err(invalid_backend("revisions are out of order"));
         }
         last = change.rev;
         stats.revision = change.rev.main;
@@ -287,7 +287,7 @@ fn import_history<S: Source>(
         Ok::<_, ImportError>(true)
     })?;
     if !has_keys {
-        return Err(invalid_backend("it has no bucket `key`"));
+        return Err(invalid_backend("missing bucket `key`"));
     }
     write_block(&mut builder, rows)?;
     stats.orphans = orphans.into_values().collect();
@@ -299,12 +299,12 @@ fn write_block(builder: &mut BlockBuilder, rows: &mut RowWriter<'_>) -> Result<(
     rows.put(rev_key(keys::HISTORY, block.first()), block.bytes().to_vec())
 }
 
-/// Takes the lease off one stored change.
+/// Clears the lease of the stored change at `rev`.
 fn clear_lease(engine: &dyn Engine, rev: Rev) -> Result<(), ImportError> {
     let last = engine.last_at_or_below(&rev_key(keys::HISTORY, rev))?;
     let first = last.map(|(key, _)| keys::decode_rev_key(&key)).transpose()?;
     let block = first.map(|first| History::load(engine, first)).transpose()?.flatten();
-    let block = block.ok_or_else(|| invalid_backend("a change was lost on its way"))?;
+    let block = block.ok_or_else(|| invalid_backend("imported change not found"))?;
     let mut builder = BlockBuilder::default();
     for i in 0..block.len() {
         let change = block.change_at(i)?;

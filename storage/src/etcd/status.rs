@@ -1,4 +1,4 @@
-//! What `snapshot status` says about a file.
+//! Computes the output of `snapshot status`.
 
 use super::{bucket, wire};
 use crate::{
@@ -9,22 +9,22 @@ use crate::{
 /// Hash and counts of a file, as etcdutl computes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileStatus {
-    /// CRC-32C over names of buckets, keys and values.
+    /// CRC-32C of all bucket names, keys and values.
     pub hash: u32,
     /// Revision of the last change.
     pub revision: Revision,
-    /// Pairs in all buckets.
+    /// Number of keys in all buckets.
     pub total_keys: u64,
-    /// Bytes of the database.
+    /// Database size in bytes.
     pub total_bytes: u64,
-    /// Storage version, where the file names one (from etcd 3.6 on).
+    /// Storage version, or empty for files from before etcd 3.6.
     pub version: String,
 }
 
-/// Reads a whole file.
+/// Computes the status of a file by reading all of it.
 ///
 /// # Errors
-/// [`Error`]: it is damaged, or no etcd backend.
+/// Returns [`Error`] if the file is corrupt or not an etcd backend.
 pub fn file_status<S: Source>(reader: &Reader<S>) -> Result<FileStatus, Error> {
     let mut status = FileStatus { total_bytes: reader.size_bytes(), ..FileStatus::default() };
     let mut current = Vec::new();
@@ -42,7 +42,7 @@ pub fn file_status<S: Source>(reader: &Reader<S>) -> Result<FileStatus, Error> {
                 status.total_keys += 1;
                 if current == bucket::KEY {
                     let rev = wire::decode_rev_key(key);
-                    let rev = rev.ok_or_else(|| Error::NotEtcd("a key is no revision".into()))?;
+                    let rev = rev.ok_or_else(|| Error::NotEtcd("malformed revision key".into()))?;
                     status.revision = rev.0.main;
                 }
                 if current == bucket::META && key == b"storageVersion" {
@@ -53,7 +53,7 @@ pub fn file_status<S: Source>(reader: &Reader<S>) -> Result<FileStatus, Error> {
         Ok::<_, Error>(true)
     })?;
     if !has_keys {
-        return Err(Error::NotEtcd("it has no bucket `key`".into()));
+        return Err(Error::NotEtcd("missing bucket `key`".into()));
     }
     Ok(status)
 }

@@ -27,7 +27,7 @@ fn delete(key: &str) -> Command {
     Command::DeleteRange(DeleteRange { key: key.to_owned().into(), ..DeleteRange::default() })
 }
 
-/// Everything that a backend knows of.
+/// Creates a state machine with every kind of data that a backend stores.
 fn populated_machine() -> StateMachine {
     let mut machine = machine();
     machine.apply_one(Command::LeaseGrant { id: -3, ttl_s: 60 });
@@ -113,7 +113,7 @@ fn backup_ignores_concurrent_changes() {
     let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &metadata()).unwrap();
     let mut i = 0;
     loop {
-        // Half way through, more is written, compacted and pruned.
+        // Write, compact and prune while the backup runs.
         machine.apply_one(Command::Put(put("key1", &format!("later {i}"))));
         if i == 1 {
             let revision = machine.revision();
@@ -125,7 +125,7 @@ fn backup_ignores_concurrent_changes() {
         writer.write_page(&page).unwrap();
     }
     let got = writer.finish(&backup, &metadata()).unwrap().0.into_inner();
-    assert!(got == want, "the file has changes from after its beginning");
+    assert!(got == want, "the backup contains later changes");
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn detaches_key_from_missing_lease() {
     assert_eq!((kv.lease, &kv.value[..]), (0, &b"x"[..]));
 }
 
-/// As etcd 3.6 added `storageVersion` to `meta`.
+/// For example, etcd 3.6 added `storageVersion` to `meta`.
 #[test]
 fn ignores_unknown_buckets_keys_and_fields() {
     let mut machine = populated_machine();
@@ -181,7 +181,7 @@ fn ignores_unknown_buckets_keys_and_fields() {
         .walk(|item| {
             match item {
                 crate::bbolt::Item::Bucket(name) => {
-                    // In order of their names, as all buckets are.
+                    // Buckets must be written in name order.
                     if *name > b"later"[..] && added.is_empty() {
                         writer.bucket(b"later")?;
                         writer.put(b"what", b"ever")?;
@@ -194,7 +194,7 @@ fn ignores_unknown_buckets_keys_and_fields() {
                         writer.put(b"sum", b"of something")?;
                         added.push("sum");
                     }
-                    // A field that 3.5 does not know, at the end of a lease.
+                    // Append an unknown field to a lease.
                     let is_lease = key == 9_i64.to_be_bytes();
                     let extra: &[u8] = if is_lease { b"\xf2\x07\x03new" } else { b"" };
                     added.extend(is_lease.then_some("field"));
@@ -262,7 +262,7 @@ fn accepts_compaction_at_0_and_rejects_duplicate_revision() {
 fn open_detects_interrupted_import() {
     let mut machine = populated_machine();
     let mut bytes = backup_bytes(&mut machine);
-    // Damage a page of changes, behind much that is sound.
+    // Corrupt a page in the middle, so that the import fails partway.
     let offset = bytes.len() / 8192 * 4096;
     bytes[offset..offset + 16].fill(0xff);
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
@@ -273,7 +273,7 @@ fn open_detects_interrupted_import() {
 
 #[test]
 fn users_and_roles_round_trip_exactly() {
-    // As etcd 3.5.1 stored them.
+    // Bytes written by etcd 3.5.1.
     let role = b"\n\x02r1\x12\x08\x08\x02\x12\x01k\x1a\x01l";
     assert_eq!(Role::decode(role).unwrap().encode(), role);
     let user = b"\n\x02u1\x12\x04hash\x1a\x02r1\"\x00";

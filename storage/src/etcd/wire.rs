@@ -1,4 +1,4 @@
-//! The few protobuf messages in an etcd backend, as bytes.
+//! Minimal protobuf encoding for the messages in an etcd backend.
 
 use crate::{
     history::ChangeRef,
@@ -6,9 +6,9 @@ use crate::{
     types::Rev,
 };
 
-/// Bytes of a revision that wrote a value.
+/// Size of a revision key without the tombstone suffix.
 pub(crate) const REV_BYTES: usize = 17;
-/// Behind the revision of a delete.
+/// Suffix of the revision key of a delete.
 const TOMBSTONE: u8 = b't';
 
 const VARINT: u64 = 0;
@@ -16,7 +16,7 @@ const FIXED64: u64 = 1;
 const BYTES: u64 = 2;
 const FIXED32: u64 = 5;
 
-/// Appends a varint field; zero is left out.
+/// Appends a varint field unless it is zero.
 pub(crate) fn put_number(out: &mut Vec<u8>, field: u64, value: i64) {
     if value != 0 {
         put_varint(out, field << 3 | VARINT);
@@ -24,7 +24,7 @@ pub(crate) fn put_number(out: &mut Vec<u8>, field: u64, value: i64) {
     }
 }
 
-/// Appends a length-delimited field; an empty one is left out.
+/// Appends a length-delimited field unless it is empty.
 pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u64, value: &[u8]) {
     if !value.is_empty() {
         put_varint(out, field << 3 | BYTES);
@@ -38,11 +38,11 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u64, value: &[u8]) {
 pub(crate) enum Value<'a> {
     Number(i64),
     Bytes(&'a [u8]),
-    /// Of a kind that no message here has.
+    /// A wire type that these messages do not use.
     Other,
 }
 
-/// Takes the next field off `rest`: its number and value. `None` for malformed bytes.
+/// Consumes the next field and returns its number and value, or `None` if it is malformed.
 fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = take_varint(rest)?;
     let skip_fixed = |rest: &mut &'a [u8], len: usize| {
@@ -65,7 +65,7 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     Some((tag >> 3, value))
 }
 
-/// Visits the fields of a message; `None` where it is malformed.
+/// Visits the fields of a message. Returns `None` if it is malformed.
 pub(crate) fn for_each_field<'a>(
     mut message: &'a [u8],
     mut visit: impl FnMut(u64, Value<'a>) -> Option<()>,
@@ -77,7 +77,7 @@ pub(crate) fn for_each_field<'a>(
     Some(())
 }
 
-/// Key of a change in bucket `key`.
+/// Appends a revision key of the `key` bucket.
 pub(crate) fn put_rev_key(out: &mut Vec<u8>, rev: Rev, tombstone: bool) {
     out.extend_from_slice(&rev.main.to_be_bytes());
     out.push(b'_');
@@ -87,7 +87,7 @@ pub(crate) fn put_rev_key(out: &mut Vec<u8>, rev: Rev, tombstone: bool) {
     }
 }
 
-/// Revision in a key of bucket `key`, and whether it is a delete.
+/// Decodes a revision key into the revision and the tombstone flag.
 pub(crate) fn decode_rev_key(key: &[u8]) -> Option<(Rev, bool)> {
     let (rev, suffix) = key.split_first_chunk::<REV_BYTES>()?;
     let tombstone = match suffix {
@@ -101,7 +101,7 @@ pub(crate) fn decode_rev_key(key: &[u8]) -> Option<(Rev, bool)> {
     (rev[8] == b'_' && main >= 0).then_some((Rev { main, sub }, tombstone))
 }
 
-/// The `mvccpb.KeyValue` of a change; of a delete it has the key alone.
+/// Appends a change as an `mvccpb.KeyValue`. A tombstone has only the key.
 pub(crate) fn put_change(out: &mut Vec<u8>, change: &ChangeRef<'_>) {
     put_bytes(out, 1, change.key);
     if change.tombstone {
@@ -114,9 +114,9 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &ChangeRef<'_>) {
     put_number(out, 6, change.lease);
 }
 
-/// The change that a pair of bucket `key` is; `None` where it is none.
+/// Decodes a pair of the `key` bucket. Returns `None` if it is malformed.
 pub(crate) fn decode_change<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef<'a>> {
-    // Only a compaction may be of revision 0.
+    // Revision 0 is valid only as a compact revision.
     let (rev, tombstone) = decode_rev_key(key).filter(|(rev, _)| rev.main > 0)?;
     let mut change = ChangeRef { rev, tombstone, ..ChangeRef::default() };
     let mut main = None;
@@ -139,7 +139,7 @@ pub(crate) fn decode_change<'a>(key: &[u8], value: &'a [u8]) -> Option<ChangeRef
     main.is_none_or(|main| main == rev.main).then_some(change)
 }
 
-/// A `leasepb.Lease`: id, TTL and remaining TTL in seconds.
+/// Encodes a `leasepb.Lease`.
 pub(crate) fn encode_lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
     let mut out = Vec::new();
     put_number(&mut out, 1, id);
@@ -148,7 +148,7 @@ pub(crate) fn encode_lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
     out
 }
 
-/// Numbers of the fields 1, 2 and 3 of a message; those missing are 0.
+/// Decodes the integer fields 1, 2 and 3 of a message. Missing fields are 0.
 pub(crate) fn decode_three_ints(message: &[u8]) -> Option<[i64; 3]> {
     let mut numbers = [0; 3];
     for_each_field(message, |field, value| {
@@ -161,7 +161,7 @@ pub(crate) fn decode_three_ints(message: &[u8]) -> Option<[i64; 3]> {
     Some(numbers)
 }
 
-/// An `etcdserverpb.AlarmMember`.
+/// Encodes an `etcdserverpb.AlarmMember`.
 pub(crate) fn encode_alarm(member_id: u64, alarm: u8) -> Vec<u8> {
     let mut out = Vec::new();
     put_number(&mut out, 1, member_id.cast_signed());

@@ -1,4 +1,4 @@
-//! One history block: many changes in one engine record, each readable without the others.
+//! A history block: many individually readable changes stored as one engine value.
 //!
 //! ```text
 //! format u8 | crc32c of the rest u32 | count u32 | main of the first u64      (little endian)
@@ -6,7 +6,7 @@
 //! records: flags u8 | key length varint | key
 //!          and for a put: version varint | main - create varint | lease i64 if flagged | value
 //! ```
-//! A record ends where the next begins; its value takes what the other fields leave.
+//! A record ends where the next one starts, so the value length is implicit.
 
 use bytes::Bytes;
 
@@ -16,16 +16,16 @@ use crate::{
     types::Rev,
 };
 
-/// Changes in a block at most.
+/// Maximum number of changes per block.
 pub(crate) const CHANGES_MAX: usize = 256;
-/// A block is full once its records take this many bytes. Reading one change of history reads
-/// one block, so larger blocks make writes cheaper and single old reads dearer.
+/// Size of the records at which a block is full. Reading one old change loads its whole block, so
+/// larger blocks make writes cheaper and historical point reads more expensive.
 pub(crate) const RECORDS_BYTES_TARGET: usize = 7 << 10;
-/// Room for records kept from block to block: a full one goes over the limit by its last change.
+/// Buffer capacity retained between blocks. The last change of a block can overshoot the target.
 const RECORDS_CAPACITY: usize = 2 * RECORDS_BYTES_TARGET;
 
-/// A change of so many bytes has a block of its own: it goes from the disk when it is dropped, whatever lives beside it, and
-/// those of one block are of a size.
+/// A change of at least this size gets its own block. Its space can then be reclaimed
+/// independently, and the changes within a block stay similar in size.
 const LARGE_BYTES: usize = 2 << 10;
 
 const FORMAT: u8 = 1;
@@ -38,7 +38,7 @@ const ENTRY_BYTES: usize = 12;
 const TOMBSTONE: u8 = 1;
 const LEASED: u8 = 2;
 
-/// One change, borrowed. A tombstone has no fields but `rev` and `key`.
+/// A borrowed change. For a tombstone, only `rev` and `key` are set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChangeRef<'a> {
     pub(crate) rev: Rev,
@@ -51,7 +51,7 @@ pub(crate) struct ChangeRef<'a> {
 }
 
 impl ChangeRef<'_> {
-    /// A copy that lives on its own.
+    /// Returns an owned copy.
     pub(crate) fn to_key_value(self) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(self.key),
@@ -108,7 +108,7 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// Adds a change above all before; returns its bytes.
+    /// Appends a change and returns its encoded size. Revisions must be increasing.
     pub(crate) fn push(&mut self, change: ChangeRef<'_>) -> u64 {
         if self.entries.is_empty() {
             self.entries.reserve_exact(CHANGES_MAX);
@@ -127,7 +127,8 @@ impl Builder {
             || self.entries.len() == 1 && self.records.len() >= LARGE_BYTES
     }
 
-    /// True where a block has to end before `change`: it is full, or the change is large or too far above the first one.
+    /// Returns true if `change` needs a new block: this one is full, the change is large, or its
+    /// revision delta overflows.
     pub(crate) fn must_seal_before(&self, change: &ChangeRef<'_>) -> bool {
         let Some(first) = self.first() else { return false };
         self.is_full()
@@ -147,7 +148,7 @@ impl Builder {
         self.first().is_some_and(|first| first <= rev)
     }
 
-    /// The change at exactly `rev`.
+    /// Returns the change at exactly `rev`.
     pub(crate) fn get(&self, rev: Rev) -> Option<ChangeRef<'_>> {
         let index = self.entries.binary_search_by_key(&rev, |entry| entry.0).ok()?;
         self.change_at(index)
@@ -159,17 +160,17 @@ impl Builder {
         ChangeRef::decode(rev, self.records.get(start as usize..end)?)
     }
 
-    /// Position of the first change at or after `rev`.
+    /// Returns the position of the first change at or after `rev`.
     pub(crate) fn position(&self, rev: Rev) -> usize {
         self.entries.partition_point(|entry| entry.0 < rev)
     }
 
-    /// Changes from position `at` on.
+    /// Iterates over the changes starting at `index`.
     pub(crate) fn changes(&self, index: usize) -> impl Iterator<Item = ChangeRef<'_>> {
         (index..self.entries.len()).filter_map(|index| self.change_at(index))
     }
 
-    /// The block of what was added, and a new beginning; `None` when there is nothing.
+    /// Builds the block and resets the builder. Returns `None` if it is empty.
     pub(crate) fn take(&mut self) -> Option<Block> {
         let block = self.block();
         self.entries.clear();
@@ -210,7 +211,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Reads a block and checks that it is whole and keyed by its first change.
+    /// Decodes a block, verifying its checksum and that its first change is `first`.
     ///
     /// # Errors
     /// [`Error::Corrupt`].
@@ -218,25 +219,25 @@ impl Block {
         let bad =
             |detail: &str| corrupt(format!("history block {}.{}", first.main, first.sub), detail);
         let header: &[u8; HEADER_BYTES] =
-            bytes.first_chunk().ok_or_else(|| bad("its header is cut short"))?;
+            bytes.first_chunk().ok_or_else(|| bad("truncated header"))?;
         if header[0] != FORMAT {
             return Err(bad(&format!("unknown format {}", header[0])));
         }
         let crc = u32_at(&bytes, CRC_OFFSET).unwrap_or_default();
         if crc32c::crc32c(&bytes[COUNT_OFFSET..]) != crc {
-            return Err(bad("its checksum does not match"));
+            return Err(bad("checksum mismatch"));
         }
         let count = u32_at(&bytes, COUNT_OFFSET).unwrap_or_default() as usize;
         let count_max = bytes.len().saturating_sub(HEADER_BYTES) / ENTRY_BYTES;
         if count == 0 || count > count_max {
-            return Err(bad("its count does not fit its size"));
+            return Err(bad("invalid change count"));
         }
         let mut block = Self { bytes, count, first, last: first };
-        let actual = block.rev(0).ok_or_else(|| bad("it has no first change"))?;
+        let actual = block.rev(0).ok_or_else(|| bad("invalid first revision"))?;
         if actual != first {
-            return Err(bad("its key is not its first change"));
+            return Err(bad("key does not match the first revision"));
         }
-        block.last = block.rev(count - 1).ok_or_else(|| bad("it has no last change"))?;
+        block.last = block.rev(count - 1).ok_or_else(|| bad("invalid last revision"))?;
         Ok(block)
     }
 
@@ -267,7 +268,7 @@ impl Block {
         Some(Rev { main, sub: u32_at(&self.bytes, entry + 4)? })
     }
 
-    /// Where the record at position `at` lies.
+    /// Returns the byte range of the record at `index`.
     fn span(&self, index: usize) -> Option<(usize, usize)> {
         let records = HEADER_BYTES + self.count * ENTRY_BYTES;
         let offset = |index: usize| u32_at(&self.bytes, HEADER_BYTES + index * ENTRY_BYTES + 8);
@@ -280,7 +281,7 @@ impl Block {
         (start <= end && end <= self.bytes.len()).then_some((start, end))
     }
 
-    /// The change at position `at`.
+    /// Returns the change at `index`.
     pub(crate) fn change_at(&self, index: usize) -> Result<ChangeRef<'_>, Error> {
         let decode = || {
             let rev = self.rev(index)?;
@@ -293,7 +294,7 @@ impl Block {
         })
     }
 
-    /// Position of the first change at or after `rev`.
+    /// Returns the position of the first change at or after `rev`.
     pub(crate) fn position(&self, rev: Rev) -> usize {
         let (mut low, mut high) = (0, self.count);
         while low < high {
@@ -307,7 +308,7 @@ impl Block {
         low
     }
 
-    /// The change at exactly `rev`.
+    /// Returns the change at exactly `rev`.
     pub(crate) fn get(&self, rev: Rev) -> Result<Option<ChangeRef<'_>>, Error> {
         let index = self.position(rev);
         if index >= self.count || self.rev(index) != Some(rev) {
@@ -316,7 +317,7 @@ impl Block {
         self.change_at(index).map(Some)
     }
 
-    /// `change` of this block as a version that shares the block's bytes.
+    /// Converts a change from this block to a [`KeyValue`] without copying.
     pub(crate) fn key_value(&self, change: ChangeRef<'_>) -> KeyValue {
         let share = |slice: &[u8]| {
             if slice.is_empty() { Bytes::new() } else { self.bytes.slice_ref(slice) }

@@ -1,4 +1,4 @@
-//! Which changes of a block compaction dropped, while their block still holds them.
+//! Dead sets: the changes that compaction has dropped but that are still stored in a block.
 
 use super::Block;
 use crate::{
@@ -7,12 +7,12 @@ use crate::{
     types::{PackedRev, Rev},
 };
 
-/// Stored instead of a list where nothing of a block is left.
+/// The encoding used when every change in the block is dead.
 pub(crate) const ALL_DROPPED: &[u8] = b"";
 
 const ENTRY_BYTES: usize = 12;
 
-/// A sorted set of revisions in 12 bytes each.
+/// A sorted set of revisions, using 12 bytes per revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeadSet {
     revs: Vec<PackedRev>,
@@ -27,7 +27,7 @@ impl DeadSet {
         self.revs.binary_search_by_key(&rev, |packed| packed.rev()).is_ok()
     }
 
-    /// False where it was there already.
+    /// Adds `rev`. Returns false if it was already present.
     pub(crate) fn insert(&mut self, rev: Rev) -> bool {
         match self.revs.binary_search_by_key(&rev, |packed| packed.rev()) {
             Ok(_) => false,
@@ -51,7 +51,7 @@ impl DeadSet {
         out
     }
 
-    /// The stored list of `block`.
+    /// Decodes the stored dead set of `block`.
     pub(crate) fn decode(bytes: &[u8], block: &Block) -> Result<Self, Error> {
         if bytes == ALL_DROPPED {
             let revs = (0..block.len()).filter_map(|i| block.rev(i));

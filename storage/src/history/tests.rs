@@ -1,9 +1,9 @@
-//! Reading while a flush is on its way.
+//! Tests of reads that race with a flush.
 
 use super::*;
 use crate::engine::{MemoryEngine, WriteBatch};
 
-/// Writes a batch right after it was asked for the block at a place: the worst moment.
+/// An engine that writes a batch immediately after a block lookup, the worst case for a reader.
 #[derive(Debug)]
 struct RacingEngine {
     engine: MemoryEngine,
@@ -42,7 +42,7 @@ impl Engine for RacingEngine {
     }
 }
 
-/// The block of puts at these revisions.
+/// Builds a block with a put at each revision.
 fn block(revisions: std::ops::Range<i64>) -> Block {
     let mut builder = BlockBuilder::default();
     for main in revisions {
@@ -61,7 +61,7 @@ fn writes(writes: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> WriteBatch {
     }
 }
 
-/// Compaction merges neighbours while somebody reads from one to the next.
+/// Compaction merges adjacent blocks while a reader moves from one to the next.
 #[test]
 fn merge_between_lookups_skips_no_changes() {
     for (has_third, has_sealed) in [(true, false), (false, false), (false, true)] {
@@ -88,8 +88,8 @@ fn merge_between_lookups_skips_no_changes() {
     }
 }
 
-/// An engine may show the later pairs of a batch first: sled's iterators go from page to page, and the
-/// places made before a batch hide what is not there yet.
+/// A scan can see the later keys of a batch without the earlier ones, because sled iterates page by
+/// page without a snapshot.
 #[test]
 fn partially_visible_flush_skips_no_changes() {
     let engine = Arc::new(MemoryEngine::new());

@@ -1,35 +1,35 @@
-//! What happened to leases since somebody last looked: from apply to the leader's deadlines.
+//! A queue that carries lease changes from apply to the leader's lessor.
 
 use crate::LeaseId;
 
-/// Changes kept for a leader to take; a follower lets them go.
+/// Maximum number of queued changes. Only the leader uses them.
 const CHANGES_MAX: usize = 65_536;
 
-/// One change of the lease table.
+/// A change to the lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// A lease was made.
+    /// A lease was granted.
     Granted {
-        /// Its id.
+        /// Lease ID.
         id: LeaseId,
-        /// Its TTL in seconds.
+        /// TTL in seconds.
         ttl_s: i64,
     },
-    /// A lease is gone.
+    /// A lease was revoked or expired.
     Revoked {
-        /// Its id.
+        /// Lease ID.
         id: LeaseId,
     },
-    /// A lease's remaining time was noted.
+    /// A lease's remaining TTL was checkpointed.
     Checkpointed {
-        /// Its id.
+        /// Lease ID.
         id: LeaseId,
         /// Seconds left, 0 for the full TTL.
         remaining_s: i64,
     },
 }
 
-/// Bounded list of changes; an overflow is remembered instead of them.
+/// A bounded queue of changes. On overflow it drops them and sets a flag.
 #[derive(Debug)]
 pub(crate) struct LeaseFeed {
     changes: Vec<LeaseChange>,
@@ -37,7 +37,7 @@ pub(crate) struct LeaseFeed {
 }
 
 impl Default for LeaseFeed {
-    /// Nobody has read the table yet.
+    /// Starts as overflowed, so that the first reader loads the whole table.
     fn default() -> Self {
         Self { changes: Vec::new(), overflowed: true }
     }

@@ -1,7 +1,8 @@
-//! The leader's deadlines: volatile, pure, time in milliseconds is an argument.
+//! The leader's lease deadlines. They are not persisted, and the caller supplies the time in
+//! milliseconds.
 //!
-//! Source: etcd `lessor`: full TTL after a leader change unless checkpointed, expiry through a
-//! revoke, checkpoints every five minutes.
+//! Follows etcd's `lessor`: a leader change restores the full TTL unless there is a checkpoint,
+//! expiry is a replicated revoke, and checkpoints are taken every five minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,26 +12,25 @@ use crate::{LeaseId, apply::LeaseInfo};
 /// Time between checkpoints of one lease in milliseconds (etcd's five minutes).
 pub const CHECKPOINT_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
-/// A lease handed out as expired is handed out again after this many milliseconds, should the
-/// revoke have been lost.
+/// Delay before an expired lease is reported again, in case its revoke was lost.
 pub const EXPIRED_RETRY_MS: u64 = 3000;
 
-/// Remaining time to replicate.
+/// A lease ID and its remaining TTL in seconds.
 pub type Checkpoint = (LeaseId, i64);
 
-/// What a renewal finds.
+/// The result of renewing a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Renewed. With `clear_checkpoint` a checkpoint of 0 seconds should be proposed first:
-    /// the table still remembers a shorter remainder.
+    /// The lease was renewed. If `clear_checkpoint` is set, the caller should first propose a
+    /// checkpoint of 0 seconds, because the table still has a shorter remaining TTL.
     Renewed {
         /// The full TTL in seconds.
         ttl_s: i64,
         /// The table holds a checkpoint.
         clear_checkpoint: bool,
     },
-    /// Its deadline has passed and its revoke is under way: wait for that, then answer as
-    /// unknown.
+    /// The lease has expired and is being revoked. Wait for the revoke, then respond as for
+    /// `Unknown`.
     Expired,
     /// No such lease.
     Unknown,
@@ -40,18 +40,18 @@ pub enum Renewal {
 struct Deadline {
     ttl_s: i64,
     expires_ms: u64,
-    /// When `expired` shows it (again).
+    /// When `expired` next reports the lease.
     due_ms: u64,
     checkpoint_ms: u64,
     checkpointed: bool,
 }
 
-/// Deadlines of all leases while this member leads.
+/// Tracks the deadlines of all leases while this member is the leader.
 #[derive(Debug, Default)]
 pub struct Lessor {
-    /// Term this member leads in.
+    /// The term in which this member is the leader, if any.
     leader_term: Option<u64>,
-    /// What each lease gets on top when an election may have kept its holder from renewing it.
+    /// Grace period added after an election, during which clients could not renew.
     extend_ms: u64,
     deadlines: BTreeMap<LeaseId, Deadline>,
     by_due: BTreeSet<(u64, LeaseId)>,
@@ -59,20 +59,20 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// A lessor that does not lead. `extend_ms` is the election timeout.
+    /// Creates an inactive lessor. `extend_ms` is the election timeout.
     #[must_use]
     pub fn new(extend_ms: u64) -> Self {
         Self { extend_ms, ..Self::default() }
     }
 
-    /// Term this member leads in, as of the last [`Lessor::follow`].
+    /// Returns the term in which this member is the leader, as of the last [`Lessor::sync`].
     #[must_use]
     pub fn leader_term(&self) -> Option<u64> {
         self.leader_term
     }
 
-    /// Brings the deadlines in line with leadership and the table. `changes` are those of the table since
-    /// the last call, or none if nobody knows; `leases` tells the whole table.
+    /// Updates the deadlines to match leadership and the lease table. `changes` lists the changes
+    /// since the last call, or is `None` if some were lost. `leases` loads the whole table.
     pub fn sync(
         &mut self,
         leader_term: Option<u64>,
@@ -85,7 +85,7 @@ impl Lessor {
         } else if leader_term != self.leader_term {
             self.reload(now_ms, self.extend_ms, leases());
             for change in changes.unwrap_or_default() {
-                // No election kept anybody from renewing these: they get no more than their time.
+                // Newly granted leases were not affected by the election and get no grace period.
                 if let LeaseChange::Granted { id, ttl_s } = change
                     && self.deadlines.contains_key(&id)
                 {
@@ -115,7 +115,7 @@ impl Lessor {
         }
     }
 
-    /// Gives each lease its remaining time, and `extend_ms` more.
+    /// Resets each deadline to the lease's remaining TTL plus `extend_ms`.
     fn reload(&mut self, now_ms: u64, extend_ms: u64, leases: Vec<LeaseInfo>) {
         self.clear();
         for lease in leases {
@@ -141,7 +141,7 @@ impl Lessor {
     fn set(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64, remaining_ms: u64, checkpointed: bool) {
         self.remove(id);
         let expires_ms = now_ms.saturating_add(remaining_ms);
-        // A lease shorter than a checkpoint step never needs one.
+        // A lease that expires within one interval needs no checkpoint.
         let checkpoint_ms = if remaining_ms > CHECKPOINT_INTERVAL_MS {
             now_ms.saturating_add(CHECKPOINT_INTERVAL_MS)
         } else {
@@ -156,7 +156,7 @@ impl Lessor {
         }
     }
 
-    /// Gives a lease its full TTL again.
+    /// Resets a lease to its full TTL.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         let Some(&deadline) = self.deadlines.get(&id) else { return Renewal::Unknown };
         if deadline.expires_ms <= now_ms {
@@ -167,14 +167,15 @@ impl Lessor {
         Renewal::Renewed { ttl_s, clear_checkpoint: deadline.checkpointed }
     }
 
-    /// Whole seconds left, rounded down, 0 once expired; `None` for an unknown lease.
+    /// Returns the remaining TTL rounded down to seconds (0 if expired), or `None` for an unknown
+    /// lease.
     #[must_use]
     pub fn remaining_s(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let remaining_ms = self.deadlines.get(&id)?.expires_ms.saturating_sub(now_ms);
         i64::try_from(remaining_ms / 1000).ok()
     }
 
-    /// Up to `max` expired leases, earliest first; each is shown again only after
+    /// Returns up to `max` expired leases, earliest first. A lease is returned again only after
     /// [`EXPIRED_RETRY_MS`].
     pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
         let due: Vec<_> = self
@@ -195,7 +196,7 @@ impl Lessor {
         due.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Up to `max` checkpoints that are due; each lease's next is a step later.
+    /// Returns up to `max` due checkpoints and schedules the next one for each lease.
     pub fn checkpoints_due(&mut self, now_ms: u64, max: usize) -> Vec<Checkpoint> {
         let due: Vec<_> = (self.by_checkpoint.iter())
             .take_while(|(time_ms, _)| *time_ms <= now_ms)
@@ -213,7 +214,7 @@ impl Lessor {
                 self.by_checkpoint.insert((deadline.checkpoint_ms, id));
             }
             if remaining_ms > 0 {
-                // Already now: a renewal before it is applied has to clear it, too.
+                // Set the flag now: a renewal must also clear a checkpoint that is still in flight.
                 deadline.checkpointed = true;
                 checkpoints
                     .push((id, i64::try_from(remaining_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
@@ -222,7 +223,7 @@ impl Lessor {
         checkpoints
     }
 
-    /// All leases, soonest to expire first.
+    /// Returns all leases, soonest to expire first.
     #[must_use]
     pub fn by_expiry(&self) -> Vec<LeaseId> {
         let mut all: Vec<_> =
@@ -231,7 +232,7 @@ impl Lessor {
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// When [`Lessor::expired`] or [`Lessor::checkpoints_due`] next has something to say.
+    /// Returns the next time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] has work.
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
         let first = |set: &BTreeSet<(u64, LeaseId)>| set.first().map(|&(time_ms, _)| time_ms);
@@ -255,7 +256,7 @@ mod tests {
         LeaseChange::Granted { id, ttl_s }
     }
 
-    /// Leads from time 0 on, with these leases granted since.
+    /// Creates a lessor that becomes leader at time 0 and then grants `leases`.
     fn leader_with(leases: impl IntoIterator<Item = (LeaseId, i64)>) -> Lessor {
         let mut lessor = Lessor::new(0);
         lessor.sync(Some(1), 0, None, Vec::new);
@@ -269,30 +270,30 @@ mod tests {
         now_ms: u64,
     ) {
         let changes = changes.into_iter().collect();
-        lessor.sync(lessor.leader_term(), now_ms, Some(changes), || panic!("not asked for"));
+        lessor.sync(lessor.leader_term(), now_ms, Some(changes), || panic!("unexpected reload"));
     }
 
     #[test]
     fn new_leader_adds_grace_period_to_remaining_ttl() {
         let mut lessor = Lessor::new(500);
-        lessor.sync(None, 0, Some(vec![granted(9, 10)]), || panic!("not asked for"));
-        assert_eq!(lessor.renew(9, 0), Renewal::Unknown, "not leading: nothing is known");
+        lessor.sync(None, 0, Some(vec![granted(9, 10)]), || panic!("unexpected reload"));
+        assert_eq!(lessor.renew(9, 0), Renewal::Unknown, "a follower tracks no leases");
         let table = || vec![lease(1, 10, 10), lease(2, 100, 7), lease(3, 2, 2)];
-        // The third was granted just before, or since; the fourth is gone again.
+        // Lease 3 was just granted. Lease 4 has already been revoked.
         lessor.sync(Some(4), 1000, Some(vec![granted(3, 2), granted(4, 2)]), table);
         assert_eq!(lessor.remaining_s(1, 1000), Some(10));
         assert_eq!(lessor.remaining_s(2, 1000), Some(7));
         assert_eq!(lessor.by_expiry(), [3, 2, 1]);
         assert_eq!(lessor.expired(2999, 10), []);
-        assert_eq!(lessor.expired(3000, 10), [3], "no election kept anybody from renewing it");
-        assert_eq!(lessor.expired(8499, 10), [3], "its end may have been lost");
+        assert_eq!(lessor.expired(3000, 10), [3], "a new lease gets no grace period");
+        assert_eq!(lessor.expired(8499, 10), [3], "the revoke may have been lost");
         assert_eq!(lessor.expired(8500, 10), [2]);
         assert_eq!(lessor.renew(1, 2000), Renewal::Renewed { ttl_s: 10, clear_checkpoint: false });
         assert_eq!(lessor.remaining_s(1, 2001), Some(9), "rounded down");
         lessor.sync(Some(5), 2001, None, table);
-        assert_eq!(lessor.expired(4500, 10), [], "another term, another extension");
+        assert_eq!(lessor.expired(4500, 10), [], "each new term adds a grace period");
         assert_eq!(lessor.expired(4501, 10), [3]);
-        lessor.sync(None, 4501, None, || panic!("not asked for"));
+        lessor.sync(None, 4501, None, || panic!("unexpected reload"));
         assert_eq!(lessor.by_expiry(), []);
     }
 
@@ -301,7 +302,7 @@ mod tests {
         let mut lessor = leader_with([(1, 10), (2, 10)]);
         lessor.sync(Some(1), 5000, None, || vec![lease(2, 10, 10), lease(3, 4, 4)]);
         assert_eq!(lessor.by_expiry(), [3, 2]);
-        assert_eq!(lessor.remaining_s(3, 5000), Some(4), "and no election was held");
+        assert_eq!(lessor.remaining_s(3, 5000), Some(4), "no grace period without an election");
     }
 
     #[test]
@@ -325,7 +326,11 @@ mod tests {
         assert_eq!(lessor.checkpoints_due(CHECKPOINT_INTERVAL_MS, 9), [(1, 700)]);
         assert_eq!(lessor.checkpoints_due(CHECKPOINT_INTERVAL_MS, 9), []);
         let renewed = |clear_checkpoint| Renewal::Renewed { ttl_s: 1000, clear_checkpoint };
-        assert_eq!(lessor.renew(1, CHECKPOINT_INTERVAL_MS), renewed(true), "it is on its way");
+        assert_eq!(
+            lessor.renew(1, CHECKPOINT_INTERVAL_MS),
+            renewed(true),
+            "the checkpoint is in flight"
+        );
         apply_changes(&mut lessor, [checkpointed(700), checkpointed(0)], CHECKPOINT_INTERVAL_MS);
         assert_eq!(lessor.renew(1, CHECKPOINT_INTERVAL_MS), renewed(false));
         assert_eq!(lessor.checkpoints_due(2 * CHECKPOINT_INTERVAL_MS, 9), [(1, 700)]);

@@ -1,4 +1,4 @@
-//! One door for fuzzers: arbitrary bytes as a segment never panic, whatever they claim.
+//! Fuzzing entry point: recovery must not panic on any segment contents.
 
 use std::{io, sync::Arc};
 
@@ -8,11 +8,11 @@ use super::{
 };
 use crate::disk::DiskFile;
 
-/// Most bytes of input that are looked at.
+/// Maximum number of input bytes used.
 const INPUT_BYTES_MAX: usize = 1 << 20;
 
-/// Reads `bytes` as recovery reads a segment, twice: as they are, and as a list of records
-/// that are given right checksums, so that what lies behind the checksum is reached.
+/// Runs segment recovery on `bytes` twice: once as raw data, and once as a list of records with
+/// valid checksums, to reach the code past checksum verification.
 pub fn fuzz_segment(bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(INPUT_BYTES_MAX)];
     run(1, bytes.to_vec());
@@ -26,13 +26,13 @@ pub fn fuzz_segment(bytes: &[u8]) {
         let (payload, tail) = tail.split_at(tail.len().min(usize::from(len)));
         rest = tail;
         let kinds = [Kind::Entry, Kind::Meta, Kind::Truncate, Kind::Purge, Kind::Base, Kind::Seal];
-        // A base record needs an index for its payload to be judged further.
+        // A base record needs an 8-byte payload to pass the first check.
         let first_index = u64::from(index.saturating_sub(2)).to_le_bytes();
         let payload = if kind % 6 == 4 { &first_index[..] } else { payload };
         let header = Header {
             kind: kinds[usize::from(kind) % kinds.len()],
             arg,
-            // Small ones meet each other, wide ones meet the ends of the range.
+            // Small indexes collide with each other; large ones exercise overflow.
             index: if wide > 250 { u64::MAX - u64::from(index) } else { u64::from(index) },
             len: u32::try_from(payload.len()).unwrap_or_default(),
             synced: u32::from(synced) << 8,
@@ -51,11 +51,11 @@ pub fn fuzz_segment(bytes: &[u8]) {
 
 fn run(sequence: u64, bytes: Vec<u8>) {
     let file: Arc<dyn DiskFile> = Arc::new(ReadOnlyFile(bytes));
-    // Either answer is fine; coming back is what is asked for.
+    // Any result is fine as long as it does not panic or hang.
     drop(check_segment(sequence, &file));
 }
 
-/// A file that only reads.
+/// A read-only in-memory file.
 #[derive(Debug)]
 struct ReadOnlyFile(Vec<u8>);
 

@@ -1,12 +1,12 @@
-//! How a log lies on disk.
+//! Log configuration.
 
-/// How the log lies on disk.
+/// Options for the log's segment files.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// Size of one segment file in bytes, made ahead of need. Taken as 16 KiB to 1 GiB, in whole
-    /// pages of 4 KiB.
+    /// Size of a preallocated segment file. Clamped to between 16 KiB and 1 GiB, and rounded up to
+    /// a multiple of 4 KiB.
     pub segment_bytes: u64,
-    /// How a segment's space is made.
+    /// How segments are preallocated.
     pub preallocation: Preallocation,
 }
 
@@ -16,13 +16,12 @@ impl Default for WalOptions {
     }
 }
 
-/// How the space of a new segment is made.
+/// The method used to preallocate a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Preallocation {
-    /// Filled with zeros: a sync has no metadata of the file system to write. For a log that is
-    /// synced all the time.
+    /// Write zeros, so that syncs need no file system metadata updates. Best for frequent syncs.
     #[default]
     Zeroed,
-    /// Reserved: nothing is written twice. For a log that is synced now and then.
+    /// Use fallocate, which avoids writing the file twice. Best for occasional syncs.
     Reserved,
 }

@@ -1,13 +1,13 @@
-//! Where segments come from and go to: made ahead of need, taken into use, recycled.
+//! Preallocation and recycling of segment files.
 //!
-//! | file | what it is |
+//! | file | contents |
 //! |---|---|
-//! | `<sequence>.wal` | a segment in use; its header was durable before it got this name |
-//! | `<sequence>.free` | a purged one that waits for its next life |
-//! | `ahead.new` | a fresh one being made |
+//! | `<sequence>.wal` | a segment in use; its header is synced before it gets this name |
+//! | `<sequence>.free` | a purged segment waiting for reuse |
+//! | `ahead.new` | a segment being preallocated |
 //!
-//! A purged file's new name is made durable before its header is overwritten: otherwise a power
-//! cut could bring back the old name with the new header.
+//! The rename of a purged file is synced before its header is overwritten. Otherwise a power loss
+//! could leave the old name with the new header.
 
 use std::{io, sync::Arc, thread::JoinHandle};
 
@@ -21,11 +21,11 @@ use crate::{
     disk::{Disk, DiskFile},
 };
 
-/// Purged segments kept for reuse; more are removed. Each saves 64 MB of zero-filling.
+/// Maximum number of purged segments kept for reuse. Each saves 64 MB of zero-filling.
 const FREE_SEGMENTS_MAX: usize = 3;
 
-/// Zeros written between two syncs. One sync of the whole file would fill the disk's queue, and
-/// the drains of the segment in use would wait behind it.
+/// Bytes zero-filled between syncs. Syncing the whole file at once would fill the disk queue and
+/// delay syncs of the current segment.
 const FILL_BYTES: u64 = 1 << 20;
 
 const PREALLOC_FILE: &str = "ahead.new";
@@ -36,7 +36,7 @@ pub(super) fn segment_name(sequence: u64) -> String {
     format!("{sequence:016x}{WAL_SUFFIX}")
 }
 
-/// Bytes of a segment that are not what was written.
+/// Creates an [`Error::Corrupt`] for an offset in a segment.
 pub(crate) fn corrupt_segment(
     dir: &str,
     sequence: u64,
@@ -54,7 +54,7 @@ fn parse_sequence(name: &str, suffix: &str) -> Option<u64> {
 
 type CreateResult = io::Result<Arc<dyn DiskFile>>;
 
-/// A fresh segment file on its way.
+/// A segment preallocation, finished or still running.
 #[derive(Debug)]
 enum PendingSegment {
     Ready(CreateResult),
@@ -68,12 +68,13 @@ pub(super) struct SegmentPool {
     preallocation: Preallocation,
     free: Vec<String>,
     pending: Option<PendingSegment>,
-    /// Names changed since the directory was last synced.
+    /// Whether the directory has changed since it was last synced.
     dir_dirty: bool,
 }
 
 impl SegmentPool {
-    /// Sorts the files of the directory: returns the sequences of segments in use, ascending.
+    /// Scans the directory. Returns the pool and the sorted sequence numbers of the segments in
+    /// use.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
@@ -96,7 +97,7 @@ impl SegmentPool {
             }
         }
         if in_use.is_empty() {
-            // A new log counts from 1 and must not meet names of an old one.
+            // A new log restarts at sequence 1, so leftover names could collide.
             for name in std::mem::take(&mut pool.free) {
                 let removed = pool.disk.remove(&name);
                 removed.map_err(|source| pool.error("remove unused segments in", source))?;
@@ -110,13 +111,14 @@ impl SegmentPool {
         &*self.disk
     }
 
-    /// Bytes of files that wait for use.
+    /// Returns the size of the free and preallocated segments.
     pub(super) fn spare_bytes(&self) -> u64 {
         let pending = usize::from(self.pending.is_some());
         (self.free.len() + pending) as u64 * self.segment_bytes
     }
 
-    /// Begins to make the next segment, if none waits. Failure shows when it is needed.
+    /// Starts preallocating a segment unless a spare exists. Errors are handled when the segment is
+    /// needed.
     pub(super) fn prepare(&mut self) {
         if !self.free.is_empty() || self.pending.is_some() {
             return;
@@ -134,7 +136,7 @@ impl SegmentPool {
         });
     }
 
-    /// A segment of at least `bytes`, durable under its name, and empty.
+    /// Returns an empty segment of at least `bytes`, with its header and name synced.
     pub(super) fn take(&mut self, sequence: u64, bytes: u64) -> Result<Segment, Error> {
         let bytes = self.segment_bytes.max(bytes.next_multiple_of(SEGMENT_HEADER_BYTES));
         let result = self.take_file(bytes).and_then(|(name, file)| {
@@ -162,20 +164,23 @@ impl SegmentPool {
         }
         let pending = match self.pending.take() {
             Some(PendingSegment::Ready(result)) => Some(result),
-            Some(PendingSegment::Thread(thread)) => {
-                Some(thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread failed"))))
-            }
+            Some(PendingSegment::Thread(thread)) => Some(
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(io::Error::other("preallocation thread panicked"))),
+            ),
             None => None,
         };
         match pending {
             Some(Ok(file)) if bytes == self.segment_bytes => Ok((PREALLOC_FILE.to_owned(), file)),
-            // Too small, or it failed: perhaps there is space now.
+            // There is no spare, it is too small, or preallocation failed. Space may have been
+            // freed since.
             _ => preallocate(&*self.disk, bytes, self.preallocation)
                 .map(|file| (PREALLOC_FILE.to_owned(), file)),
         }
     }
 
-    /// Takes back a segment whose rows are durably purged.
+    /// Recycles or deletes a segment whose entries are durably purged.
     pub(super) fn recycle(&mut self, sequence: u64, bytes: u64) -> Result<(), Error> {
         let name = segment_name(sequence);
         let result = if bytes == self.segment_bytes && self.free.len() < FREE_SEGMENTS_MAX {
@@ -188,14 +193,14 @@ impl SegmentPool {
         result.map_err(|source| self.error("recycle segments in", source))
     }
 
-    /// Waits for the thread, which works in a directory that is about to be unlocked.
+    /// Joins the preallocation thread. Call this before unlocking the directory.
     pub(super) fn wait_for_preallocation(&mut self) {
         if let Some(PendingSegment::Thread(thread)) = self.pending.take() {
             drop(thread.join());
         }
     }
 
-    /// Removes the files that wait for use.
+    /// Deletes the free and preallocated segments.
     pub(super) fn release_spare(&mut self) -> Result<(), Error> {
         let pending = match self.pending.take() {
             Some(PendingSegment::Thread(thread)) => thread.join().is_ok(),
@@ -229,8 +234,8 @@ impl SegmentPool {
         let (name, path) = (segment_name(sequence), self.disk.path());
         let action = if source.kind() == io::ErrorKind::StorageFull {
             format!(
-                "make log segment {name}: the disk of {path} is full; free at least \
-                 {bytes} bytes there and start this member again"
+                "create log segment {name}: the disk holding {path} is full; free at least \
+                 {bytes} bytes and restart this member"
             )
         } else {
             format!("create log segment {name} of {bytes} bytes in {path}")
@@ -245,7 +250,7 @@ impl Drop for SegmentPool {
     }
 }
 
-/// Makes `ahead.new`, durable in content.
+/// Creates `ahead.new` and syncs its contents.
 fn preallocate(disk: &dyn Disk, bytes: u64, preallocation: Preallocation) -> CreateResult {
     match disk.remove(PREALLOC_FILE) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -257,7 +262,7 @@ fn preallocate(disk: &dyn Disk, bytes: u64, preallocation: Preallocation) -> Cre
         Preallocation::Reserved => file.reserve(bytes).and_then(|()| file.sync()),
     };
     if let Err(error) = result {
-        // Give the space back; the first error is the one to tell.
+        // Free the space, but report the original error.
         drop(disk.remove(PREALLOC_FILE));
         return Err(error);
     }
@@ -275,27 +280,27 @@ fn fill(file: &dyn DiskFile, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Refuses what would not fit into every segment.
+/// Rejects a payload that is too large to copy into every segment.
 pub(super) fn check_meta(payload: &[u8]) -> Result<(), Error> {
     let bytes = payload.len();
     if bytes > META_BYTES_MAX {
         return Err(invalid_input(format!(
-            "log a meta record of {bytes} bytes, above {META_BYTES_MAX}"
+            "write a meta record of {bytes} bytes: the limit is {META_BYTES_MAX}"
         )));
     }
     Ok(())
 }
 
-/// A call that breaks this module's contract; the log is unharmed.
+/// Creates the error for an invalid call. The log remains usable.
 pub(super) fn invalid_input(action: impl Into<String>) -> Error {
     Error::Io { action: action.into(), source: io::ErrorKind::InvalidInput.into() }
 }
 
-/// Why the log's directory cannot be had.
+/// Creates the error for a failure to lock the log directory.
 pub(super) fn lock_error(disk: &dyn Disk, source: io::Error) -> Error {
     let path = disk.path();
     let action = if source.kind() == io::ErrorKind::WouldBlock {
-        format!("lock the log directory {path}: another process uses it")
+        format!("lock the log directory {path}: in use by another process")
     } else {
         format!("lock the log directory {path}")
     };

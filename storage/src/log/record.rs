@@ -1,47 +1,47 @@
-//! Bytes of one record and of a segment's header.
+//! Encoding of records and segment headers.
 //!
 //! ```text
 //! record   crc32c u32 | len u32 | synced u32 | tag u16 | kind u8 | arg u8 | index u64 | payload
 //! header   magic 8 bytes | format u32 | pages u32 | sequence u64 | salt u64 | crc32c u32
 //! ```
-//! All little endian; a record starts at a multiple of 8. Its checksum covers everything after
-//! itself and starts from the segment's sequence number and salt, so that a record of a file's
-//! former life, or bytes a client made up, never pass for one. `tag` comes from the salt too: it
-//! rejects most such bytes before a checksum is computed.
+//! All integers are little-endian, and records are 8-byte aligned. The checksum covers the rest of
+//! the record and is seeded with the segment's sequence number and salt, so stale records in a
+//! recycled file and bytes crafted by a client are never accepted. `tag` is also derived from the
+//! salt and rejects most such bytes without computing a checksum.
 //!
-//! `synced` is the offset in this segment below which everything was known to be durable when
-//! the record was made. It tells a torn tail from corruption: a bad record that a later good
-//! one calls durable was damaged afterwards.
+//! `synced` is the offset up to which the segment was durable when the record was written. An
+//! invalid record below the `synced` offset of a later valid record is corruption rather than a
+//! torn tail.
 
-/// Bytes before a record's payload.
+/// Size of a record header.
 pub(super) const RECORD_HEADER_BYTES: usize = 24;
-/// Offset of a segment's first record. A page, so that no drain ever rewrites the header.
+/// Offset of a segment's first record. A full page, so that appends never rewrite the header.
 pub(super) const SEGMENT_HEADER_BYTES: u64 = 4096;
-/// Records start at multiples of this.
+/// Record alignment.
 pub(super) const ALIGN: usize = 8;
 
 const MAGIC: [u8; 8] = *b"tripodwl";
-/// Layout of records and headers.
+/// Format version of records and headers.
 const FORMAT: u32 = 1;
-/// Bytes of a segment's header that mean something.
+/// Size of a segment header without padding.
 pub(super) const HEADER_USED_BYTES: usize = 36;
 
-/// What a record says. The numbers are the stored format.
+/// The record type. The discriminants are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// A log row; `index` is its.
+    /// The log entry at `index`.
     Entry = 1,
-    /// A named small record; `arg` is its name.
+    /// A meta record, keyed by `arg`.
     Meta = 2,
-    /// Rows after `index` are gone; all rows where `arg` is 0.
+    /// Removes the entries after `index`, or all entries if `arg` is 0.
     Truncate = 3,
-    /// Rows up to `index` are gone for good; the payload is the caller's.
+    /// Purges the entries up to `index`. The payload is opaque.
     Purge = 4,
-    /// First in a segment: `index` is the last row before it, the payload the first (u64); there
-    /// are none where `arg` is 0.
+    /// The first record of a segment. Gives the range of entries in earlier segments: the payload
+    /// (u64) is the first index and `index` is the last. `arg` is 0 if there are none.
     Base = 5,
-    /// Last in a segment: the log goes on in the next one.
+    /// The last record of a segment. The log continues in the next one.
     Seal = 6,
 }
 
@@ -65,13 +65,13 @@ pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) arg: u8,
     pub(super) index: u64,
-    /// Bytes of payload.
+    /// Payload length.
     pub(super) len: u32,
     /// Offset below which the segment was durable.
     pub(super) synced: u32,
 }
 
-/// What makes checksums of one segment its own.
+/// Encodes and verifies records with one segment's checksum seed and tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordCodec {
     seed: u32,
@@ -112,7 +112,8 @@ impl RecordCodec {
         out.resize(out.len().next_multiple_of(ALIGN), 0);
     }
 
-    /// Reads a header that may be one of this segment; only [`RecordCodec::verify`] makes it sure.
+    /// Parses a candidate record header. It cannot be trusted until [`RecordCodec::verify`]
+    /// succeeds.
     pub(super) fn parse(self, bytes: &[u8; RECORD_HEADER_BYTES]) -> Option<Header> {
         if bytes[12..14] != self.tag.to_le_bytes() {
             return None;
@@ -126,18 +127,18 @@ impl RecordCodec {
         })
     }
 
-    /// Whether header and payload are what was written.
+    /// Returns true if the record's checksum matches.
     pub(super) fn verify(self, header: &[u8; RECORD_HEADER_BYTES], payload: &[u8]) -> bool {
         self.checksum(&header[4..], &[payload]).to_le_bytes() == header[..4]
     }
 }
 
-/// Bytes that a record with `len` bytes of payload takes in a segment.
+/// Returns the padded size of a record with a payload of `len` bytes.
 pub(super) fn record_bytes(len: usize) -> usize {
     (RECORD_HEADER_BYTES + len).next_multiple_of(ALIGN)
 }
 
-/// The first page of a segment whose file is `file_bytes` long, a number of whole pages.
+/// Encodes the header page of a segment. `file_bytes` must be a multiple of the page size.
 pub(super) fn encode_segment_header(sequence: u64, salt: u64, file_bytes: u64) -> Vec<u8> {
     let pages = u32::try_from(file_bytes / SEGMENT_HEADER_BYTES).unwrap_or_default();
     let mut bytes = Vec::with_capacity(4096);
@@ -151,41 +152,41 @@ pub(super) fn encode_segment_header(sequence: u64, salt: u64, file_bytes: u64) -
     bytes
 }
 
-/// Sequence number and stamp from the first bytes of a segment, or what is wrong with them.
+/// Validates a segment header and returns its sequence number and codec.
 pub(super) fn decode_segment_header(
     bytes: &[u8; HEADER_USED_BYTES],
     file_bytes: u64,
 ) -> Result<(u64, RecordCodec), String> {
     if bytes[..8] != MAGIC {
-        return Err("it does not begin as a log segment".to_owned());
+        return Err("invalid segment magic".to_owned());
     }
     if crc32c::crc32c(&bytes[..32]).to_le_bytes() != bytes[32..36] {
-        return Err("the checksum of its header does not match".to_owned());
+        return Err("segment header checksum mismatch".to_owned());
     }
     let format = u32::from_le_bytes(to_array(&bytes[8..12]));
     if format != FORMAT {
-        return Err(format!("its format {format} is not {}, which this version reads", FORMAT));
+        return Err(format!("unknown segment format {format}, this version reads {}", FORMAT));
     }
     let pages = u64::from(u32::from_le_bytes(to_array(&bytes[12..16])));
     if pages * SEGMENT_HEADER_BYTES != file_bytes {
         let expected = pages * SEGMENT_HEADER_BYTES;
-        return Err(format!("it was made {expected} bytes long and is now {file_bytes}"));
+        return Err(format!("file size is {file_bytes} bytes, expected {expected}"));
     }
     let sequence = u64::from_le_bytes(to_array(&bytes[16..24]));
     let salt = u64::from_le_bytes(to_array(&bytes[24..32]));
     Ok((sequence, RecordCodec::new(sequence, salt)))
 }
 
-/// A slice whose length its caller has just spelled out, as an array.
+/// Copies a slice of exactly `N` bytes into an array.
 fn to_array<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let mut out = [0; N];
     out.copy_from_slice(bytes);
     out
 }
 
-/// Where a record's payload begins.
+/// Returns the payload offset of the record at offset `record`.
 pub(super) fn payload_offset(record: u32) -> u32 {
-    // Headers are short, and a record ends within the 32 bits of its segment.
+    // Cannot saturate: a record ends within its segment, whose size fits in 32 bits.
     record.saturating_add(u32::try_from(RECORD_HEADER_BYTES).unwrap_or(u32::MAX))
 }
 
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        // Golden: a change here is a change of the stored format.
+        // Golden bytes: changing them changes the on-disk format.
         let mut out = Vec::new();
         let header = Header { kind: Kind::Entry, arg: 0, index: 7, len: 3, synced: 4096 };
         RecordCodec::new(9, 0x1122_3344_5566_7788).encode(header, &[b"a", b"bc"], &mut out);

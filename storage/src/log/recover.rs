@@ -1,8 +1,8 @@
-//! What a log holds, read from its segments after any kind of stop.
+//! Rebuilds the log from its segments after a shutdown or crash.
 //!
-//! The segments in use are the unbroken sequence that ends at the highest number; older ones
-//! left below a gap were purged, and only their removal was cut short. Whether that is so is
-//! proved at the end: every row that is neither purged nor truncated must have been found.
+//! The segments in use are the contiguous run that ends at the highest sequence number. Segments
+//! before a gap are assumed to be purged ones whose removal was interrupted. A final check confirms
+//! this: every entry that was neither purged nor truncated must have been found.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,25 +29,24 @@ pub(super) struct Contents {
     pub(super) meta: BTreeMap<u8, Bytes>,
 }
 
-/// A log that can be written on.
+/// A recovered log, ready for appends.
 #[derive(Debug)]
 pub(super) struct Recovered {
     pub(super) contents: Contents,
-    /// Where the next record goes in the last segment; `None`: that one is sealed, or there is
-    /// none.
+    /// Append offset in the last segment, or `None` if it is sealed or there are no segments.
     pub(super) end: Option<u64>,
     /// Sequence and length of segments to be recycled.
     pub(super) recycle: Vec<(u64, u64)>,
 }
 
 impl Contents {
-    /// The only index that may be appended; `None`: any.
+    /// Returns the index that must be appended next, or `None` if any index is allowed.
     pub(super) fn next_index(&self) -> Option<u64> {
         let last = self.segments.bounds().map(|(_, last)| last);
         last.or(self.purged.as_ref().map(|(index, _)| *index)).map(|last| last.saturating_add(1))
     }
 
-    /// Notes a purge; returns segments that hold nothing live any more.
+    /// Records a purge and returns the segments left without live entries.
     pub(super) fn purge_to(&mut self, index: u64, payload: Bytes) -> Vec<Segment> {
         self.purged = Some((index, payload));
         self.segments.purge_to(index)
@@ -59,15 +58,15 @@ struct Replay {
     /// The log's directory, for messages.
     dir: String,
     contents: Contents,
-    /// First and last row that lie in segments before those read.
+    /// First and last index of the live entries that precede the replayed segments.
     missing: Option<(u64, u64)>,
-    /// Sequence and length of segments that hold nothing live.
+    /// Sequence number and size of the segments without live entries.
     released: Vec<(u64, u64)>,
-    /// Highest offset of the present segment that a record calls durable.
+    /// Highest synced offset recorded in the current segment.
     synced: u32,
 }
 
-/// Reads all segments and makes the last one ready for more.
+/// Replays all segments and prepares the last one for appends.
 pub(super) fn recover(
     pool: &mut SegmentPool,
     sequences: &[u64],
@@ -94,19 +93,20 @@ pub(super) fn recover(
                 &replay.dir,
                 sequence,
                 tail.end,
-                "the record there does not verify",
+                "record failed verification",
             ));
         }
         if is_last {
             repair_tail(&*file, &tail, replay.synced).map_err(|source| Error::Io {
-                action: format!("settle log segment {name}"),
+                action: format!("repair the tail of log segment {name}"),
                 source,
             })?;
             end = (!tail.sealed).then_some(tail.end);
         }
     }
-    // Without its first segment a log begins anew: its owner knows whether it can be filled again, and the lost file may
-    // still take the new one's place. A later one would not fit behind it.
+    // If the log had only segment 1 and lost it, start an empty log: the owner decides whether it
+    // can be refilled, and the lost file can still be restored over the new one. That does not work
+    // for later segments.
     if let Some(watermark) = watermark
         && watermark.sequence > in_use.last().copied().unwrap_or(1)
     {
@@ -115,7 +115,7 @@ pub(super) fn recover(
     if let Some((first, last)) = replay.missing {
         return Err(Error::Corrupt {
             subject: format!("the log in {}", pool.disk().path()),
-            detail: format!("rows {first} to {last} are in no segment; a file is missing"),
+            detail: format!("entries {first} to {last} not found; a segment file is missing"),
         });
     }
     pool.sync_dir().map_err(|source| pool.error("sync", source))?;
@@ -127,12 +127,12 @@ pub(super) fn recover(
     Ok(Recovered { contents: replay.contents, end, recycle })
 }
 
-/// Makes the end of the log what it will be taken for.
+/// Makes the tail on disk match the recovered state.
 ///
-/// Records behind the end, of a torn write and never acknowledged, lose their headers, whole
-/// ones or they might follow a new end one day, torn ones or a later write of the same bytes
-/// might complete them. What no record calls durable is written again: a process that
-/// failed to sync may have left it in the page cache only, where a sync alone finds it clean.
+/// Erases the headers of unacknowledged records past the end. Otherwise an intact one could later
+/// line up with a new tail, and a later write of the same bytes could complete a torn one. Also
+/// rewrites data not known to be synced: after a failed sync it may exist only in page cache pages
+/// that are marked clean.
 fn repair_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result<()> {
     for &offset in &tail.stale {
         file.write_at(&[0; RECORD_HEADER_BYTES], offset)?;
@@ -151,7 +151,7 @@ fn repair_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result
 }
 
 impl Replay {
-    /// Replays one segment; returns how it ends.
+    /// Replays one segment and returns its tail.
     fn replay_segment(
         &mut self,
         sequence: u64,
@@ -168,7 +168,7 @@ impl Replay {
         let opened = Scanner::open(&**file).map_err(io_error)?;
         let mut scanner = opened.map_err(|detail| corrupt(0, detail))?;
         if scanner.sequence() != sequence {
-            let detail = format!("its header says it is segment {}", scanner.sequence());
+            let detail = format!("header belongs to segment {}", scanner.sequence());
             return Err(corrupt(0, detail));
         }
         let (codec, bytes) = (scanner.codec(), scanner.file_bytes());
@@ -178,7 +178,7 @@ impl Replay {
         while let Some(record) = scanner.next().map_err(io_error)? {
             let offset = u64::from(record.offset);
             if (record.header.kind == Kind::Base) != (records == 0) {
-                return Err(corrupt(offset, "a base record is first and only first".to_owned()));
+                return Err(corrupt(offset, "missing or misplaced base record".to_owned()));
             }
             self.replay_record(&record, is_first).map_err(|detail| corrupt(offset, detail))?;
             if record.header.kind == Kind::Entry {
@@ -195,13 +195,13 @@ impl Replay {
             }
         }
         if is_first && records == 0 && sequence != 1 {
-            let detail = "it does not say what came before, and the segments before are missing";
+            let detail = "no base record, and earlier segments are missing";
             return Err(corrupt(SEGMENT_HEADER_BYTES, detail.to_owned()));
         }
         scanner.tail().map_err(io_error)
     }
 
-    /// Replays one record; the error says what does not fit.
+    /// Replays one record. The error describes any inconsistency.
     fn replay_record(&mut self, record: &Record<'_>, is_first: bool) -> Result<(), String> {
         let Header { kind, arg, index, .. } = record.header;
         match kind {
@@ -218,7 +218,7 @@ impl Replay {
                 self.missing = self.missing.and_then(truncate);
             }
             Kind::Purge => {
-                // Their removal was cut short.
+                // Any segments released here were purged but not yet removed.
                 let payload = Bytes::copy_from_slice(record.payload);
                 let released = self.contents.purge_to(index, payload);
                 self.released.extend(released.iter().map(|s| (s.sequence, s.file_bytes)));
@@ -228,7 +228,7 @@ impl Replay {
                 self.missing = self.missing.and_then(purge);
             }
             Kind::Base => {
-                let claimed = record.bounds().ok_or("a base record is no pair of indexes")?;
+                let claimed = record.bounds().ok_or("malformed base record")?;
                 let known = match (self.missing, self.contents.segments.bounds()) {
                     (Some((first, _)), Some((_, last))) => Some((first, last)),
                     (missing, present) => present.or(missing),
@@ -236,7 +236,9 @@ impl Replay {
                 if is_first {
                     self.missing = claimed;
                 } else if known != claimed {
-                    return Err(format!("the rows before are {known:?}, it says {claimed:?}"));
+                    return Err(format!(
+                        "base record has entry range {claimed:?}, expected {known:?}"
+                    ));
                 }
             }
             Kind::Seal => {}
@@ -250,14 +252,14 @@ impl Replay {
             _ => self.contents.next_index(),
         };
         if next.is_some_and(|next| next != index) || index == u64::MAX {
-            return Err(format!("row {index} is there where {next:?} has to follow"));
+            return Err(format!("found entry {index}, expected {next:?}"));
         }
         self.contents.segments.push(index, record.offset, record.end);
         Ok(())
     }
 }
 
-/// Reads one segment alone, as the first of a log, without changing anything.
+/// Validates a single segment as if it were the first of a log, without modifying it.
 pub(super) fn check_segment(sequence: u64, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
     Replay::default().replay_segment(sequence, file, true, &mut |_, _, _| Ok(())).map(drop)
 }

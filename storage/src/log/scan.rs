@@ -1,4 +1,4 @@
-//! Reading a segment from front to back in bounded memory, and judging where it ends.
+//! Scans a segment in bounded memory and finds the end of its valid records.
 
 use std::io;
 
@@ -8,10 +8,10 @@ use super::record::{
 };
 use crate::disk::DiskFile;
 
-/// Bytes read at a time. A longer record is read whole: at most the file's length.
+/// Read size. A larger record is read in one piece, bounded by the file size.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Space without a record.
+/// A page of unused space.
 const ZEROS: [u8; 4096] = [0; 4096];
 
 /// A window that moves forward over a file.
@@ -24,7 +24,7 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// `len` bytes at `offset`; `None` where the file ends before.
+    /// Returns `len` bytes at `offset`, or `None` if the file is too short.
     fn get(&mut self, offset: u64, len: usize) -> io::Result<Option<&[u8]>> {
         let end = offset + len as u64;
         if end > self.file_bytes {
@@ -44,7 +44,7 @@ impl Window<'_> {
     }
 }
 
-/// A good record at its place.
+/// A verified record and its position.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) offset: u32,
@@ -53,17 +53,16 @@ pub(super) struct Record<'a> {
     pub(super) payload: &'a [u8],
 }
 
-/// How a segment ends.
+/// The state of a segment's tail.
 #[derive(Debug)]
 pub(super) struct Tail {
-    /// End of the last good record of the unbroken sequence.
+    /// End offset of the contiguous valid records.
     pub(super) end: u64,
-    /// Offsets behind `end` where a record of this segment seems to begin, whole or torn: left
-    /// by writes that never were durable.
+    /// Offsets of intact or torn records past `end`, left by unsynced writes.
     pub(super) stale: Vec<u64>,
-    /// The records say that `end` was durable once: what is there now was damaged since.
+    /// Whether a later record shows that data past `end` had been synced.
     pub(super) corrupt: bool,
-    /// The last record says that the log goes on in the next segment.
+    /// Whether the last record is a seal.
     pub(super) sealed: bool,
 }
 
@@ -77,11 +76,11 @@ pub(super) struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    /// Reads the header. The inner error says what is wrong with it.
+    /// Reads the segment header. The inner error describes an invalid one.
     pub(super) fn open(file: &'a dyn DiskFile) -> io::Result<Result<Self, String>> {
         let file_bytes = file.len()?;
         if file_bytes < SEGMENT_HEADER_BYTES || file_bytes > u64::from(u32::MAX) {
-            return Ok(Err(format!("a segment is not {file_bytes} bytes long")));
+            return Ok(Err(format!("invalid segment size of {file_bytes} bytes")));
         }
         let mut window = Window { file, file_bytes, bytes: Vec::new(), start: 0 };
         let mut header = [0; HEADER_USED_BYTES];
@@ -109,7 +108,7 @@ impl<'a> Scanner<'a> {
         self.window.file_bytes
     }
 
-    /// The record at the present offset, if there is a good one; moves behind it.
+    /// Returns the next record and advances past it, or `None` if it is not valid.
     pub(super) fn next(&mut self) -> io::Result<Option<Record<'_>>> {
         let pos = self.offset;
         let candidate = record_at(&mut self.window, self.codec, pos)?;
@@ -117,19 +116,20 @@ impl<'a> Scanner<'a> {
         let len = header.len as usize;
         self.offset = pos + record_bytes(len) as u64;
         let payload = self.window.get(pos + RECORD_HEADER_BYTES as u64, len)?.unwrap_or_default();
-        // File lengths were checked to fit.
+        // `open` checked that the file size fits in 32 bits.
         let to_u32 = |offset: u64| u32::try_from(offset).unwrap_or(u32::MAX);
         Ok(Some(Record { offset: to_u32(pos), end: to_u32(self.offset), header, payload }))
     }
 
-    /// Looks at everything behind the last good record. Cost: reads the rest of the file.
+    /// Inspects the rest of the file after the last valid record.
     pub(super) fn tail(&mut self) -> io::Result<Tail> {
         let end = self.offset;
         let mut tail = Tail { end, stale: Vec::new(), corrupt: false, sealed: false };
         let mut pos = end;
         while pos + RECORD_HEADER_BYTES as u64 <= self.window.file_bytes {
             if self.window.get(pos, ZEROS.len())?.is_some_and(|bytes| bytes == ZEROS) {
-                // No tag is zero, and the last one that could begin here ends in the next.
+                // Tags are never zero, so skip the page, except for a header that may straddle its
+                // end.
                 pos += (ZEROS.len() - RECORD_HEADER_BYTES) as u64;
                 continue;
             }
@@ -151,13 +151,13 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// What looks like a record.
+/// A possible record: its tag matches, but its checksum may not.
 struct Candidate {
     header: Header,
     is_valid: bool,
 }
 
-/// The record that begins or seems to begin at `at`.
+/// Returns the candidate record at `pos`, if any.
 fn record_at(
     window: &mut Window<'_>,
     codec: RecordCodec,
@@ -177,12 +177,12 @@ fn record_at(
 }
 
 impl Record<'_> {
-    /// `index`, where the record has one (`arg` is not 0).
+    /// Returns `index`, or `None` if `arg` is 0.
     pub(super) fn optional_index(&self) -> Option<u64> {
         (self.header.arg != 0).then_some(self.header.index)
     }
 
-    /// First and last row that a base record names; the outer `None`: it is malformed.
+    /// Returns the entry range of a base record. The outer `None` means that it is malformed.
     pub(super) fn bounds(&self) -> Option<Option<(u64, u64)>> {
         let Some(last) = self.optional_index() else { return Some(None) };
         let first = u64::from_le_bytes(self.payload.try_into().ok()?);

@@ -1,8 +1,7 @@
-//! Which row lies where: the segments in use and the offsets of their live rows.
+//! The in-memory index of the log: the segments in use and the offsets of their live entries.
 //!
-//! Four bytes a row. In each segment the live rows are a contiguous run of indexes at growing
-//! offsets, and the runs of successive segments follow each other: a truncation cuts from the
-//! end, a purge from the front.
+//! Uses four bytes per entry. Live entries have contiguous indexes within and across segments, at
+//! increasing offsets. Truncation removes a suffix and a purge removes a prefix.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -17,21 +16,21 @@ pub(super) struct Segment {
     pub(super) codec: RecordCodec,
     /// Length of the file.
     pub(super) file_bytes: u64,
-    /// Index of the first live row; where there is none, of the next one.
+    /// Index of the first live entry, or of the next entry if there is none.
     first: u64,
-    /// Offset of each live row.
+    /// Offset of each live entry.
     offsets: Vec<u32>,
-    /// End of the last live row.
+    /// End offset of the last live entry.
     entries_end: u32,
 }
 
-/// Live rows that lie one after the other in one segment.
+/// Consecutive live entries within one segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Run<'a> {
     pub(super) segment: &'a Segment,
-    /// Offset of each row; not empty.
+    /// Offset of each entry. Never empty.
     pub(super) offsets: &'a [u32],
-    /// End of the last of them, or beyond it.
+    /// An offset at or past the end of the last entry.
     pub(super) end: u32,
 }
 
@@ -45,7 +44,7 @@ impl Segment {
         Self { file, sequence, codec, file_bytes, first: 0, offsets: Vec::new(), entries_end: 0 }
     }
 
-    /// One past the last live row.
+    /// Returns the index after the last live entry.
     fn next_index(&self) -> u64 {
         self.first + self.offsets.len() as u64
     }
@@ -71,14 +70,14 @@ impl Segments {
         self.list.iter()
     }
 
-    /// Adds a segment behind the others; rows go to it from now on.
+    /// Appends a segment and makes it the current one.
     pub(super) fn add(&mut self, mut segment: Segment) {
         segment.first = self.bounds.map_or(0, |(_, last)| last + 1);
         self.list.push_back(segment);
     }
 
-    /// A row was written at `offset..end` of the current segment. The caller has checked
-    /// that it follows the last one.
+    /// Records an entry at `offset..end` in the current segment. The caller has checked that
+    /// `index` is contiguous.
     pub(super) fn push(&mut self, index: u64, offset: u32, end: u32) {
         let Some(segment) = self.list.back_mut() else { return };
         if segment.offsets.is_empty() {
@@ -90,7 +89,7 @@ impl Segments {
         self.bounds = Some(self.bounds.map_or((index, index), |(first, _)| (first, index)));
     }
 
-    /// Forgets rows after `keep`, all rows for `None`.
+    /// Removes the entries after `keep`, or all entries if it is `None`.
     pub(super) fn truncate_after(&mut self, keep: Option<u64>) {
         let Some((first, last)) = self.bounds else { return };
         let end = keep.map_or(0, |keep| keep.saturating_add(1));
@@ -111,13 +110,13 @@ impl Segments {
         }
         self.bounds = (first < end).then(|| (first, end - 1));
         if self.bounds.is_none() {
-            // Whatever row comes next must not be below a segment's first.
+            // The next entry can have any index, and it must not be below a segment's `first`.
             self.list.iter_mut().for_each(|segment| segment.first = 0);
         }
     }
 
-    /// Forgets rows up to and including `index`, and returns the segments that hold no other
-    /// row any more, oldest first; never the current one.
+    /// Removes entries up to and including `index`. Returns the segments left empty, oldest first,
+    /// except the current one.
     pub(super) fn purge_to(&mut self, index: u64) -> Vec<Segment> {
         for segment in &mut self.list {
             if segment.first > index {
@@ -138,8 +137,8 @@ impl Segments {
         released
     }
 
-    /// The stored rows from `index` on, as far as they lie in one segment, at most up to
-    /// `to` (exclusive) and about `max_bytes`, at least one.
+    /// Returns the entries of `index..to` that are in the same segment as `index`, limited to about
+    /// `max_bytes` but at least one entry.
     pub(super) fn run(&self, index: u64, to: u64, max_bytes: usize) -> Option<Run<'_>> {
         let (first, last) = self.bounds?;
         if index < first || index > last || to <= index {
@@ -155,7 +154,7 @@ impl Segments {
         let entry_end =
             |i: usize| segment.offsets.get(i + 1).map_or(segment.entries_end, |end| *end);
         let candidates = &segment.offsets[from..from + available];
-        // How many rows end within the limit: their ends are the next rows' offsets.
+        // Count the entries that end within the limit. Each ends at the next one's offset.
         let fitting = candidates.partition_point(|&offset| u64::from(offset) < limit);
         let count = match fitting {
             0 | 1 => 1,
@@ -177,7 +176,7 @@ mod tests {
         Segment::new(file, sequence, RecordCodec::new(sequence, 7), 1 << 16)
     }
 
-    /// Rows a..=b of each segment, as (sequence, offsets of live rows).
+    /// Returns the sequence number and live entry count of each segment.
     fn entry_counts(segments: &Segments) -> Vec<(u64, usize)> {
         segments.iter().map(|s| (s.sequence, s.offsets.len())).collect()
     }

@@ -1,4 +1,4 @@
-//! The log against the real file system and against a disk that fails on demand.
+//! Tests of the log on the real file system and with fault injection.
 
 mod corruption;
 mod model;
@@ -15,7 +15,7 @@ fn open(disk: &FaultDisk) -> Result<Wal, Error> {
     Wal::open_in(Arc::new(disk.clone()), SMALL)
 }
 
-/// Rows `from..=to`, each its index and filler up to `bytes`.
+/// Appends entries `from..=to`, each containing its index padded to `bytes`.
 fn fill(wal: &mut Wal, from: u64, to: u64, bytes: usize) {
     for index in from..=to {
         wal.append(index, &[&payload(index, bytes)]).unwrap();
@@ -70,7 +70,7 @@ fn entries_and_meta_survive_reopen() {
 #[test]
 fn read_respects_range_and_byte_limit() {
     let mut wal = open(&FaultDisk::new(1)).unwrap();
-    fill(&mut wal, 10, 59, 1000); // about 4 segments of 11 rows
+    fill(&mut wal, 10, 59, 1000); // about 4 segments of 11 entries
     wal.sync().unwrap();
     fill(&mut wal, 60, 61, 1000);
     wal.write().unwrap();
@@ -141,7 +141,7 @@ fn oversized_entry_gets_own_segment() {
     let mut wal = open(&disk).unwrap();
     assert_eq!(wal.read(3, 4, 10).unwrap()[0].payload, payload(3, 100_000));
     assert_eq!(indexes(&wal), [1, 2, 3, 4, 5]);
-    // Its file is not one to recycle.
+    // The oversized segment must not be recycled.
     fill(&mut wal, 6, 40, 1000);
     wal.purge_to(39, b"").unwrap();
     wal.sync().unwrap();
@@ -160,7 +160,7 @@ fn syncs_once_per_batch() {
     assert_eq!(
         disk.counts(),
         (operations + 3, syncs + 1),
-        "two pwrites, one of the mark, and one sync"
+        "expected two pwrites (log and watermark) and one sync"
     );
     wal.sync().unwrap();
     wal.set_meta(1, b"x").unwrap();
@@ -242,7 +242,7 @@ fn failed_sync_or_write_is_permanent() {
     }
 }
 
-/// What was purged makes room at once, not only after a later sync.
+/// Purged segments are reusable immediately, without an explicit sync.
 #[test]
 fn reuses_purged_segments_on_full_disk() {
     let disk = FaultDisk::new(1);
@@ -297,7 +297,7 @@ fn new_log_ignores_leftover_files() {
     wal.sync().unwrap();
     drop(wal);
     assert_eq!(open(&disk).unwrap().bounds(), Some((1, 100)));
-    assert!(disk.contents("readme").is_some(), "a stranger's file was removed");
+    assert!(disk.contents("readme").is_some(), "an unrelated file was removed");
 }
 
 proptest! {

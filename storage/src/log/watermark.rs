@@ -1,28 +1,29 @@
-//! How far the log is known to be durable, beside it: what a record can only say of those before it.
+//! The last synced position of the log, stored in a separate file because a record can only vouch
+//! for earlier records.
 //!
-//! A record that does not verify at the end of the log may have been torn by a power cut, and then no answer
-//! depended on it, or it was damaged since, and then one may have. The mark tells. It is written after every
-//! sync and never synced itself, so it costs a copy to the system's memory. It outlives the process; after a
-//! power cut it may be older than the truth, never newer.
+//! An invalid record at the tail is either a torn write, which was never acknowledged, or
+//! corruption of data that may have been. The watermark distinguishes the two. It is written after
+//! every sync but never synced itself, so it costs only a page cache write. It survives a process
+//! crash. After a power loss it may lag, but it is never ahead.
 
 use std::{io, sync::Arc};
 
 use crate::disk::{Disk, DiskFile};
 
-/// The file inside the log's directory.
+/// File name within the log directory.
 pub(super) const FILE: &str = "synced";
-/// Segment, offset, checksum of both.
+/// Encoded size: sequence number, offset and checksum.
 const BYTES: usize = 20;
 
-/// A place in the log.
+/// A position up to which the log is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncedPosition {
     pub(super) sequence: u64,
-    /// End of what is durable in that segment.
+    /// Synced offset within the segment.
     pub(super) offset: u64,
 }
 
-/// See the module.
+/// The file that stores the last [`SyncedPosition`].
 #[derive(Debug)]
 pub(super) struct Watermark {
     file: Arc<dyn DiskFile>,
@@ -37,7 +38,7 @@ impl Watermark {
         Ok(Self { file: opened? })
     }
 
-    /// What was noted last, if it is legible.
+    /// Returns the stored position, or `None` if it is missing or invalid.
     pub(super) fn read(&self) -> Option<SyncedPosition> {
         let mut bytes = [0; BYTES];
         self.file.read_at(&mut bytes, 0).ok()?;
@@ -50,7 +51,7 @@ impl Watermark {
         Some(SyncedPosition { sequence, offset: u64::from_le_bytes(offset) })
     }
 
-    /// Notes what has just been synced. A failure costs no more than the diagnosis.
+    /// Stores the position. Errors are ignored, because they only weaken corruption detection.
     pub(super) fn write(&self, synced: SyncedPosition) {
         let mut bytes = [0; BYTES];
         bytes[..8].copy_from_slice(&synced.sequence.to_le_bytes());

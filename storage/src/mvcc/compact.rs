@@ -1,11 +1,12 @@
-//! Dropping history, and hashing what is kept.
+//! Compaction and hashing of history.
 //!
-//! A compaction counts from the moment it is applied: reads below it are refused, and hashes and
-//! watchers see only what it keeps. The index and the history on disk follow in small steps.
+//! A compaction takes effect as soon as it is applied: older reads are rejected, and hashes and
+//! watchers see only the retained changes. The index and the stored history are pruned
+//! incrementally.
 //!
-//! Kept by a compaction at C: every change above C, and of each key the newest at or below C,
-//! unless that is a tombstone from before C (one at C itself is kept, so that a watch from C
-//! sees the delete).
+//! A compaction at revision C retains every change above C, and each key's newest change at or
+//! below C unless it is a tombstone older than C. A tombstone at C is retained so that a watch from
+//! C sees the delete.
 
 use std::ops::Bound;
 
@@ -21,25 +22,26 @@ use crate::{
     types::Rev,
 };
 
-/// Changes above the last pass that one pass looks at, about.
+/// Approximate maximum number of changes covered by one pruning pass.
 const PASS_CHANGES_MAX: usize = if cfg!(test) { 5_000 } else { 5_000_000 };
 
-/// How far the index has followed the compact revision.
+/// Progress of pruning the index up to the compact revision.
 #[derive(Debug, Default)]
 pub(crate) struct PruneState {
-    /// The compaction being followed, and where in the index.
+    /// Target revision and next key of the current pass.
     pass: Option<(Revision, Box<[u8]>)>,
-    /// Compact revision that the whole index has followed.
+    /// Revision up to which the whole index has been pruned.
     done: Revision,
 }
 
 impl PruneState {
-    /// True where a pass is under way or due.
+    /// Returns true if a pass is in progress or due.
     pub(crate) fn is_behind(&self, compact_revision: Revision) -> bool {
         self.pass.is_some() || self.done < compact_revision
     }
 
-    /// Begins one pass for everything, where nothing is written between passes.
+    /// Starts a single pass all the way to `compact_revision`, for callers that do not flush
+    /// between passes.
     pub(crate) fn start_full_pass(&mut self, compact_revision: Revision) {
         if self.done < compact_revision {
             self.pass = Some((compact_revision, Box::default()));
@@ -52,9 +54,9 @@ impl PruneState {
 pub(crate) enum Step {
     /// Nothing was left to do.
     Idle,
-    /// More keys are to be visited.
+    /// More keys remain in this pass.
     More,
-    /// The whole index follows the compact revision now.
+    /// The pass has visited the whole index.
     PassDone,
 }
 
@@ -94,8 +96,8 @@ impl Store {
         }
     }
 
-    /// How far the next pass follows the compact revision: what a pass drops is listed in one batch, so a long history takes
-    /// several.
+    /// Returns the target revision of the next pass. A pass writes its dead sets in one batch, so a
+    /// long history is split into several passes.
     fn next_pass_revision(&self, done: Revision) -> Revision {
         let mut changes = 0;
         let due =
@@ -109,8 +111,8 @@ impl Store {
         self.compact_revision
     }
 
-    /// True where a compaction at `compact_revision`, the present one or an earlier one that
-    /// pruning has not gone beyond, keeps `change`.
+    /// Returns true if a compaction at `compact_revision` retains `change`. Pruning must not have
+    /// gone past that revision.
     pub(crate) fn is_retained(&self, change: &ChangeRef<'_>, compact_revision: Revision) -> bool {
         if change.rev.main > compact_revision {
             return true;
@@ -118,13 +120,13 @@ impl Store {
         if change.tombstone && change.rev.main < compact_revision {
             return false;
         }
-        // A key that is gone from the index had only dropped changes.
+        // If the key is not in the index, all of its changes were dropped.
         let entry = self.index.get(change.key);
         let retained = entry.and_then(|entry| entry.change_at(compact_revision));
         retained.is_some_and(|(rev, _)| rev == change.rev)
     }
 
-    /// Begins a hash at `revision` (0: now).
+    /// Starts a hash at `revision`, or at the current revision if it is 0.
     pub(crate) fn begin_hash(&self, revision: Revision) -> Result<HashState, Rejected> {
         let compact_revision = self.compact_revision;
         if revision > 0 && revision < compact_revision {
@@ -134,28 +136,29 @@ impl Store {
             return Err(Rejected::FutureRevision);
         }
         let revision = if revision == 0 { self.revision } else { revision };
-        // As etcd: where no key is live at the revision, nothing counts as scheduled to go.
+        // As in etcd, if no key is live at the revision, no change is skipped as scheduled for
+        // compaction.
         let has_live = self.index.iter().any(|(_, entry)| is_live_at(entry, revision));
         let hash = crc32c::crc32c(bucket::KEY);
         let (from, scratch) = (Rev::default(), Vec::new());
         Ok(HashState { revision, compact_revision, has_live, from, hash, scratch })
     }
 
-    /// True where etcd's hash has `change`: from the compact revision down only what is visible
-    /// at the revision hashed.
+    /// Returns true if etcd's hash includes `change`. At or below the compact revision, it includes
+    /// only versions visible at the hashed revision.
     fn is_hashed(&self, change: &ChangeRef<'_>, state: &HashState) -> bool {
         if change.rev.main > state.compact_revision {
             return true;
         }
         if !state.has_live {
-            // A delete at the compact revision is kept for watchers alone.
+            // A tombstone at the compact revision is retained only for watchers.
             return !change.tombstone && self.is_retained(change, state.compact_revision);
         }
         let newest = self.index.get(change.key).and_then(|entry| entry.change_at(state.revision));
         newest.is_some_and(|(rev, tombstone)| rev == change.rev && !tombstone)
     }
 
-    /// Hashes up to `changes_max` more changes; true at the end.
+    /// Hashes up to `changes_max` more changes. Returns true when done.
     pub(crate) fn hash_step(&self, state: &mut HashState, changes_max: u64) -> Result<bool, Error> {
         let mut scanned = 0;
         let mut done = true;
@@ -180,18 +183,18 @@ impl Store {
     }
 }
 
-/// etcd's HashKV under way: CRC-32C over the name of the bucket `key` and the pairs that etcd
-/// stores there for the changes up to a revision, so equal to etcd's own for equal histories. The
-/// same on every member that has the same revision and compact revision.
+/// An in-progress HashKV: CRC-32C of the bucket name `key` followed by each change as etcd would
+/// store it. It matches etcd's hash for the same history, and is equal on all members with the same
+/// revision and compact revision.
 #[derive(Debug)]
 pub(crate) struct HashState {
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
-    /// Some key is live at `revision`.
+    /// Whether any key is live at `revision`.
     has_live: bool,
     from: Rev,
     pub(crate) hash: u32,
-    /// A pair as etcd stores it.
+    /// Buffer for encoding a change in etcd's format.
     scratch: Vec<u8>,
 }
 
@@ -208,7 +211,7 @@ fn is_live_at(entry: &KeyEntry, revision: Revision) -> bool {
     entry.change_at(revision).is_some_and(|(_, tombstone)| !tombstone)
 }
 
-/// True where a block has so few live changes that it is worth rewriting.
+/// Returns true if at least three quarters of a block are dead, which makes it worth rewriting.
 pub(crate) fn is_sparse(count: u32, dead: &DeadSet) -> bool {
     dead.len() * 4 >= count as usize * 3
 }

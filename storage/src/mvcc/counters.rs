@@ -1,23 +1,23 @@
-//! How often this member did what, since it started. Not replicated, no part of the state.
+//! Operation counters for metrics. They are local to a member and reset on restart.
 
-/// Operations applied here.
+/// Counts of the operations applied by this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpCounters {
-    /// Puts, those in transactions included.
+    /// Puts, including those in transactions.
     pub puts: u64,
-    /// Bytes of their keys and values.
+    /// Total size of the keys and values put.
     pub put_bytes: u64,
-    /// Deletes of a key or range, those in transactions and of keys of ended leases included.
+    /// Deletes, including those in transactions and those caused by lease revocation.
     pub deletes: u64,
-    /// Ranges in transactions that were applied.
+    /// Range operations in applied transactions.
     pub ranges: u64,
-    /// Commands of more than one operation.
+    /// Commands with more than one operation.
     pub txns: u64,
     /// Leases granted.
     pub leases_granted: u64,
-    /// Leases that ended, for whatever reason.
+    /// Leases revoked, including expired ones.
     pub leases_revoked: u64,
-    /// Leases that ended because their time was over.
+    /// Leases expired.
     pub leases_expired: u64,
 }
 

@@ -1,6 +1,6 @@
-//! All versions of one key: the newest inline, of older ones only the revision.
+//! The index entry of a key: its newest version inline, plus the revisions of older versions.
 //!
-//! One of these is in memory for every key, so its size counts: it is one of the allocator's.
+//! There is one entry in memory per key, so it is sized to fit an allocator size class.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,10 +16,10 @@ use crate::{
 /// The newest change of a key.
 #[derive(Debug, Default)]
 pub(crate) struct Version {
-    /// Key and value in one allocation; `None` for a tombstone, and where the value was put
-    /// out of memory (history has it).
+    /// The key and value in one allocation. `None` for a tombstone, or if the value was evicted and
+    /// must be read from history.
     pub(crate) data: Option<Bytes>,
-    /// Its revision; the flag marks a tombstone.
+    /// The revision. The flag marks a tombstone.
     change: PackedRev,
     pub(crate) create: Revision,
     pub(crate) version: i64,
@@ -27,7 +27,7 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// The version that `change` makes, its value in memory where `data` is given.
+    /// Creates the version for `change`, caching `data` if given.
     pub(crate) fn new(change: &ChangeRef<'_>, data: Option<Bytes>) -> Self {
         let &ChangeRef { rev, tombstone, create, version, lease, .. } = change;
         Self { data, change: PackedRev::new(rev, tombstone), create, version, lease }
@@ -41,12 +41,12 @@ impl Version {
         self.change.flag()
     }
 
-    /// As clients see it; `None` where the value is not in memory.
+    /// Returns the version as a [`KeyValue`], or `None` if the value is not cached.
     pub(crate) fn key_value(&self, key_len: usize) -> Option<KeyValue> {
         self.data.as_ref().map(|data| self.with_data(data.clone(), key_len))
     }
 
-    /// As clients see it, giving up this version; `None` where the value is not in memory.
+    /// Converts the version to a [`KeyValue`], or `None` if the value is not cached.
     pub(crate) fn into_key_value(mut self, key_len: usize) -> Option<KeyValue> {
         let data = self.data.take()?;
         Some(self.with_data(data, key_len))
@@ -57,7 +57,7 @@ impl Version {
         KeyValue { key: data, value, ..self.without_data() }
     }
 
-    /// All but key and value.
+    /// Returns the metadata with an empty key and value.
     pub(crate) fn without_data(&self) -> KeyValue {
         KeyValue {
             key: Bytes::new(),
@@ -74,36 +74,36 @@ impl Version {
     }
 }
 
-/// What a read at some revision finds.
+/// The result of looking up a key at a revision.
 #[derive(Debug)]
 pub(crate) enum Lookup<'a> {
-    /// Not yet there, deleted, or compacted.
+    /// The key was not yet created, was deleted, or is compacted.
     None,
-    /// The newest version, a live one.
+    /// The newest version, which is not a tombstone.
     Newest(&'a Version),
-    /// An older live version, in history.
+    /// An older version that must be read from history.
     Older(Rev),
 }
 
-/// See the module. Never empty: a key without versions is not in the index.
+/// All versions of a key. Never empty: a key without versions is removed from the index.
 #[derive(Debug)]
 pub(crate) struct KeyEntry {
     pub(crate) newest: Version,
     /// Changes before the newest.
     older: OlderRevisions,
-    /// Of the key, which `newest` has at the front of its data.
+    /// Length of the key at the start of `newest.data`.
     key_len: u32,
-    /// Read since the eviction hand last passed.
+    /// The CLOCK reference bit: set by reads and cleared by eviction.
     referenced: AtomicBool,
 }
 
-// 112 bytes is a size of the allocator, the next one is 128.
+// 112 bytes is an allocator size class. The next one is 128.
 const _: () = assert!(size_of::<KeyEntry>() <= 112);
 
 impl KeyEntry {
-    /// The entry of `key`, whose only change is `newest`.
+    /// Creates an entry with a single version.
     pub(crate) fn new(key: &[u8], newest: Version) -> Self {
-        let key_len = u32::try_from(key.len()).expect("requests are far smaller");
+        let key_len = u32::try_from(key.len()).expect("key length is bounded by the request size");
         Self {
             newest,
             older: OlderRevisions::default(),
@@ -112,19 +112,19 @@ impl KeyEntry {
         }
     }
 
-    /// True where this is known to be the entry of `key`: the newest value has to be in memory.
+    /// Returns true if this entry belongs to `key`. Always false if the newest value is not cached.
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let data = self.newest.data.as_ref().and_then(|data| data.get(..self.key_len as usize));
         data == Some(key)
     }
 
-    /// Some byte of each piece of memory that a write of this key touches.
+    /// Reads one byte from each allocation that a write would touch, to prefetch it.
     pub(crate) fn peek(&self) -> u8 {
         let data = self.newest.data.as_ref().and_then(|data| data.first());
         data.unwrap_or(&0) ^ self.older.peek()
     }
 
-    /// Makes `version` the newest and returns the one before.
+    /// Makes `version` the newest and returns the previous one.
     pub(crate) fn replace(&mut self, version: Version) -> Version {
         self.older.push((self.newest.rev(), self.newest.is_tombstone()), version.rev());
         std::mem::replace(&mut self.newest, version)
@@ -134,7 +134,7 @@ impl KeyEntry {
         !self.newest.is_tombstone()
     }
 
-    /// What is visible at `revision`.
+    /// Returns the version visible at `revision`.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup<'_> {
         if self.newest.change.main() <= revision {
             return if self.is_live() { Lookup::Newest(&self.newest) } else { Lookup::None };
@@ -145,7 +145,7 @@ impl KeyEntry {
         }
     }
 
-    /// The newest change at or below `revision`, and whether it is a tombstone.
+    /// Returns the newest change at or below `revision`, and whether it is a tombstone.
     pub(crate) fn change_at(&self, revision: Revision) -> Option<(Rev, bool)> {
         if self.newest.change.main() <= revision {
             return Some((self.newest.rev(), self.newest.is_tombstone()));
@@ -153,10 +153,11 @@ impl KeyEntry {
         self.older.lookup(revision, self.newest.rev())
     }
 
-    /// Drops what a compaction at `revision` drops, reporting each. True where nothing is left.
+    /// Drops the changes compacted at `revision` and calls `on_drop` for each. Returns true if none
+    /// remain.
     ///
-    /// Kept is every change above `revision`, and the newest at or below it unless that is a
-    /// tombstone from before `revision`.
+    /// Retains every change above `revision`, and the newest at or below it unless that is a
+    /// tombstone older than `revision`.
     pub(crate) fn compact(&mut self, revision: Revision, mut on_drop: impl FnMut(Rev)) -> bool {
         let Some((retained, tombstone)) = self.change_at(revision) else { return false };
         let drop_tombstone = tombstone && retained.main < revision;
@@ -176,7 +177,7 @@ impl KeyEntry {
         }
     }
 
-    /// Clears the mark of a read; true where there was one.
+    /// Clears the reference bit and returns its previous value.
     pub(crate) fn take_referenced(&mut self) -> bool {
         std::mem::take(self.referenced.get_mut())
     }

@@ -1,33 +1,31 @@
-//! Which entries keys have, by hash: a look-up without the way down the ordered map.
+//! A direct-mapped cache from key hash to entry ID that avoids a B-tree lookup.
 //!
-//! A table that forgets. The entry that a hint names may by now belong to another key or to none,
-//! so whoever follows it checks the key there, and asks the ordered map where it does not fit.
-//! Two keys that share a place in the table take it from each other.
+//! A hint may be stale, so callers must verify the entry's key and fall back to the B-tree. Keys
+//! that map to the same slot evict each other.
 
 use std::hash::{BuildHasher, Hasher};
 
 use foldhash::fast::FixedState;
 
-/// Places of the table for each key: with two, four of five keys that are written evenly keep
-/// theirs.
+/// With two slots per key, about 80% of uniformly written keys keep their hint.
 const SLOTS_PER_KEY: usize = 2;
-/// Places at first, and at most: 8 MB.
+/// Initial and maximum number of slots. The maximum takes 8 MB.
 const SLOTS_MIN: usize = 1 << 6;
 const SLOTS_MAX: usize = 1 << 20;
 
-/// See the module.
+/// A lossy hash table of entry IDs.
 #[derive(Debug)]
 pub(super) struct Hints(Box<[Hint]>);
 
 #[derive(Clone, Copy, Debug)]
 struct Hint {
     hash: u32,
-    /// Of the entry.
+    /// Entry ID.
     id: u32,
 }
 
 impl Hint {
-    /// Names no entry: there are fewer.
+    /// An empty slot. No entry has this ID.
     const NONE: Self = Self { hash: 0, id: u32::MAX };
 }
 
@@ -38,7 +36,7 @@ impl Default for Hints {
 }
 
 impl Hints {
-    /// The entry that had a key with this hash lately.
+    /// Returns the entry ID last stored for `hash`.
     pub(super) fn get(&self, hash: u32) -> Option<usize> {
         let hint = self.0.get(self.slot(hash))?;
         (hint.hash == hash).then_some(hint.id as usize)
@@ -51,21 +49,21 @@ impl Hints {
         }
     }
 
-    /// Makes room for `keys`; forgets everything where the table has to grow.
+    /// Doubles the table if it is too small for `keys`, discarding all hints.
     pub(super) fn grow_for(&mut self, keys: usize) {
         if keys * SLOTS_PER_KEY > self.0.len() && self.0.len() < SLOTS_MAX {
             self.0 = vec![Hint::NONE; self.0.len() * 2].into_boxed_slice();
         }
     }
 
-    /// The table's length is a power of two.
+    /// Returns the slot for `hash`. The table length is a power of two.
     fn slot(&self, hash: u32) -> usize {
         hash as usize & (self.0.len() - 1)
     }
 }
 
-/// The hash of a key for [`Hints`].
-#[expect(clippy::cast_possible_truncation, reason = "every part of a hash is one")]
+/// Returns the hash of a key for [`Hints`].
+#[expect(clippy::cast_possible_truncation, reason = "a truncated hash is still a hash")]
 pub(super) fn hash(key: &[u8]) -> u32 {
     let mut hasher = FixedState::default().build_hasher();
     hasher.write(key);

@@ -1,10 +1,10 @@
-//! Which keys there are, and where their versions are.
+//! The in-memory index from keys to their versions.
 //!
 //! Invariants:
-//! - a key stays here until compaction drops its last change, deleted or not;
-//! - every key has an id, which is that of its entry and of no other;
-//! - `cached_bytes` is the sum of keys and values of newest versions held in memory;
-//! - `live` is the number of keys whose newest version is no tombstone.
+//! - a key stays in the index, even if deleted, until compaction drops its last change;
+//! - keys and entry IDs correspond one to one;
+//! - `cached_bytes` is the total size of the cached keys and values;
+//! - `live` is the number of keys whose newest version is not a tombstone.
 
 use std::{collections::BTreeMap, convert::Infallible, ops::Bound};
 
@@ -18,25 +18,25 @@ use super::{
 };
 use crate::types::Rev;
 
-/// See the module.
+/// An ordered map from keys to entries, which also caches the newest values.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    /// The id of each key's entry.
+    /// The ID of each key's entry.
     ids: BTreeMap<Key, u32>,
-    /// Entries are boxed: a part of the slab's places is free.
+    /// Boxed so that vacant slab slots stay small.
     entries: Slab<Box<KeyEntry>>,
     hints: Hints,
     pub(crate) cached_bytes: u64,
     live: usize,
-    /// Where the eviction hand stands.
+    /// The key at which CLOCK eviction resumes.
     clock_hand: Option<Box<[u8]>>,
 }
 
-/// Keys looked at ahead at a time.
+/// Maximum number of keys prefetched at once.
 pub(crate) const PREFETCH_KEYS_MAX: usize = 64;
-/// Keys the eviction hand looks at in one go.
+/// Keys scanned per eviction step.
 const EVICT_STEP_KEYS: usize = 4096;
-/// Keys it looks at in one call at most: the caller holds the write lock.
+/// Maximum number of keys scanned per `evict` call, because the caller holds the write lock.
 const EVICT_KEYS_MAX: usize = 1 << 16;
 
 impl Index {
@@ -48,11 +48,10 @@ impl Index {
         self.ids.get(key).map(|&id| self.entry(id))
     }
 
-    /// Looks at the entries that writing `keys` will need, as far as there are hints to them, and
-    /// changes nothing.
+    /// Loads the entries of `keys` into the CPU cache, for those keys that have a hint.
     ///
-    /// Entries lie all over memory. Here the processor fetches those of several keys at a time;
-    /// one write after the other, it would wait for each.
+    /// Entries are scattered in memory. Touching them together overlaps the cache misses that
+    /// consecutive writes would take one at a time.
     pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let mut ids = [None; PREFETCH_KEYS_MAX];
         for (id, key) in ids.iter_mut().zip(keys) {
@@ -70,7 +69,7 @@ impl Index {
         self.entries.get(id as usize).expect("every id has an entry")
     }
 
-    /// As [`Self::get`], and remembers where it is.
+    /// Mutable version of [`Self::get`]. Also updates the hint.
     fn get_mut(&mut self, key: &[u8]) -> Option<&mut KeyEntry> {
         let hash = hints::hash(key);
         let matches = |id: &usize| self.entries.get(*id).is_some_and(|entry| entry.has_key(key));
@@ -88,13 +87,13 @@ impl Index {
     fn add(&mut self, key: &[u8], version: Version) {
         self.live += usize::from(!version.is_tombstone());
         let id = self.entries.insert(Box::new(KeyEntry::new(key, version)));
-        let id = u32::try_from(id).expect("memory holds fewer keys");
+        let id = u32::try_from(id).expect("fewer than 2^32 keys fit in memory");
         self.ids.insert(Key::from(key), id);
         self.hints.grow_for(self.ids.len());
         self.hints.set(hints::hash(key), id);
     }
 
-    /// The entry of `key` where it is live.
+    /// Returns the entry of `key` unless the key is absent or deleted.
     pub(crate) fn live(&self, key: &[u8]) -> Option<&KeyEntry> {
         self.get(key).filter(|entry| entry.is_live())
     }
@@ -103,20 +102,20 @@ impl Index {
         self.ids.len()
     }
 
-    /// Keys that are not deleted.
+    /// Returns the number of keys that are not deleted.
     pub(crate) fn live_len(&self) -> usize {
         self.live
     }
 
-    /// Makes `version` the newest of `key`; returns the one before.
+    /// Makes `version` the newest version of `key` and returns the previous one.
     pub(crate) fn insert(&mut self, key: &[u8], version: Version) -> Option<Version> {
         let Ok(previous) = self.update(key, |_| Ok::<_, Infallible>(version));
         previous
     }
 
-    /// Makes what `make` returns the newest version of `key`, given the present one where the
-    /// key is live. As [`Self::insert`], in one look-up. Unless it fails, `make` may take the data
-    /// of the present version, which is returned without it then.
+    /// Like [`Self::insert`], but computes the new version from the current live one in a single
+    /// lookup. If it succeeds, `build` may take the current version's data, which the returned
+    /// version then lacks.
     pub(crate) fn update<E>(
         &mut self,
         key: &[u8],
@@ -138,7 +137,7 @@ impl Index {
         Ok(Some(previous))
     }
 
-    /// Entries of a range in key order; `start` may be beyond the range's first key.
+    /// Iterates over the entries from `start` to `end` in key order.
     pub(crate) fn range<'a>(
         &'a self,
         start: Bound<&'a [u8]>,
@@ -152,7 +151,7 @@ impl Index {
             }
             (_, RangeEnd::Single) => None,
             (_, RangeEnd::Unbounded) => Some(Bound::Unbounded),
-            // An empty range; the map does not take one.
+            // `BTreeMap::range` panics on an inverted range.
             (Bound::Included(key) | Bound::Excluded(key), RangeEnd::Exclusive(end))
                 if end <= key =>
             {
@@ -164,13 +163,13 @@ impl Index {
         single.into_iter().chain(range.map(|(key, &id)| (&**key, self.entry(id))))
     }
 
-    /// All entries in key order.
+    /// Returns all entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &KeyEntry)> {
         self.ids.iter().map(|(key, &id)| (&**key, self.entry(id)))
     }
 
-    /// Visits up to `max` entries from `from` on and removes those for which `drop` says so.
-    /// Returns the key to go on from, `None` at the end.
+    /// Visits up to `max` entries starting at `from`, and removes those for which `should_remove`
+    /// returns true. Returns the key to resume from, or `None` at the end.
     pub(crate) fn retain_step(
         &mut self,
         from: Bound<&[u8]>,
@@ -200,9 +199,8 @@ impl Index {
         next
     }
 
-    /// Puts values out of memory until at most `budget` bytes are held, sparing those read
-    /// since the hand last passed. Only versions below `unflushed` can go. Bounded work: what a
-    /// call does not reach is left to the next one.
+    /// Evicts values with the CLOCK algorithm until at most `budget` bytes are cached. Only
+    /// versions below `unflushed` are eligible. Work per call is bounded; the next call continues.
     pub(crate) fn evict(&mut self, budget: u64, unflushed: Rev) {
         let mut scanned = 0;
         let scanned_max = EVICT_KEYS_MAX.min(self.ids.len() * 2);
@@ -237,7 +235,7 @@ mod tests {
     enum Step {
         Put(u16),
         Delete(u16),
-        /// Forgets all keys that are a multiple of this.
+        /// Removes all keys that are multiples of this number.
         Drop(u16),
         Evict,
     }
@@ -253,8 +251,8 @@ mod tests {
     }
 
     proptest! {
-        /// Places of entries are given to other keys and hints grow old: no key may ever get
-        /// the entry of another.
+        /// Entry IDs are reused and hints go stale, but a lookup must never return another key's
+        /// entry.
         #[test]
         fn every_key_finds_its_own_entry(steps in proptest::collection::vec(step(), 1..800)) {
             let mut index = Index::default();

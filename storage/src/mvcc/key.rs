@@ -1,14 +1,14 @@
-//! A key of the index: short ones without an allocation of their own.
+//! An index key with small-size optimization.
 //!
-//! The index compares keys on its way down. One that lies in the index's own nodes costs no
-//! further look into memory, and no allocation's overhead.
+//! Inline keys live in the B-tree nodes, so they need no allocation and comparing them follows no
+//! pointer.
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref};
 
-/// Longest key held inline: with its length and the tag, 24 bytes.
+/// Maximum inline length. With the length byte and the tag, a `Key` takes 24 bytes.
 const INLINE_BYTES_MAX: usize = 22;
 
-/// See the module. Ordered by its bytes.
+/// A key that is stored inline if it is short. Ordered bytewise.
 #[derive(Clone, Debug)]
 pub(super) enum Key {
     Inline { len: u8, bytes: [u8; INLINE_BYTES_MAX] },

@@ -1,26 +1,26 @@
-//! The changes of a key before its newest, in a few bytes each.
+//! A compact list of a key's older revisions, using a few bytes each.
 //!
-//! A change is stored as its distance to the change after it. So the list is read from the newest
-//! end down, adding needs no look at what is there, and compaction cuts bytes off the front.
+//! Each change is stored as a delta from the next newer change. The list is therefore decoded
+//! newest first, appends do not read existing data, and compaction removes a prefix.
 //!
 //! ```text
 //! a change, last byte first: more u1 | tombstone u1 | sub u1 | low 5 bits of the delta
 //!                            varint of the rest of the delta, if `more` is set
 //!                            varint of the change's sub revision, if it is not 0
 //! ```
-//! Changes are added to a tail. A full one becomes a run, with the revision that its distances
-//! count from, so a look-up is a binary search and a walk over one run: logarithmic however many
-//! changes a key has.
+//! Changes are appended to a tail. A full tail becomes a run, which stores the base revision of its
+//! deltas. A lookup is a binary search plus a scan of one run, so it takes logarithmic time.
 //!
-//! Invariant: revisions ascend over runs, tail and the newest change, which the caller keeps.
+//! Invariant: revisions increase across the runs, the tail and the newest change, which the caller
+//! stores.
 
 use crate::{Revision, types::Rev};
 
-/// Bytes of records after which a tail becomes a run.
+/// Size at which the tail becomes a run.
 const RUN_BYTES: usize = 128;
-/// Bytes of one record at most: distance in 1 + 9, sub revision in 5.
+/// Maximum record size: 1 + 9 bytes for the delta and 5 for the sub revision.
 const RECORD_BYTES_MAX: usize = 15;
-/// Room is made in steps that are sizes of the allocator.
+/// Capacity grows in steps that match allocator size classes.
 const GROWTH_BYTES: usize = 16;
 
 const MORE: u8 = 1 << 7;
@@ -31,7 +31,7 @@ const LOW_BITS: u32 = 5;
 /// One change: its revision, and whether it is a tombstone.
 type Change = (Rev, bool);
 
-/// See the module.
+/// The delta-encoded revisions of all but the newest change of a key.
 #[derive(Debug, Default)]
 pub(super) struct OlderRevisions {
     tail: Vec<u8>,
@@ -45,7 +45,7 @@ struct Runs(Vec<Run>);
 /// A full tail.
 #[derive(Debug)]
 struct Run {
-    /// The change after it, which its distances count from.
+    /// Revision of the change after this run, which is the base of its deltas.
     next: Rev,
     records: Box<[u8]>,
 }
@@ -57,14 +57,14 @@ impl Run {
 }
 
 impl OlderRevisions {
-    /// Adds a change that `next` replaces.
+    /// Appends a change that is superseded by `next`.
     pub(super) fn push(&mut self, (rev, tombstone): Change, next: Rev) {
-        assert!(rev < next, "revisions of a key only grow");
+        assert!(rev < next, "revisions of a key must increase");
         let mut record = [0; RECORD_BYTES_MAX];
         let record = encode(&mut record, rev, tombstone, next);
         let needed = self.tail.len() + record.len();
         if needed > self.tail.capacity() {
-            // Less slack than doubling: there is one such list for every key.
+            // Grow linearly instead of doubling, because there is one list per key.
             self.tail.reserve_exact(needed.next_multiple_of(GROWTH_BYTES) - self.tail.len());
         }
         self.tail.extend_from_slice(record);
@@ -74,26 +74,26 @@ impl OlderRevisions {
         }
     }
 
-    /// A byte of the memory that [`Self::push`] writes to.
+    /// Reads a byte of the allocation that [`Self::push`] writes to, to prefetch it.
     pub(super) fn peek(&self) -> u8 {
         self.tail.last().copied().unwrap_or_default()
     }
 
-    /// The newest change at or below `revision`, which must be below that of `newest`, the change
-    /// after all of these.
+    /// Returns the newest change at or below `revision`. `newest` is the key's current revision and
+    /// must be above `revision`.
     pub(super) fn lookup(&self, revision: Revision, newest: Rev) -> Option<Change> {
         let runs = self.runs();
         let mut iter = ChangeIter { records: &self.tail, next: newest };
         if runs.last().is_some_and(|run| run.next.main > revision) {
-            // The change after a run is the first of the one behind it, or of the tail.
+            // `run.next` is the first change of the following run or of the tail.
             let run = runs.partition_point(|run| run.next.main <= revision);
             iter = runs.get(run)?.iter();
         }
         iter.find(|(rev, _)| rev.main <= revision)
     }
 
-    /// Drops the changes that `is_dropped`, which are the oldest ones, and reports them in
-    /// ascending order; `newest` is the change after all of these.
+    /// Drops the prefix of changes that satisfy `is_dropped`, calling `on_drop` in ascending order.
+    /// `newest` is the key's current revision.
     pub(super) fn drop_oldest(
         &mut self,
         newest: Rev,
@@ -134,7 +134,7 @@ impl OlderRevisions {
         self.runs.as_ref().map_or(&[], |runs| &runs.0)
     }
 
-    /// Bytes of memory that the list takes beside itself.
+    /// Returns the heap memory used by the list.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         let runs = self
@@ -146,8 +146,8 @@ impl OlderRevisions {
     }
 }
 
-/// Walks down to the first change that is dropped and collects it and those before it, in
-/// descending order; returns where the records of the others begin.
+/// Pushes the dropped changes to `removed`, newest first. Returns the offset of the first retained
+/// record.
 fn collect_dropped(
     mut iter: ChangeIter<'_>,
     is_dropped: impl Fn(Rev) -> bool,
@@ -167,7 +167,7 @@ fn collect_dropped(
     }
 }
 
-/// Changes from the newest down.
+/// Iterates over changes from newest to oldest.
 #[derive(Clone, Debug)]
 struct ChangeIter<'a> {
     records: &'a [u8],
@@ -181,7 +181,7 @@ impl ChangeIter<'_> {
         Some(byte)
     }
 
-    /// A varint whose first group has weight 2 to the power of `shift`.
+    /// Decodes a varint, shifted left by `shift` bits.
     fn varint(&mut self, mut shift: u32) -> Option<u64> {
         let mut value = 0;
         loop {
@@ -210,7 +210,7 @@ impl Iterator for ChangeIter<'_> {
     }
 }
 
-/// The record of a change, made at the end of `space`.
+/// Encodes a change at the end of `buffer` and returns the encoded bytes.
 fn encode(buffer: &mut [u8; RECORD_BYTES_MAX], rev: Rev, tombstone: bool, next: Rev) -> &[u8] {
     let delta = next.main.wrapping_sub(rev.main).cast_unsigned();
     let mut start = RECORD_BYTES_MAX;
@@ -250,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    /// What the list must do, done plainly: all changes, ascending, the newest last.
+    /// Reference model: all changes in ascending order, including the newest.
     #[derive(Default)]
     struct Model(Vec<Change>);
 

@@ -1,4 +1,4 @@
-//! Reads with every option of etcd's `RangeRequest`.
+//! Range requests, with all options of etcd's `RangeRequest`.
 
 use std::{cmp::Ordering, ops::Bound};
 
@@ -26,21 +26,21 @@ const TARGET_CREATE: i32 = 2;
 const TARGET_MOD: i32 = 3;
 const TARGET_VALUE: i32 = 4;
 
-/// True where sort order and target are ones that etcd knows.
+/// Returns true if the sort order and target are valid.
 pub(crate) fn is_known_sort(order: i32, target: i32) -> bool {
     (ORDER_NONE..=ORDER_DESCEND).contains(&order) && (TARGET_KEY..=TARGET_VALUE).contains(&target)
 }
 
-/// Part of a large read.
+/// One page of a large read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangePage {
     /// Pairs in key order.
     pub kvs: Vec<KeyValue>,
-    /// Key to go on from; `None` at the end of the range.
+    /// First key of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// One pair found; its value may have to be read.
+/// A matching version whose value may still have to be read from history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hit<'a> {
     Newest(&'a [u8], &'a Version),
@@ -48,8 +48,7 @@ pub(super) enum Hit<'a> {
 }
 
 impl Store {
-    /// Answers `range`. `current` is the revision that headers show; the newest versions in the
-    /// index are those visible at it.
+    /// Serves `range`. `current` is the revision of the index, and is reported in the header.
     pub(crate) fn range(&self, range: &Range, current: Revision) -> Outcome<RangeResponse> {
         if !is_known_sort(range.sort_order, range.sort_target) {
             return Ok(Err(Rejected::InvalidSortOption));
@@ -80,7 +79,7 @@ impl Store {
         Ok(Ok(response))
     }
 
-    /// Filters, sorts and cuts `hits` into `response`.
+    /// Filters, sorts and limits `hits` into `response`.
     fn select(
         &self,
         range: &Range,
@@ -98,7 +97,7 @@ impl Store {
         }
         if let Some((target, descend)) = sort_key(range) {
             let compare = |a: &KeyValue, b: &KeyValue| compare(target, a, b);
-            // Stable both ways: equal ones stay in key order.
+            // The sort is stable in both directions, so ties stay in key order.
             kvs.sort_by(|a, b| if descend { compare(b, a) } else { compare(a, b) });
         }
         if let Some(limit) = limit.filter(|&limit| limit < kvs.len()) {
@@ -114,7 +113,7 @@ impl Store {
         Ok(())
     }
 
-    /// The revision to read at.
+    /// Validates the requested revision and returns the revision to read at.
     pub(crate) fn check_revision(
         &self,
         requested: Revision,
@@ -130,8 +129,8 @@ impl Store {
         Ok(read_revision)
     }
 
-    /// Up to `keys_max` pairs of `range` at `revision` (0 and below: now), from `from_key` on
-    /// (empty: from the start of the range).
+    /// Returns up to `keys_max` pairs of `range` at `revision` (current if not positive), starting
+    /// at `from_key` (the start of the range if empty).
     pub(crate) fn range_page(
         &self,
         range: &KeyRange,
@@ -161,7 +160,7 @@ impl Store {
         Ok(Ok(RangePage { kvs: self.resolve_hits(&hits)?, next }))
     }
 
-    /// The pairs of newest versions, reading values that are not in memory.
+    /// Converts newest versions to pairs, reading uncached values from history.
     pub(crate) fn resolve<'a>(
         &self,
         newest: impl Iterator<Item = (&'a [u8], &'a Version)>,
@@ -183,7 +182,7 @@ impl Store {
             }
             kvs.push(cached.unwrap_or_default());
         }
-        // In order of revision, so that a block of history is read once.
+        // Sort by revision so that each history block is read once.
         misses.sort_unstable();
         let mut positions = misses.iter().map(|&(_, i)| i);
         self.history.get_many(misses.iter().map(|&(rev, _)| rev), |_, kv| {
@@ -194,7 +193,7 @@ impl Store {
         Ok(kvs)
     }
 
-    /// As [`Self::resolve_hits`] without values: newest versions cost no read.
+    /// Like [`Self::resolve_hits`] for keys only, so newest versions need no history read.
     fn resolve_keys(&self, hits: &[Hit<'_>]) -> Result<Vec<KeyValue>, Error> {
         let mut kvs = Vec::with_capacity(hits.len());
         let mut older = Vec::new();
@@ -228,8 +227,8 @@ pub(super) fn hit<'a>(key: &'a [u8], entry: &'a KeyEntry, revision: Revision) ->
     }
 }
 
-/// How many pairs in key order the answer is made from. Without order and filters that is one
-/// more than the limit, also where a sort target is named: etcd then sorts just these.
+/// Returns how many pairs to fetch in key order. Without a sort order or filters this is `limit +
+/// 1`, even if a sort target is set: etcd then sorts only those pairs.
 fn fetch_limit(range: &Range) -> usize {
     if range.limit <= 0 || range.sort_order != ORDER_NONE || is_filtered(range) {
         return usize::MAX;
@@ -252,8 +251,8 @@ fn matches_filters(range: &Range, kv: &KeyValue) -> bool {
         && within(kv.create_revision, range.min_create_revision, range.max_create_revision)
 }
 
-/// Sort target and whether descending; `None` where key order is the answer's order. A target
-/// other than the key without an order means ascending.
+/// Returns the sort target and whether to sort descending, or `None` if key order suffices. A
+/// non-key target without an order sorts ascending.
 pub(super) fn sort_key(range: &Range) -> Option<(i32, bool)> {
     match (range.sort_order, range.sort_target) {
         (ORDER_NONE | ORDER_ASCEND, TARGET_KEY) => None,

@@ -1,20 +1,18 @@
-//! How large the answer of a write will be, before it is made.
+//! Computes the size of a response before building it.
 //!
-//! A transaction may read the same range a hundred times, so a request of a few hundred bytes could
-//! make every member put together an answer of a hundred times the data; a delete may ask for the
-//! previous values of all of it. Here the bytes are counted before anything is changed or read into
-//! memory; what would answer more than [`TXN_RESPONSE_BYTES_MAX`] is refused with
-//! [`Rejected::ResponseTooLarge`].
+//! A transaction can read the same range a hundred times, so a request of a few hundred bytes could
+//! make every member build a response a hundred times the size of the data. A delete can likewise
+//! request all previous values. The size is computed before anything is changed or loaded, and
+//! requests above [`TXN_RESPONSE_BYTES_MAX`] fail with [`Rejected::ResponseTooLarge`].
 //!
 //! Invariants:
-//! - the count is of what the state holds, never of what happens to be in memory, so that all
-//!   members refuse alike;
-//! - it is of the state before the transaction: what the transaction itself writes comes on top,
-//!   and its own request bounds that;
-//! - previous values count as a read of the same keys in that state, also where an earlier delete
-//!   of the transaction has taken some of them.
+//! - the size depends only on replicated state, never on what is cached, so all members agree;
+//! - it is based on the state before the transaction; the transaction's own writes are not counted,
+//!   but the request size bounds them;
+//! - previous values count as a read of the same keys in that state, even if the transaction
+//!   deletes some of them first.
 //!
-//! Absent on purpose: a put on its own, whose answer is one pair at most.
+//! A standalone put is not checked, because it returns at most one pair.
 
 use std::{borrow::Cow, ops::Bound};
 
@@ -28,16 +26,16 @@ use crate::{
     types::Rev,
 };
 
-/// Bytes that the reads of one transaction may answer together, previous values of its puts and
-/// deletes included; and those of one delete.
+/// Maximum total size of the pairs returned by a transaction or a delete, including previous
+/// values.
 pub const TXN_RESPONSE_BYTES_MAX: u64 = 256 << 20;
-/// What a pair takes beside its key and value, in bytes.
+/// Fixed overhead counted per pair, in addition to its key and value.
 const PAIR_BYTES: u64 = 160;
-/// Reads of single keys that are taken without counting: with values of usual size they stay below
-/// the limit.
+/// Number of single-key reads allowed without a size check. With typical values they stay below the
+/// limit.
 const UNCHECKED_POINT_READS_MAX: usize = 128;
 
-/// Whether the answer of a transaction may be longer than one value, whichever branches it takes.
+/// Returns true if a transaction could return more than one value, considering all branches.
 #[must_use]
 pub fn may_be_large(txn: &Txn) -> bool {
     fn visit(txn: &Txn, reads: &mut usize) -> bool {
@@ -53,7 +51,7 @@ pub fn may_be_large(txn: &Txn) -> bool {
 }
 
 impl Store {
-    /// Refuses reads that answer too much together.
+    /// Rejects `ops` if their combined response would exceed the limit.
     pub(super) fn check_response_size(&self, ops: &[&TxnOp]) -> super::Outcome<()> {
         let ranges = || ops.iter().filter_map(|op| returned_range(op));
         let all_single = ranges().all(|range| range.range_end.is_empty());
@@ -63,7 +61,7 @@ impl Store {
         Ok(self.response_bytes(ops)?.map(drop))
     }
 
-    /// Bytes of what the reads among `ops` answer in the present state.
+    /// Returns the response size of `ops` in the current state.
     pub(super) fn response_bytes(&self, ops: &[&TxnOp]) -> super::Outcome<u64> {
         let mut bytes = 0;
         for range in ops.iter().filter_map(|op| returned_range(op)) {
@@ -75,7 +73,7 @@ impl Store {
         Ok(Ok(bytes))
     }
 
-    /// Bytes of the previous values that a delete on its own answers in the present state.
+    /// Returns the size of the previous values that a standalone delete would return.
     pub(crate) fn delete_response_bytes(&self, delete: &DeleteRange) -> super::Outcome<u64> {
         let Some(range) = prev_kv_range(delete).filter(|range| !range.range_end.is_empty()) else {
             return Ok(Ok(0));
@@ -84,12 +82,12 @@ impl Store {
         Ok(if bytes > TXN_RESPONSE_BYTES_MAX { Err(Rejected::ResponseTooLarge) } else { Ok(bytes) })
     }
 
-    /// Bytes that `range` answers; counts no further once it is more than `max`.
+    /// Returns the response size of `range`. May stop counting once it exceeds `max`.
     fn range_bytes(&self, range: &Range, max: u64) -> Result<u64, Error> {
-        // A revision that is refused is refused elsewhere.
+        // An invalid revision is rejected by a separate check.
         let Ok(revision) = self.check_revision(range.revision, self.revision) else { return Ok(0) };
         if is_filtered(range) || sort_key(range).is_some() {
-            // Which pairs they are is known only once they are there.
+            // With filters or sorting, the result is known only by running the range.
             let response = self.range(range, self.revision)?.unwrap_or_default();
             let pairs = response.kvs.iter();
             return Ok(pairs.map(|kv| pair_bytes(kv.key.len() + kv.value.len())).sum());
@@ -122,7 +120,7 @@ impl Store {
     }
 }
 
-/// The pairs that an operation answers with, as a read.
+/// Returns a range equivalent to the pairs that `op` returns.
 fn returned_range(op: &TxnOp) -> Option<Cow<'_, Range>> {
     match op {
         TxnOp::Range(range) => (!range.count_only).then_some(Cow::Borrowed(range)),
@@ -134,7 +132,7 @@ fn returned_range(op: &TxnOp) -> Option<Cow<'_, Range>> {
     }
 }
 
-/// The pairs that a delete answers with, as a read.
+/// Returns a range equivalent to the previous values that `delete` returns.
 fn prev_kv_range(delete: &DeleteRange) -> Option<Range> {
     let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
     delete.prev_kv.then(|| Range { key, range_end, ..Range::default() })

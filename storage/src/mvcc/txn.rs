@@ -1,9 +1,9 @@
-//! Transactions: all compares, then everything that can fail, then the operations.
+//! Transactions: evaluate compares, run checks, then execute operations.
 //!
-//! etcd's order: every compare of the whole tree is evaluated on the state before and fixes a
-//! path; the operations on that path are checked (puts first, then ranges), again on the state
-//! before; then they run in order, each seeing the ones before it. So a refused transaction has
-//! changed nothing.
+//! As in etcd, all compares, including nested ones, are evaluated against the initial state and
+//! select a path. The operations on that path are checked against the same state, puts before
+//! ranges. They then run in order, each seeing earlier writes. A rejected transaction therefore
+//! changes nothing.
 //!
 //! Source: etcd `KV.Txn`, <https://etcd.io/docs/latest/learning/api/#transaction>; measured on
 //! etcd 3.5.1.
@@ -16,8 +16,7 @@ use crate::{
     command::{Compare, CompareTarget, Put, Txn, TxnOp, TxnOpResponse, TxnResponse},
 };
 
-/// Transactions in transactions at most; deeper ones are refused. Bounds recursion here and in
-/// every codec a transaction passes.
+/// Maximum nesting depth of transactions. Bounds recursion here and in the codecs.
 pub const TXN_DEPTH_MAX: usize = 32;
 
 /// `Compare.CompareResult` numbers.
@@ -26,14 +25,14 @@ const GREATER: i32 = 1;
 const LESS: i32 = 2;
 const NOT_EQUAL: i32 = 3;
 
-/// The branches taken, of a transaction and those nested in it in order of visit.
+/// The branch taken by a transaction and each nested one, in preorder.
 #[derive(Debug, Default)]
 struct Path {
     branches: Vec<bool>,
 }
 
 impl Store {
-    /// Runs a transaction that changes nothing; it may hold ranges only.
+    /// Runs a read-only transaction, which may contain only ranges.
     pub(crate) fn read_txn(&self, txn: &Txn) -> Outcome<TxnResponse> {
         let path = self.choose_path(txn)?;
         if let Err(rejected) = self.check(txn, &path)? {
@@ -42,7 +41,7 @@ impl Store {
         let succeeded = path.branches.first().copied().unwrap_or_default();
         let mut responses = Vec::new();
         for op in branch(txn, succeeded) {
-            // Anything else is answered as a key not found: it does not belong here.
+            // Callers never pass other operations. Reject them like an empty one.
             let TxnOp::Range(range) = op else { return Ok(Err(Rejected::KeyNotFound)) };
             match self.range(range, self.revision)? {
                 Ok(response) => responses.push(TxnOpResponse::Range(response)),
@@ -75,8 +74,8 @@ impl Store {
         Ok(())
     }
 
-    /// True where all keys of the range satisfy the compare; no key counts as one that is
-    /// missing.
+    /// Returns true if all keys in the range satisfy the compare. An empty range acts as one
+    /// missing key.
     fn compare(&self, compare: &Compare) -> Result<bool, Error> {
         let mut has_keys = false;
         let range =
@@ -90,7 +89,7 @@ impl Store {
         if has_keys {
             return Ok(true);
         }
-        // A missing key has no value to compare, not even with "!=".
+        // A value compare on a missing key is always false, even with "!=".
         if matches!(compare.target, CompareTarget::Value(_)) {
             return Ok(false);
         }
@@ -123,7 +122,7 @@ impl Store {
         })
     }
 
-    /// Everything that can be wrong with the operations on the path, on the state before.
+    /// Checks the operations on `path` against the initial state.
     fn check(&self, txn: &Txn, path: &Path) -> Outcome<()> {
         let mut ops = Vec::new();
         flatten(txn, &mut path.branches.iter().copied(), &mut ops);
@@ -133,7 +132,7 @@ impl Store {
         }
     }
 
-    /// Bytes that the reads of a transaction answer in the present state.
+    /// Returns the size of a transaction's response in the current state.
     pub(crate) fn txn_response_bytes(&self, txn: &Txn) -> Outcome<u64> {
         let path = self.choose_path(txn)?;
         let mut ops = Vec::new();
@@ -161,13 +160,13 @@ impl Store {
         Ok(())
     }
 
-    /// The check of a put inside a transaction: key before lease.
+    /// Checks a put in a transaction: the key first, then the lease.
     fn check_txn_put(&self, put: &Put) -> Result<(), Rejected> {
         self.check_key_exists(put)?;
         self.check_lease(put)
     }
 
-    /// The check of a put on its own: lease before key.
+    /// Checks a standalone put: the lease first, then the key.
     pub(crate) fn check_put(&self, put: &Put) -> Result<(), Rejected> {
         self.check_lease(put)?;
         self.check_key_exists(put)
@@ -187,7 +186,8 @@ impl Store {
         Ok(())
     }
 
-    /// Unlike in plain reads a negative revision is not "now": it is compared as it is.
+    /// Unlike in a standalone range, a negative revision is checked as is rather than treated as
+    /// current.
     fn check_txn_range(&self, revision: Revision) -> Result<(), Rejected> {
         if revision == 0 {
             Ok(())
@@ -200,9 +200,9 @@ impl Store {
         }
     }
 
-    /// A put that keeps a part of its key needs the key when its turn comes, and an earlier
-    /// delete of the same path may take it (validation lets a delete up to the end of the key
-    /// space pass). etcd stops working on that; here it is refused like any missing key.
+    /// Rejects an `ignore_value` or `ignore_lease` put whose key is deleted earlier on the path,
+    /// which validation allows for an open-ended delete. This case brings etcd down; here it is
+    /// treated as a missing key.
     fn check_keys_not_deleted(&self, ops: &[&TxnOp]) -> Result<(), Rejected> {
         let mut deletes = Vec::new();
         let mut written: BTreeSet<&[u8]> = BTreeSet::new();
@@ -231,7 +231,7 @@ impl Store {
     }
 }
 
-/// Runs a transaction. An `Err` inside has changed nothing.
+/// Runs a transaction. A rejected transaction changes nothing.
 pub(crate) fn apply(store: &mut Store, txn: &Txn) -> Outcome<TxnResponse> {
     if depth(txn) > TXN_DEPTH_MAX {
         return Ok(Err(Rejected::TooManyOps));
@@ -259,7 +259,7 @@ fn run(
             TxnOp::DeleteRange(delete) => TxnOpResponse::DeleteRange(writer.delete_range(delete)?),
             TxnOp::Txn(child) => TxnOpResponse::Txn(run(writer, child, path)?),
             TxnOp::Range(range) => {
-                // Checked before: what remains cannot be refused.
+                // Already checked, so the range cannot be rejected.
                 writer.counters.ranges += 1;
                 let response = writer.store.range(range, writer.revision())?;
                 TxnOpResponse::Range(response.unwrap_or_default())
@@ -274,7 +274,7 @@ fn branch(txn: &Txn, succeeded: bool) -> &[TxnOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// The operations on the path in the order they run, without the nested transactions.
+/// Collects the operations on `path` in execution order, inlining nested transactions.
 fn flatten<'a>(txn: &'a Txn, path: &mut impl Iterator<Item = bool>, ops: &mut Vec<&'a TxnOp>) {
     for op in branch(txn, path.next().unwrap_or_default()) {
         match op {
@@ -284,7 +284,7 @@ fn flatten<'a>(txn: &'a Txn, path: &mut impl Iterator<Item = bool>, ops: &mut Ve
     }
 }
 
-/// Levels of transactions, 1 for one without nested ones. Stops counting just above
+/// Returns the nesting depth, which is 1 for a flat transaction. Stops counting just past
 /// [`TXN_DEPTH_MAX`].
 pub(crate) fn depth(txn: &Txn) -> usize {
     let mut depth = 0;

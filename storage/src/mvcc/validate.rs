@@ -1,6 +1,7 @@
-//! What can be refused without looking at the state: pure, and done before anything is proposed.
+//! Stateless request validation, run before a command is proposed.
 //!
-//! Source: texts and order of checks measured on etcd 3.5.1; sort numbers as later etcd.
+//! Messages and the order of checks match etcd 3.5.1. Sort options are validated as in later
+//! releases.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,20 +16,20 @@ use crate::{
 
 pub use super::txn::TXN_DEPTH_MAX;
 
-/// Operations in one branch of a transaction, or compares, at most (etcd `--max-txn-ops`).
+/// Maximum number of compares, or of operations per branch (etcd `--max-txn-ops`).
 pub const TXN_OPS_MAX: usize = 128;
 
-/// What etcd counts for a put beyond key and value when it watches the quota, in bytes.
+/// Overhead that etcd's quota charges per put, in addition to the key and value.
 const PUT_OVERHEAD_BYTES: u64 = 256;
 
-/// What etcd counts for a lease grant, in bytes.
+/// The size that etcd's quota charges for a lease grant.
 const LEASE_GRANT_BYTES: u64 = 64;
 
-/// Why a request is refused before it is proposed. The texts are etcd's.
+/// A request validation error. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ValidationError {
-    /// No key.
+    /// The key is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
     /// `ignore_value` together with a value.
@@ -46,7 +47,7 @@ pub enum ValidationError {
     /// An operation without a request.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// Sort order or target is none of etcd's.
+    /// The sort order or target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
 }
@@ -106,10 +107,10 @@ pub fn txn(txn: &Txn, ops_max: usize) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Counts and single operations.
+/// Checks operation counts and validates each operation.
 fn check_ops(txn: &Txn, ops_max: usize) -> Result<(), ValidationError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    // What a nested transaction may use is what this one leaves.
+    // Nested transactions get the remainder of the limit.
     let remaining = ops_max.checked_sub(ops).ok_or(ValidationError::TooManyOps)?;
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(ValidationError::EmptyKey);
@@ -133,12 +134,11 @@ struct Writes<'a> {
     deletes: Spans<'a>,
 }
 
-/// Refuses a key put twice, or put and deleted, as etcd does:
-/// - deletes of this level are collected first, then nested transactions in order, each
-///   checked against what came before, then the puts of this level;
-/// - the two branches of one nested transaction exclude each other, so that they may put the
-///   same key;
-/// - a nested delete does not see earlier puts.
+/// Rejects a key that is put twice, or both put and deleted. As in etcd:
+/// - this level's deletes are collected first, then nested transactions are checked in order, then
+///   this level's puts;
+/// - the branches of a nested transaction are mutually exclusive, so both may put the same key;
+/// - a nested delete is not checked against earlier puts.
 fn collect_writes(ops: &[TxnOp]) -> Result<Writes<'_>, ValidationError> {
     let mut all = Writes::default();
     for op in ops {
@@ -171,13 +171,13 @@ fn collect_writes(ops: &[TxnOp]) -> Result<Writes<'_>, ValidationError> {
     Ok(all)
 }
 
-/// A union of half-open spans of keys; disjoint, by start.
+/// A set of disjoint key spans, sorted by start.
 #[derive(Default)]
 struct Spans<'a> {
     spans: BTreeMap<&'a [u8], SpanEnd<'a>>,
 }
 
-/// Exclusive ends; a single key ends just behind itself.
+/// The end of a span: exclusive for a range, inclusive for a single key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SpanEnd<'a> {
     key: &'a [u8],
@@ -195,8 +195,8 @@ impl SpanEnd<'_> {
 }
 
 impl<'a> Spans<'a> {
-    /// Takes the range literally: an end of `\0` is an end below every key, so that a delete
-    /// "from key on" covers nothing here. etcd does the same.
+    /// Adds a range. As in etcd, an end of `\0` is taken literally, so an open-ended delete covers
+    /// nothing.
     fn insert(&mut self, start: &'a [u8], range_end: &'a [u8]) {
         let end = match range_end {
             [] => SpanEnd { key: start, included: true },
@@ -245,15 +245,14 @@ impl<'a> Spans<'a> {
     }
 }
 
-/// True where a transaction needs no log entry: both branches hold only ranges (an empty
-/// transaction too).
+/// Returns true if both branches contain only ranges, so the transaction needs no log entry.
 #[must_use]
 pub fn is_read_only(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, TxnOp::Range(_)))
 }
 
-/// Bytes that etcd's quota counts for a command before it runs: 0 for what is allowed when
-/// space is short. Of a transaction the costlier branch counts, with what is nested.
+/// Returns etcd's quota cost of a command, which is 0 for commands allowed under NOSPACE. A
+/// transaction costs as much as its more expensive branch, including nested transactions.
 #[must_use]
 pub fn quota_cost_bytes(command: &Command) -> u64 {
     match command {

@@ -1,4 +1,4 @@
-//! Puts and deletes: index, history, leases and events together.
+//! Puts and deletes, which update the index, history, leases and events together.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::{
     types::Rev,
 };
 
-/// The changes of one command. Dropping it without [`Writer::finish`] would lose the revision.
+/// Applies the changes of one command. Call [`Writer::finish`] to advance the store's revision.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Writer<'a> {
@@ -28,7 +28,7 @@ impl<'a> Writer<'a> {
         Self { store, main, changes: 0, counters: OpCounters::default() }
     }
 
-    /// What a header shows at this point: the new revision once something has changed.
+    /// Returns the revision for a response header: the new one only after the first change.
     pub(crate) fn revision(&self) -> Revision {
         if self.changes == 0 { self.main - 1 } else { self.main }
     }
@@ -43,8 +43,8 @@ impl<'a> Writer<'a> {
         self.store.revision
     }
 
-    /// Writes one key. The checks are done: the lease exists, and the key where a part of it
-    /// is to be kept (a missing one counts as empty: apply is total).
+    /// Writes one key. The caller has checked that the lease exists, and that the key does for
+    /// `ignore_value` or `ignore_lease`. A missing key is still tolerated so that apply is total.
     pub(crate) fn put(&mut self, put: &Put) -> Result<PutResponse, Error> {
         self.counters.puts += 1;
         self.counters.put_bytes += (put.key.len() + put.value.len()) as u64;
@@ -55,7 +55,7 @@ impl<'a> Writer<'a> {
         let mut old_kv = None;
         let mut event = None;
         let mut lease = 0;
-        // One look-up in the index for all of it: that is most of what a put costs.
+        // Do everything in one index lookup, which dominates the cost of a put.
         let previous = index.update(key, |mut current| {
             if let Some(current) = current.as_deref().filter(|_| put.ignore_value || put.prev_kv) {
                 old_kv = match current.key_value(key.len()) {
@@ -63,7 +63,7 @@ impl<'a> Writer<'a> {
                     None => Some(history.get(current.rev())?),
                 };
             }
-            // A listener gets the version before, whole.
+            // Reuse the old buffer only if no listener needs it for `prev_kv`.
             let reusable =
                 current.as_mut().filter(|_| !has_listeners).and_then(|version| version.data.take());
             let current = current.as_deref();
@@ -105,7 +105,7 @@ impl<'a> Writer<'a> {
         Ok(PutResponse { revision: self.main, prev_kv: old_kv.filter(|_| put.prev_kv) })
     }
 
-    /// What watchers get as the version before: that at the revision before this command.
+    /// Returns an event's `prev_kv`: the version that was visible before this command.
     fn event_prev_kv(
         &self,
         key: &[u8],
@@ -151,7 +151,7 @@ impl<'a> Writer<'a> {
         Ok(DeleteRangeResponse { revision: self.revision(), deleted, prev_kvs })
     }
 
-    /// Deletes one key where it is live.
+    /// Deletes one key if it exists.
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), Error> {
         if self.store.index.live(key).is_none() {
             return Ok(());
@@ -177,8 +177,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Key and value in one allocation: that of the version `before`, another of the same key, where
-/// it fits and nobody reads it. It is at hand in the processor's caches, new memory is not.
+/// Concatenates the key and value. Reuses the key's `previous` buffer if it is unshared and the
+/// same size, because it is already in the CPU cache.
 fn concat_key_value(key: &[u8], value: &[u8], previous: Option<Bytes>) -> Bytes {
     let same_size = previous.filter(|previous| previous.len() == key.len() + value.len());
     if let Some(Ok(mut data)) = same_size.map(Bytes::try_into_mut) {
@@ -189,7 +189,7 @@ fn concat_key_value(key: &[u8], value: &[u8], previous: Option<Bytes>) -> Bytes 
 }
 
 impl Store {
-    /// The newest versions of live `keys`, in their order.
+    /// Returns the newest versions of the live keys among `keys`, in the same order.
     fn newest_versions(&self, keys: &[Box<[u8]>]) -> Result<Vec<KeyValue>, Error> {
         let newest = keys.iter().filter_map(|key| {
             let entry = self.index.live(key)?;

@@ -1,4 +1,4 @@
-//! A state on its way out.
+//! Snapshot export.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -14,12 +14,12 @@ use crate::{
 /// Key and value of an engine row.
 type Row = (Vec<u8>, Vec<u8>);
 
-/// A consistent view of a state machine as of the call that made it. While it is alive,
-/// compacted history is not pruned: finish or drop it soon.
+/// A point-in-time view of a state machine. It blocks pruning of compacted history, so finish or
+/// drop it promptly.
 #[derive(Debug)]
 pub struct Export {
     header: Header,
-    /// Rows of the small tables not yet written.
+    /// Metadata rows not yet written.
     rows: VecDeque<Row>,
     from: Rev,
     sequence: u32,
@@ -43,23 +43,23 @@ impl Export {
         }
     }
 
-    /// What the snapshot is of.
+    /// Returns the snapshot's header.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// `machine` still has the state that this began with: another one, from a snapshot, may have taken its place.
+    /// Returns true if the export was started on `machine`. Installing a snapshot makes this false.
     #[must_use]
     pub fn belongs_to(&self, machine: &StateMachine) -> bool {
         machine.is_pinned_by(&self.pin)
     }
 
-    /// The next chunk, about [`CHUNK_BYTES_TARGET`] bytes; `None` after the last. `machine` is
-    /// the one the export is from; it may change between calls.
+    /// Returns the next chunk of about [`CHUNK_BYTES_TARGET`] bytes, or `None` at the end.
+    /// `machine` must be the one that started the export, and may change between calls.
     ///
     /// # Errors
-    /// [`Error`]: the node must stop.
+    /// Any [`Error`] is fatal.
     pub fn next_chunk(&mut self, machine: &StateMachine) -> Result<Option<Vec<u8>>, Error> {
         if self.done {
             return Ok(None);
@@ -113,8 +113,8 @@ impl Export {
         }
     }
 
-    /// The block without what was written before, what is newer than this view, and what
-    /// compaction dropped.
+    /// Copies `block`, omitting changes that are already exported, newer than the snapshot, or
+    /// dead.
     fn trim_block(
         &self,
         machine: &StateMachine,

@@ -1,12 +1,12 @@
-//! The door for fuzzing: arbitrary chunks are refused or taken, never a panic.
+//! Fuzzing entry point: importing arbitrary chunks must not panic.
 
 use std::sync::Arc;
 
 use super::{Importer, PAYLOAD_OFFSET, encode_chunk};
 use crate::engine::MemoryEngine;
 
-/// Takes `chunks` in as a snapshot, twice: as they are, and with right numbers and checksums, so
-/// that what lies behind the checksum is reached.
+/// Imports `chunks` twice: once as they are, and once with valid sequence numbers and checksums, to
+/// reach the code past checksum verification.
 pub fn fuzz_chunks(chunks: &[&[u8]]) {
     import(chunks.iter().map(|chunk| chunk.to_vec()));
     let sealed = (0_u32..).zip(chunks).map(|(sequence, chunk)| {

@@ -1,4 +1,4 @@
-//! A state on its way in.
+//! Snapshot import.
 
 use std::sync::Arc;
 
@@ -24,25 +24,25 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Clears `engine` and begins.
+    /// Clears `engine` and starts an import.
     ///
     /// # Errors
-    /// The engine's own.
+    /// Returns any engine error.
     pub fn new(engine: Arc<dyn Engine>) -> Result<Self, Error> {
-        // A crash leaves what was there, an empty engine, or the mark.
+        // A crash leaves the old data, an empty engine, or the incomplete marker.
         engine.clear()?;
         mark_incomplete(&*engine)?;
         Ok(Self { engine, header: None, sequence: 0, rows: 0, bytes: 0, complete: false })
     }
 
-    /// Takes the next chunk in.
+    /// Imports the next chunk.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for a chunk that is damaged, missing or out of order; the engine's
-    /// own. After an error the import cannot go on: begin anew.
+    /// Returns [`Error::Corrupt`] if the chunk is invalid or out of sequence, or an engine error.
+    /// The import must then be restarted.
     pub fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), Error> {
         if self.complete {
-            return Err(corrupt_snapshot("it goes on after its end"));
+            return Err(corrupt_snapshot("unexpected chunk after the trailer"));
         }
         let (kind, payload) = decode_chunk(chunk, self.sequence)?;
         match (kind, self.header.is_some()) {
@@ -51,13 +51,13 @@ impl Importer {
             (TRAILER, true) => {
                 let totals = [self.rows.to_le_bytes(), self.bytes.to_le_bytes()].concat();
                 if payload != totals {
-                    return Err(corrupt_snapshot("its totals do not match"));
+                    return Err(corrupt_snapshot("trailer totals do not match"));
                 }
                 self.complete = true;
             }
             _ => {
                 return Err(corrupt_snapshot(&format!(
-                    "chunk {} is of no known kind",
+                    "chunk {} has an unexpected kind",
                     self.sequence
                 )));
             }
@@ -86,7 +86,7 @@ impl Importer {
                 ) => {}
                 _ if [keys::COMPACT_ROW, keys::AUTH_ROW, keys::V2_ROW, keys::REMOTE_ROW]
                     .contains(&key) => {}
-                _ => return Err(corrupt_snapshot("a row belongs to no known table")),
+                _ => return Err(corrupt_snapshot("row has an unknown table prefix")),
             }
             self.rows += 1;
             self.bytes += (key.len() + value.len()) as u64;
@@ -95,19 +95,19 @@ impl Importer {
         self.engine.write(batch)
     }
 
-    /// Ends the import: the engine is complete and durable, ready to be opened.
+    /// Finishes the import. The engine is then durable and ready to open.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] where the snapshot's end is missing; the engine's own.
+    /// Returns [`Error::Corrupt`] if the trailer is missing, or an engine error.
     pub fn finish(self) -> Result<Header, Error> {
         let header = self.header.filter(|_| self.complete);
-        let header = header.ok_or_else(|| corrupt_snapshot("its end is missing"))?;
+        let header = header.ok_or_else(|| corrupt_snapshot("missing trailer"))?;
         mark_complete(&*self.engine, header.last_applied.as_ref())?;
         Ok(header)
     }
 }
 
-/// Declares what was written into an engine whole; it is durable then.
+/// Syncs the imported data and durably marks the engine as complete.
 pub(crate) fn mark_complete(
     engine: &dyn Engine,
     last_applied: Option<&LastApplied>,
@@ -123,7 +123,7 @@ pub(crate) fn mark_complete(
     engine.sync()
 }
 
-/// Makes an engine one that nobody opens, durably, until [`complete`].
+/// Durably marks the engine as incomplete. It cannot be opened until [`mark_complete`].
 pub(crate) fn mark_incomplete(engine: &dyn Engine) -> Result<(), Error> {
     let mut batch = WriteBatch::default();
     batch.put(keys::IMPORTING_ROW, Vec::new());
@@ -131,7 +131,7 @@ pub(crate) fn mark_incomplete(engine: &dyn Engine) -> Result<(), Error> {
     engine.sync()
 }
 
-/// The rows of a payload; `None` where it is malformed.
+/// Decodes the rows of a payload. Returns `None` if it is malformed.
 fn decode_rows(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (count, mut rest) = payload.split_first_chunk::<4>()?;
     let mut rows = Vec::new();

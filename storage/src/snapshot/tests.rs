@@ -32,7 +32,7 @@ fn import(chunks: &[Vec<u8>]) -> Result<Header, Error> {
     importer.finish()
 }
 
-/// etcd 3.6.14: a snapshot's limit was so high that it was none.
+/// etcd 3.6.14: the snapshot size limit was too high to have any effect.
 #[test]
 fn chunks_are_bounded_and_start_with_header() {
     let chunks = chunks();
@@ -53,7 +53,7 @@ fn rejects_corrupt_truncated_or_reordered_snapshot() {
         bad[chunk][offset] ^= 0x10;
         bad
     };
-    let mut cases = vec![("cut at a chunk", good[..good.len() - 1].to_vec())];
+    let mut cases = vec![("missing trailer", good[..good.len() - 1].to_vec())];
     for (name, chunk, offset) in [
         ("kind", 1, 0),
         ("sequence", 1, 2),
@@ -66,7 +66,7 @@ fn rejects_corrupt_truncated_or_reordered_snapshot() {
     }
     let mut truncated = good.clone();
     truncated[1].truncate(900);
-    cases.push(("cut inside a chunk", truncated));
+    cases.push(("truncated chunk", truncated));
     let mut shuffled = good.clone();
     shuffled.swap(1, 2);
     cases.push(("shuffled", shuffled));
@@ -75,8 +75,8 @@ fn rejects_corrupt_truncated_or_reordered_snapshot() {
     cases.push(("missing", missing));
     let mut extra = good.clone();
     extra.push(good[good.len() - 1].clone());
-    cases.push(("goes on", extra));
-    cases.push(("nothing", vec![]));
+    cases.push(("chunk after trailer", extra));
+    cases.push(("empty", vec![]));
     for (name, chunks) in cases {
         assert!(matches!(import(&chunks), Err(Error::Corrupt { .. })), "{name}");
     }

@@ -1,4 +1,4 @@
-//! Changes of the tree, as they go through the log.
+//! Replicated changes to the v2 tree.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use super::{
     tree::{Data, Node, Tree, display_key},
 };
 
-/// Nodes that one [`Change::Expire`] ends at most, directories with all that is in them counted
-/// once; the rest follows with the next.
+/// Maximum number of nodes removed per [`Change::Expire`], counting a directory and its contents as
+/// one. The next change removes the rest.
 const EXPIRED_MAX: usize = 10_000;
 
-/// What a log entry does to the tree.
+/// A replicated change to the tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A client's request.
     Write(Write),
-    /// The leader ends the nodes whose deadline has passed.
+    /// Removes the nodes whose deadline has passed. Proposed by the leader.
     Expire {
-        /// Its clock, in nanoseconds since 1970.
+        /// The leader's time, in Unix nanoseconds.
         cutoff_ns: i64,
     },
 }
@@ -31,37 +31,37 @@ pub enum Change {
 pub struct Write {
     /// The key.
     pub key: Bytes,
-    /// What to do with it.
+    /// The operation.
     pub op: Op,
-    /// Deadline in nanoseconds since 1970; `None`: never.
+    /// Deadline in Unix nanoseconds, or `None` for no expiry.
     pub expires_ns: Option<i64>,
-    /// Keep the value, and tell no watcher.
+    /// Refresh the TTL without changing the value or notifying watchers.
     pub refresh: bool,
-    /// Clock of the member that took the request, in nanoseconds since 1970: what remaining
-    /// seconds in the answer count from.
+    /// Time on the member that received the request, in Unix nanoseconds. TTLs in the response are
+    /// relative to it.
     pub now_ns: i64,
 }
 
-/// What a [`Write`] does.
+/// The operation of a [`Write`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Makes the node, or replaces a file.
+    /// Creates a node or replaces a file.
     Set {
-        /// A directory; it has no value.
+        /// Create a directory, ignoring `value`.
         dir: bool,
         /// The value.
         value: Bytes,
     },
-    /// Makes the node, which must not be there.
+    /// Creates a node that must not exist yet.
     Create {
-        /// A directory; it has no value.
+        /// Create a directory, ignoring `value`.
         dir: bool,
         /// The value.
         value: Bytes,
-        /// Make it inside `key`, under the name of the next index.
+        /// Create an in-order key under `key`, named after the next index.
         unique: bool,
     },
-    /// Changes value and deadline of a node that is there; of a directory the deadline.
+    /// Updates the value and deadline of an existing file, or the deadline of a directory.
     Update {
         /// The value.
         value: Bytes,
@@ -70,34 +70,34 @@ pub enum Op {
     CompareAndSwap {
         /// The value.
         value: Bytes,
-        /// What must hold.
+        /// The precondition.
         condition: Condition,
     },
-    /// Ends a node.
+    /// Deletes a node.
     Delete {
-        /// It may be a directory.
+        /// Allow deleting an empty directory.
         dir: bool,
-        /// The directory may have children.
+        /// Allow deleting a directory with children.
         recursive: bool,
     },
-    /// Ends a file if the condition holds.
+    /// Deletes a file if the condition holds.
     CompareAndDelete {
-        /// What must hold.
+        /// The precondition.
         condition: Condition,
     },
 }
 
-/// What must hold of a file; parts left empty or 0 hold always.
+/// A precondition on a file. Empty or zero fields are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// Its value.
+    /// The expected value.
     pub value: Bytes,
-    /// Index of its last write.
+    /// The expected modified index.
     pub index: u64,
 }
 
 impl Condition {
-    /// What does not match, in etcd's notation; `None` where all does.
+    /// Describes the mismatch in etcd's notation, or returns `None` if the condition holds.
     fn mismatch(&self, node: &Node) -> Option<Bytes> {
         let actual = node.value();
         let value_differs = !self.value.is_empty() && self.value != actual;
@@ -114,7 +114,7 @@ impl Condition {
 }
 
 impl Write {
-    /// Bytes it adds at most, for the quota; 0 for what is allowed when space is short.
+    /// Returns the quota cost in bytes. Deletes cost 0, so they are always allowed.
     pub(crate) fn cost_bytes(&self) -> u64 {
         let value = match &self.op {
             Op::Set { value, .. }
@@ -128,7 +128,7 @@ impl Write {
 }
 
 impl Tree {
-    /// Applies a client's request: its event, whose `modified` is the tree's index after it.
+    /// Applies a write and returns its event, whose `modified` is the tree's new index.
     pub(crate) fn write(&mut self, write: &Write) -> Result<Event, Error> {
         let path = path::clean(&write.key);
         let result = match &write.op {
@@ -154,7 +154,7 @@ impl Tree {
         result
     }
 
-    /// Ends what is due.
+    /// Removes the nodes whose deadline is at or before `cutoff_ns`.
     pub(crate) fn expire(&mut self, cutoff_ns: i64) {
         for _ in 0..EXPIRED_MAX {
             let Some(path) = self.next_due(cutoff_ns) else { return };
@@ -224,7 +224,7 @@ impl Tree {
         Ok(self.commit(Arc::new(event)))
     }
 
-    /// Adds a node where none is, and shows it.
+    /// Inserts a new node and returns its view.
     fn insert_node(&mut self, path: &Bytes, write: &Write, dir: bool, value: Bytes) -> NodeView {
         let index = self.index + 1;
         let expires_ns = write.expires_ns.filter(|&expires_ns| expires_ns >= EXPIRES_NS_MIN);
@@ -243,7 +243,7 @@ impl Tree {
             return Err(self.error(ErrorCode::NotFile, path.clone()));
         }
         let value = if write.refresh { node.value() } else { value.clone() };
-        // A directory keeps its index, as in etcd 3.4 (3.5.1 refuses by mistake).
+        // A directory keeps its index, as in etcd 3.4. (3.5.1 rejects the update due to a bug.)
         let value = (!is_dir).then_some(value);
         Ok(self.update_node(Action::Update, path, write, value))
     }
@@ -262,7 +262,7 @@ impl Tree {
         Ok(self.update_node(Action::CompareAndSwap, path, write, Some(value)))
     }
 
-    /// The file is there and the condition holds.
+    /// Checks that `path` is a file that satisfies `condition`.
     fn check(&self, path: &Bytes, condition: &Condition) -> Result<(), Error> {
         let node = self.find(path)?;
         if node.is_dir() {
@@ -274,7 +274,7 @@ impl Tree {
         }
     }
 
-    /// Writes into a node that is there.
+    /// Updates an existing node and commits the event.
     fn update_node(
         &mut self,
         action: Action,
@@ -322,7 +322,7 @@ impl Tree {
         Ok(self.commit(event))
     }
 
-    /// The event of a node's end.
+    /// Builds the event for a deleted or expired node.
     fn removal_event(&self, action: Action, path: &Bytes, node: &Node, now_ns: i64) -> Arc<Event> {
         let view = NodeView {
             key: display_key(path),
@@ -335,7 +335,7 @@ impl Tree {
         Arc::new(Event { action, node: view, prev, refresh: false })
     }
 
-    /// Removes a node with everything below it; watchers of each removed path are told.
+    /// Removes a node and its descendants, notifying the watchers of each removed path.
     fn remove_subtree(&mut self, root: &Bytes, event: &Arc<Event>) {
         let is_watched = self.watchers.has_watchers();
         for path in self.subtree(root) {
@@ -346,7 +346,7 @@ impl Tree {
         }
     }
 
-    /// Counts a change, keeps its event and tells watchers.
+    /// Increments the index, records the event and notifies watchers.
     fn commit(&mut self, event: Arc<Event>) -> Event {
         self.index += 1;
         debug_assert_eq!(self.index, event.node.modified);

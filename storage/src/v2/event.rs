@@ -1,11 +1,11 @@
-//! What clients see: events, nodes, and errors with etcd's numbers and texts.
+//! Client-facing v2 types: events, nodes, and errors with etcd's codes and messages.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What happened to a node.
+/// The action of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "etcd's own names")]
+#[expect(missing_docs, reason = "names match etcd")]
 pub enum Action {
     Get,
     Set,
@@ -18,7 +18,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// etcd's spelling.
+    /// Returns the name used in the etcd API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -34,51 +34,51 @@ impl Action {
     }
 }
 
-/// A node at one moment.
+/// A point-in-time view of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its path; empty for the root.
+    /// The path. Empty for the root.
     pub key: Bytes,
-    /// Its value; `None` for a directory and for what was deleted.
+    /// The value, or `None` for a directory or a deleted node.
     pub value: Option<Bytes>,
-    /// It is a directory.
+    /// Whether the node is a directory.
     pub dir: bool,
-    /// Deadline in nanoseconds since 1970.
+    /// Deadline in Unix nanoseconds.
     pub expires_ns: Option<i64>,
-    /// Seconds to the deadline at that moment, rounded up; 0 without one.
+    /// Remaining TTL in seconds, rounded up, or 0 if there is no deadline.
     pub ttl_s: i64,
-    /// Children, in order of their names; only in answers to reads.
+    /// Children, sorted by name. Only set in read responses.
     pub nodes: Vec<NodeView>,
     /// Index of the last write.
     pub modified: u64,
-    /// Index of the creation.
+    /// Index at which the node was created.
     pub created: u64,
 }
 
-/// A change of one node, or the answer to a read.
+/// A change to a node, or the response to a read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// What happened.
+    /// The action performed.
     pub action: Action,
-    /// The node after it.
+    /// The node after the action.
     pub node: NodeView,
-    /// The node before it.
+    /// The node before the action.
     pub prev: Option<NodeView>,
-    /// A deadline was renewed and nothing else: watchers are not told.
+    /// Whether only the TTL was refreshed, in which case watchers are not notified.
     pub refresh: bool,
 }
 
 impl Event {
-    /// The change made a node that was not there.
+    /// Returns true if the change created the node.
     #[must_use]
     pub fn is_created(&self) -> bool {
         self.action == Action::Create || self.action == Action::Set && self.prev.is_none()
     }
 }
 
-/// etcd's error numbers.
+/// etcd's v2 error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the texts say it")]
+#[expect(missing_docs, reason = "documented by their messages")]
 #[non_exhaustive]
 pub enum ErrorCode {
     KeyNotFound,
@@ -101,7 +101,7 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// Number, text and HTTP status.
+    /// Returns the numeric code, message and HTTP status.
     #[must_use]
     pub fn describe(self) -> (u16, &'static str, u16) {
         match self {
@@ -128,19 +128,19 @@ impl ErrorCode {
     }
 }
 
-/// A request that the tree refuses; part of the replicated answer.
+/// A v2 API error. For writes, it is part of the replicated result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
-    /// Which.
+    /// The error code.
     pub code: ErrorCode,
-    /// The key concerned, or what did not match.
+    /// The affected key, or a description of the mismatch.
     pub cause: Bytes,
     /// The tree's index.
     pub index: u64,
 }
 
 impl Error {
-    /// An error of a request that the tree never saw.
+    /// Creates an error with index 0, for a request that did not reach the tree.
     pub fn new(code: ErrorCode, cause: impl Into<Bytes>) -> Self {
         Self { code, cause: cause.into(), index: 0 }
     }

@@ -1,4 +1,4 @@
-//! The latest events, in order of their index.
+//! Recent v2 events, ordered by index.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,14 +7,14 @@ use super::{
     path,
 };
 
-/// What an event costs beyond keys and values, in bytes.
+/// Size counted per event, in addition to its keys and values.
 const EVENT_OVERHEAD_BYTES: usize = 256;
 
-/// Every event from `start` on.
+/// All events with an index of at least `start`.
 #[derive(Debug)]
 pub(super) struct History {
     pub(super) events: BTreeMap<u64, Arc<Event>>,
-    /// Least index that can be asked for.
+    /// The oldest index that can be watched.
     pub(super) start: u64,
     /// Index of the newest event.
     last: u64,
@@ -28,7 +28,7 @@ impl Default for History {
 }
 
 impl History {
-    /// Adds the event of the next index; the indexes that leave for it.
+    /// Appends the next event and returns the indexes of the evicted ones.
     pub(super) fn push(&mut self, event: Arc<Event>) -> Vec<u64> {
         self.last = event.node.modified;
         self.bytes += event_bytes(&event);
@@ -49,14 +49,14 @@ impl History {
         evicted
     }
 
-    /// Takes a stored event in.
+    /// Loads a stored event.
     pub(super) fn load(&mut self, event: Event) {
         self.last = self.last.max(event.node.modified);
         self.bytes += event_bytes(&event);
         self.events.insert(event.node.modified, Arc::new(event));
     }
 
-    /// The first event at or after `index` that concerns a watcher of `key`.
+    /// Returns the first event at or after `index` that matches a watch on `key`.
     pub(super) fn find(
         &self,
         key: &[u8],
@@ -72,9 +72,9 @@ impl History {
     }
 }
 
-/// A past event concerns a watcher of `key`: it is of that key, or below it and the watcher is
-/// recursive, or it ended a directory whose path `key` begins with (etcd compares the bytes
-/// alone: the end of `/a` concerns `/ab` too).
+/// Returns true if a past event is for `key`, is below `key` and the watch is recursive, or removed
+/// a directory whose path is a prefix of `key`. As in etcd, that prefix is bytewise, so removing
+/// `/a` also matches `/ab`.
 fn matches_watch(event: &Event, key: &[u8], recursive: bool) -> bool {
     let event_key = &event.node.key[..];
     let is_removal = matches!(event.action, Action::Delete | Action::Expire);

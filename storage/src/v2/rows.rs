@@ -1,4 +1,4 @@
-//! The tree as engine rows: one a node, one an event, one for the counters.
+//! Persistence of the v2 tree: one engine row per node and per event, plus one for the counters.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ struct NodeRow {
 }
 
 impl Tree {
-    /// Rows changed since the last call; `None`: delete.
+    /// Passes each row changed since the last call to `put`. A `None` value deletes the row.
     pub(crate) fn take_dirty(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let dirty = std::mem::take(&mut self.dirty);
         if dirty.is_empty() {
@@ -41,12 +41,12 @@ impl Tree {
         put(keys::V2_ROW.to_vec(), Some(self.counters()));
     }
 
-    /// About the bytes of changed rows.
+    /// Returns the approximate size of the changed rows.
     pub(crate) fn dirty_bytes(&self) -> u64 {
         self.dirty.bytes
     }
 
-    /// All rows, for a snapshot.
+    /// Returns all rows, for a snapshot.
     pub(crate) fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let nodes = self.nodes.iter().filter(|(path, _)| path.len() > 1);
         let mut rows: Vec<_> =
@@ -63,21 +63,21 @@ impl Tree {
         codec::encode(&(self.index, self.history.start))
     }
 
-    /// Takes the stored counters in.
+    /// Loads the stored counters.
     pub(crate) fn load_counters(&mut self, row: &[u8]) -> Result<(), Error> {
         (self.index, self.history.start) = codec::decode(row)
             .map_err(|error| corrupt("counters of the v2 tree", error.to_string()))?;
         Ok(())
     }
 
-    /// Takes a stored node in; its folder comes before it.
+    /// Loads a stored node. Its parent must already be loaded.
     pub(crate) fn load_node(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
         let path = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
         let bad = |detail: String| corrupt("a node of the v2 tree", detail);
         let row: NodeRow = codec::decode(row).map_err(|error| bad(error.to_string()))?;
         let has_parent = self.nodes.get(path::split(&path).0).is_some_and(Node::is_dir);
         if path.len() < 2 || path::clean(&path) != path || !has_parent {
-            return Err(bad("it lies in no directory".to_owned()));
+            return Err(bad("invalid path or missing parent directory".to_owned()));
         }
         let NodeRow { value, modified, created, expires_ns } = row;
         let data = value.map_or_else(Data::empty_dir, Data::File);
@@ -85,7 +85,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Takes a stored event in.
+    /// Loads a stored event.
     pub(crate) fn load_event(&mut self, row: &[u8]) -> Result<(), Error> {
         let event = codec::decode(row)
             .map_err(|error| corrupt("an event of the v2 tree", error.to_string()))?;
@@ -93,7 +93,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Everything was taken in: nothing of it is new to the engine.
+    /// Clears the dirty state after loading, because the engine already has all rows.
     pub(crate) fn finish_load(&mut self) {
         let _ = std::mem::take(&mut self.dirty);
     }

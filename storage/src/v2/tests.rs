@@ -1,4 +1,5 @@
-//! Expected answers are recorded ones of etcd 3.5.1, shifted to the first index.
+//! Expected responses were recorded from etcd 3.5.1, with indexes shifted to start at
+//! `FIRST_INDEX`.
 
 mod model;
 mod persistence;
@@ -89,7 +90,7 @@ fn format_result(result: &Result<Event, Error>) -> String {
     }
 }
 
-/// Applies each write and compares what it answers.
+/// Applies each write and checks its result.
 fn check(cases: &[(Write, &str)]) -> Tree {
     let mut tree = Tree::default();
     for (step, (write, want)) in cases.iter().enumerate() {
@@ -98,7 +99,7 @@ fn check(cases: &[(Write, &str)]) -> Tree {
         assert_eq!(format_result(&result), *want, "step {step}: {write:?}");
         if result.is_err() {
             let after = (tree.index(), tree.bytes(), tree.get(b"/", true, NOW).unwrap());
-            assert_eq!(after, before, "a refusal changes nothing: {write:?}");
+            assert_eq!(after, before, "a rejected write must not change state: {write:?}");
         }
     }
     tree
@@ -248,9 +249,9 @@ fn ttl_rounding_and_overflow_match_etcd() {
     let before_2000 = Some(EXPIRES_NS_MIN - 1);
     let mut tree = Tree::default();
     tree.write(&Write { expires_ns: before_2000, ..set("/made", "1") }).unwrap();
-    assert_eq!(tree.next_deadline_ns(), None, "such a deadline means never");
+    assert_eq!(tree.next_deadline_ns(), None, "a deadline before 2000 means no expiry");
     tree.write(&Write { expires_ns: before_2000, ..update("/made", "1") }).unwrap();
-    assert_eq!(tree.next_deadline_ns(), before_2000, "an update takes any");
+    assert_eq!(tree.next_deadline_ns(), before_2000, "an update accepts any deadline");
 }
 
 #[test]

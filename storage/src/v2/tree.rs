@@ -1,4 +1,4 @@
-//! Nodes by path, their deadlines, and reads.
+//! The v2 tree: nodes by path, expiry deadlines and reads.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,10 +19,10 @@ use super::{
 
 const ROOT: Bytes = Bytes::from_static(b"/");
 const NANOS_PER_SEC: i64 = 1_000_000_000;
-/// What a node costs beyond its path and value, in bytes.
+/// Size counted per node, in addition to its path and value.
 const NODE_OVERHEAD_BYTES: u64 = 128;
 
-/// What a node is.
+/// The contents of a node.
 #[derive(Debug)]
 pub(super) enum Data {
     File(Bytes),
@@ -53,7 +53,7 @@ impl Node {
         matches!(&self.data, Data::Dir(children) if !children.is_empty())
     }
 
-    /// The value; empty for a directory.
+    /// Returns the value; empty for a directory.
     pub(super) fn value(&self) -> Bytes {
         match &self.data {
             Data::File(value) => value.clone(),
@@ -68,7 +68,7 @@ impl Node {
         }
     }
 
-    /// The node without its children.
+    /// Returns a view of the node without its children.
     pub(super) fn view(&self, path: &Bytes, now_ns: i64) -> NodeView {
         NodeView {
             key: display_key(path),
@@ -83,19 +83,19 @@ impl Node {
     }
 }
 
-/// The root has no name towards clients.
+/// Returns the key reported to clients, which is empty for the root.
 pub(super) fn display_key(path: &Bytes) -> Bytes {
     if path.len() > 1 { path.clone() } else { Bytes::new() }
 }
 
-/// Seconds left, rounded up; 0 without a deadline.
+/// Returns the seconds left, rounded up; 0 without a deadline.
 pub(super) fn ttl_s(expires_ns: Option<i64>, now_ns: i64) -> i64 {
     let Some(expires_ns) = expires_ns else { return 0 };
     let remaining = expires_ns.saturating_sub(now_ns);
     remaining / NANOS_PER_SEC + i64::from(remaining % NANOS_PER_SEC > 0)
 }
 
-/// What the engine does not have yet.
+/// Changes that have not been flushed yet.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
     pub(super) nodes: BTreeSet<Bytes>,
@@ -109,9 +109,9 @@ impl Dirty {
     }
 }
 
-/// How often what was asked since this member started; etcd's names.
+/// Operation counts since this member started. Each pair is `[successes, failures]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "etcd's own names")]
+#[expect(missing_docs, reason = "names match etcd")]
 pub struct Stats {
     pub gets: [u64; 2],
     pub sets: [u64; 2],
@@ -124,7 +124,7 @@ pub struct Stats {
     pub watchers: usize,
 }
 
-/// See the module's parent.
+/// The v2 keyspace, with its event history and watchers.
 #[derive(Debug)]
 pub struct Tree {
     pub(super) nodes: BTreeMap<Bytes, Node>,
@@ -134,7 +134,7 @@ pub struct Tree {
     pub(super) history: History,
     pub(super) watchers: Arc<Watchers>,
     pub(super) dirty: Dirty,
-    /// Of paths and values, about.
+    /// Approximate size of all paths and values.
     bytes: u64,
     pub(super) stats: Stats,
     gets: [AtomicU64; 2],
@@ -164,33 +164,33 @@ impl Drop for Tree {
 }
 
 impl Tree {
-    /// Index of the last change.
+    /// Returns the index of the last change.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Bytes of paths and values, about.
+    /// Returns the approximate size of all paths and values.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The nearest deadline, in nanoseconds since 1970.
+    /// Returns the earliest deadline, in Unix nanoseconds.
     #[must_use]
     pub fn next_deadline_ns(&self) -> Option<i64> {
         self.deadlines.first().map(|(expires_ns, _)| *expires_ns)
     }
 
-    /// How often what was asked.
+    /// Returns the operation counts.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let gets = [0, 1].map(|i: usize| self.gets[i].load(Ordering::Relaxed));
         Stats { gets, watchers: self.watchers.count(), ..self.stats }
     }
 
-    /// The node at `key`; of a directory the children that are not hidden too, and with
-    /// `recursive` what lies below them.
+    /// Returns the node at `key`. A directory includes its non-hidden children, and their
+    /// descendants if `recursive` is set.
     ///
     /// # Errors
     /// [`ErrorCode::KeyNotFound`], [`ErrorCode::NotDir`].
@@ -203,7 +203,7 @@ impl Tree {
         Ok(Event { action: Action::Get, node: view, prev: None, refresh: false })
     }
 
-    /// The children of `folder`. Depth is bounded by [`PATH_DEPTH_MAX`].
+    /// Lists the children of `dir`. Recursion is bounded by [`PATH_DEPTH_MAX`].
     fn children(&self, dir: &Bytes, recursive: bool, now_ns: i64) -> Vec<NodeView> {
         let Some(Data::Dir(names)) = self.nodes.get(dir).map(|node| &node.data) else {
             return Vec::new();
@@ -219,13 +219,13 @@ impl Tree {
         names.iter().filter(|name| !path::is_hidden(name)).filter_map(child).collect()
     }
 
-    /// A watcher of `key`, and of what lies below it if `recursive`: of the next event, or with
-    /// `stream` of all. `wait_index` 0: from now on; otherwise the first event at or after it,
-    /// which may be a past one.
+    /// Watches `key`, and its descendants if `recursive` is set. Delivers one event, or all events
+    /// if `stream` is set. Starts at `wait_index`, which may be in the past, or at the next change
+    /// if it is 0.
     ///
     /// # Errors
-    /// [`ErrorCode::EventIndexCleared`] where the past asked for is gone,
-    /// [`ErrorCode::RaftInternal`] where there are [`super::WATCHERS_MAX`] watchers.
+    /// Returns [`ErrorCode::EventIndexCleared`] if `wait_index` is no longer in the history, or
+    /// [`ErrorCode::RaftInternal`] if there are already [`super::WATCHERS_MAX`] watchers.
     pub fn watch(
         &self,
         key: &[u8],
@@ -239,7 +239,7 @@ impl Tree {
         let past = past.map_err(|error| Error { index: self.index, ..error })?;
         let spec = WatchSpec { path, recursive, stream, since };
         self.watchers.add(spec, past, self.index).ok_or_else(|| {
-            self.error(ErrorCode::RaftInternal, "too many clients wait already: try again later")
+            self.error(ErrorCode::RaftInternal, "too many watchers; try again later")
         })
     }
 
@@ -247,7 +247,8 @@ impl Tree {
         Error { code, cause: cause.into(), index: self.index }
     }
 
-    /// The node at a tidy path. An error names the first part that is missing or no directory.
+    /// Returns the node at a normalized path. An error names the first component that is missing or
+    /// not a directory.
     pub(super) fn find(&self, path: &[u8]) -> Result<&Node, Error> {
         if let Some(node) = self.nodes.get(path) {
             return Ok(node);
@@ -263,10 +264,10 @@ impl Tree {
         Err(self.error(ErrorCode::KeyNotFound, Bytes::copy_from_slice(path)))
     }
 
-    /// Makes the folders of a tidy path that are missing.
+    /// Creates the missing parent directories of a normalized path.
     pub(super) fn create_parents(&mut self, path: &[u8]) -> Result<(), Error> {
         if path::depth(path) > PATH_DEPTH_MAX {
-            let cause = format!("a key has at most {PATH_DEPTH_MAX} parts");
+            let cause = format!("key has more than {PATH_DEPTH_MAX} components");
             return Err(self.error(ErrorCode::InvalidField, cause));
         }
         let index = self.index + 1;
@@ -290,7 +291,7 @@ impl Tree {
         self.dirty.nodes.insert(path.clone());
     }
 
-    /// Adds a node to its folder, which is there, where no such node is.
+    /// Inserts a node. Its parent must exist and the node must not.
     pub(super) fn insert(&mut self, path: Bytes, node: Node) {
         let (dir, name) = path::split(&path);
         if let Some(Data::Dir(names)) = self.nodes.get_mut(dir).map(|node| &mut node.data) {
@@ -302,10 +303,10 @@ impl Tree {
         self.mark_dirty(&path, node.value_len());
         self.bytes += cost(&path, &node);
         let replaced = self.nodes.insert(path, node);
-        assert!(replaced.is_none(), "a node is removed before it is replaced");
+        assert!(replaced.is_none(), "node already exists");
     }
 
-    /// Takes a node without children out.
+    /// Removes a node that has no children.
     pub(super) fn remove(&mut self, path: &Bytes) {
         let Some(node) = self.nodes.remove(path) else { return };
         debug_assert!(!node.has_children());
@@ -320,7 +321,7 @@ impl Tree {
         self.bytes -= cost(path, &node);
     }
 
-    /// A node and everything below it, children before their folder.
+    /// Returns the paths of `root` and its descendants, children before parents.
     pub(super) fn subtree(&self, root: &Bytes) -> Vec<Bytes> {
         let mut paths = vec![root.clone()];
         let mut i = 0;
@@ -334,7 +335,7 @@ impl Tree {
         paths
     }
 
-    /// Writes a value (of a file) and a deadline into a node that is there.
+    /// Sets the deadline of an existing node, and its value if one is given.
     pub(super) fn rewrite(&mut self, path: &Bytes, value: Option<Bytes>, expires_ns: Option<i64>) {
         let index = self.index + 1;
         let Some(node) = self.nodes.get_mut(path) else { return };
@@ -355,7 +356,7 @@ impl Tree {
         self.mark_dirty(path, len);
     }
 
-    /// The path of a node whose deadline is not after `cutoff_ns`, the earliest first.
+    /// Returns the path with the earliest deadline, if that is at or before `cutoff_ns`.
     pub(super) fn next_due(&self, cutoff_ns: i64) -> Option<Bytes> {
         let (expires_ns, path) = self.deadlines.first()?;
         (*expires_ns <= cutoff_ns).then(|| path.clone())

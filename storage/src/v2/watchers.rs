@@ -1,7 +1,7 @@
-//! Watchers of this member. Not replicated: they come and go with their clients.
+//! This member's v2 watchers. They belong to client connections and are not replicated.
 //!
-//! An event goes into the queue of every watcher it concerns while it is applied, and the
-//! watcher's task is woken. No channels: a queue, a limit and a [`Waker`].
+//! During apply, each event is pushed to the bounded queue of every matching watcher, and the
+//! watcher's task is woken through its [`Waker`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,13 +13,13 @@ use bytes::Bytes;
 
 use super::{Event, path};
 
-/// Watchers of one member at most.
+/// Maximum number of watchers per member.
 pub const WATCHERS_MAX: usize = 10_000;
 
-/// Events that wait for one watcher at most, as etcd; one more ends it.
+/// Maximum number of queued events per watcher, as in etcd. Overflow closes the watcher.
 const QUEUE_EVENTS_MAX: usize = 100;
 
-/// See the module.
+/// The registry of active watchers.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     inner: Mutex<Inner>,
@@ -28,7 +28,7 @@ pub(super) struct Watchers {
 #[derive(Debug, Default)]
 struct Inner {
     watchers: BTreeMap<u64, Watcher>,
-    /// Those that wait for events, by what they watch, in order of arrival.
+    /// IDs of the waiting watchers by watched path, in registration order.
     by_path: BTreeMap<Bytes, Vec<u64>>,
     next_id: u64,
 }
@@ -38,24 +38,24 @@ struct Watcher {
     spec: WatchSpec,
     queue: VecDeque<Arc<Event>>,
     waker: Option<Waker>,
-    /// It gets no more events than those in its queue.
+    /// No more events will be queued.
     closed: bool,
 }
 
-/// What a watcher wants.
+/// The parameters of a watch.
 #[derive(Clone, Debug)]
 pub(super) struct WatchSpec {
     pub(super) path: Bytes,
     pub(super) recursive: bool,
     /// All events, not only the next one.
     pub(super) stream: bool,
-    /// Not before this index.
+    /// The first index to deliver.
     pub(super) since: u64,
 }
 
 impl WatchSpec {
-    /// An event that is told at `node_path`, where this watcher waits, concerns it. `removed`:
-    /// the event removed the node there together with what lies above or below.
+    /// Returns true if `event` matches this watcher, which is registered at `node_path`. `removed`
+    /// means that the event removed the node at that path.
     fn matches(&self, event: &Event, node_path: &[u8], removed: bool) -> bool {
         let is_exact = event.node.key == node_path;
         let hidden = !is_exact && is_hidden_below(node_path, &event.node.key);
@@ -63,7 +63,7 @@ impl WatchSpec {
     }
 }
 
-/// A part of `key` below `watched` is hidden.
+/// Returns true if any component of `key` below `watched` is hidden.
 fn is_hidden_below(watched: &[u8], key: &[u8]) -> bool {
     let suffix = key.get(watched.len()..).unwrap_or_default();
     let mut parts = suffix.split(|&byte| byte == b'/');
@@ -75,7 +75,7 @@ impl Watchers {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells everyone on the way from the root to the node of `event`.
+    /// Notifies the watchers of the event's node and of its ancestors.
     pub(super) fn notify(&self, event: &Arc<Event>) {
         let mut inner = self.lock();
         if inner.by_path.is_empty() {
@@ -86,7 +86,7 @@ impl Watchers {
         }
     }
 
-    /// Tells the watchers of `node_path`, which `event` removed.
+    /// Notifies the watchers of `node_path`, which `event` removed.
     pub(super) fn notify_removed(&self, event: &Arc<Event>, node_path: &[u8]) {
         self.lock().notify_at(event, node_path, true);
     }
@@ -99,8 +99,8 @@ impl Watchers {
         self.lock().watchers.len()
     }
 
-    /// A new watcher, with an event of the past for it, which is then all it gets. `None`:
-    /// there are too many.
+    /// Registers a watcher. If `past` is set, the watcher receives only that event. Returns `None`
+    /// if there are too many watchers.
     pub(super) fn add(
         self: &Arc<Self>,
         spec: WatchSpec,
@@ -116,14 +116,14 @@ impl Watchers {
         if past.is_none() {
             inner.by_path.entry(spec.path.clone()).or_default().push(id);
         }
-        // etcd's streams that begin in the past get one event and then wait for ever.
+        // As in etcd, a stream that starts in the past gets one event and then blocks forever.
         let closed = past.is_some() && !spec.stream;
         let queue = past.into_iter().collect();
         inner.watchers.insert(id, Watcher { spec, queue, waker: None, closed });
         Some(Watch { watchers: Arc::clone(self), id, start_index })
     }
 
-    /// Ends every watcher: the tree they watch is gone.
+    /// Closes all watchers. Called when the tree is dropped.
     pub(super) fn close(&self) {
         let mut inner = self.lock();
         inner.by_path.clear();
@@ -161,7 +161,7 @@ impl Inner {
 }
 
 impl Watcher {
-    /// Queues an event; whether the watcher waits for more.
+    /// Queues an event. Returns true if the watcher expects more.
     fn push(&mut self, event: &Arc<Event>) -> bool {
         if self.queue.len() >= QUEUE_EVENTS_MAX {
             self.close();
@@ -187,7 +187,7 @@ impl Watcher {
     }
 }
 
-/// A watcher's end of its queue. Dropping it ends the watcher.
+/// The receiving side of a watcher. Dropping it cancels the watch.
 #[derive(Debug)]
 pub struct Watch {
     watchers: Arc<Watchers>,
@@ -196,13 +196,14 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The tree's index when the watcher came.
+    /// Returns the tree's index at the time the watch was created.
     #[must_use]
     pub fn start_index(&self) -> u64 {
         self.start_index
     }
 
-    /// The next event; `None` after the last one, and where the watcher was too slow.
+    /// Polls for the next event. Returns `None` after the last one, or if the watcher fell too far
+    /// behind.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Arc<Event>>> {
         let mut inner = self.watchers.lock();
         let Some(watcher) = inner.watchers.get_mut(&self.id) else { return Poll::Ready(None) };

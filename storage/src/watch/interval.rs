@@ -1,8 +1,8 @@
-//! A map keyed by half-open intervals of byte strings that finds all intervals around a point.
+//! An interval tree over half-open byte ranges that finds all intervals containing a point.
 //!
-//! A treap by (start, end): each node also knows the greatest end below it, so that a search
-//! leaves out whole subtrees. Priorities come from a counter through a mixing function: the
-//! shape is as good as random and the same in every run.
+//! It is a treap ordered by `(start, end)`. Each node tracks the maximum end in its subtree, so a
+//! search can skip whole subtrees. Priorities are hashes of a counter, which keeps the tree
+//! balanced and deterministic.
 
 use std::cmp::Ordering;
 
@@ -12,7 +12,7 @@ type Link = Option<usize>;
 #[derive(Debug)]
 struct Node<V> {
     start: Box<[u8]>,
-    /// Exclusive; `None` is above everything.
+    /// Exclusive end, or `None` if unbounded.
     end: Option<Box<[u8]>>,
     /// The node of this subtree with the greatest end.
     max_end_node: usize,
@@ -22,7 +22,7 @@ struct Node<V> {
     value: V,
 }
 
-/// See the module.
+/// A map keyed by intervals that supports stabbing queries.
 #[derive(Debug)]
 pub(crate) struct IntervalMap<V> {
     nodes: Vec<Node<V>>,
@@ -38,7 +38,7 @@ impl<V> Default for IntervalMap<V> {
 }
 
 impl<V: Default> IntervalMap<V> {
-    /// The value of an interval, made where there is none.
+    /// Returns the value of an interval, inserting the default if it is absent.
     pub(crate) fn get_or_default(&mut self, start: &[u8], end: Option<&[u8]>) -> &mut V {
         let id = match self.find(start, end) {
             Some(id) => id,
@@ -116,7 +116,7 @@ impl<V: Default> IntervalMap<V> {
         Some(id)
     }
 
-    /// Calls `each` for every interval around `point`.
+    /// Calls `visit` for every interval that contains `point`.
     pub(crate) fn stab(&self, point: &[u8], visit: &mut impl FnMut(&V)) {
         self.stab_from(self.root, point, visit);
     }
@@ -138,7 +138,7 @@ impl<V: Default> IntervalMap<V> {
         }
     }
 
-    /// Nodes below (start, end), and the others.
+    /// Splits a subtree into the nodes less than `(start, end)` and the rest.
     fn split(&mut self, link: Link, start: &[u8], end: Option<&[u8]>) -> (Link, Link) {
         let Some(id) = link else { return (None, None) };
         let node = &self.nodes[id];
@@ -155,7 +155,7 @@ impl<V: Default> IntervalMap<V> {
         }
     }
 
-    /// Joins two trees, all of `left` below all of `right`.
+    /// Joins two subtrees. All nodes in `left` must be less than those in `right`.
     fn merge(&mut self, left: Link, right: Link) -> Link {
         let (Some(a), Some(b)) = (left, right) else { return left.or(right) };
         if self.nodes[a].priority > self.nodes[b].priority {
@@ -199,7 +199,7 @@ fn compare_ends(a: Option<&[u8]>, b: Option<&[u8]>) -> Ordering {
     }
 }
 
-/// Spreads a counter over all bits (the finalizer of SplitMix64).
+/// Hashes a counter with the SplitMix64 finalizer.
 fn mix(counter: u64) -> u64 {
     let mut bits = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,4 @@
-//! What goes into a watch message.
+//! Event filters, sizes and fragmentation for watch responses.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use crate::{
     command::{Event, EventKind},
 };
 
-/// Kinds of events a watcher does not want (etcd `WatchCreateRequest.FilterType`).
+/// The event types that a watcher excludes (etcd `WatchCreateRequest.FilterType`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
     /// NOPUT.
@@ -17,7 +17,7 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// True where the watcher wants events of this kind.
+    /// Returns true if events of this kind are delivered.
     #[must_use]
     pub fn allows(self, kind: EventKind) -> bool {
         match kind {
@@ -27,10 +27,10 @@ impl Filters {
     }
 }
 
-/// Splits events into runs that make messages below `bytes_max`, at least one event in each.
-/// `sizes` are the events' encoded sizes, `overhead` that of a message without events.
+/// Splits events into runs whose messages are smaller than `bytes_max`, with at least one event per
+/// run. `sizes` are the encoded event sizes and `overhead` is the size of an empty message.
 ///
-/// A single run where everything fits. All but the last are to be marked as fragments.
+/// Returns a single run if everything fits. The caller marks all but the last as fragments.
 ///
 /// Source: etcd `WatchCreateRequest.fragment`.
 #[must_use]
@@ -48,7 +48,7 @@ pub fn fragments(sizes: &[usize], overhead: usize, bytes_max: usize) -> Vec<Rang
     runs
 }
 
-/// Encoded size of an event as a field of a `WatchResponse`, with or without what it replaced.
+/// Returns the encoded size of an event within a `WatchResponse`.
 #[must_use]
 pub fn encoded_event_bytes(event: &Event, with_prev_kv: bool) -> usize {
     let kind = match event.kind {
@@ -73,13 +73,13 @@ fn kv_bytes(kv: &KeyValue) -> usize {
         + number(kv.lease)
 }
 
-/// A field of `len` bytes: tag, length, body.
+/// Returns the size of a length-delimited field: tag, length and body.
 fn message_bytes(len: usize) -> usize {
     1 + varint_bytes(len as u64) + len
 }
 
 fn varint_bytes(value: u64) -> usize {
-    // Seven bits a byte, at least one byte.
+    // Seven bits per byte, and at least one byte.
     let bits = (u64::BITS - (value | 1).leading_zeros()) as usize;
     bits.div_ceil(7)
 }
@@ -92,12 +92,12 @@ mod tests {
 
     #[test]
     fn fragments_stay_below_the_limit_and_hold_at_least_one_event() {
-        // Want: where each run ends.
+        // (name, event sizes, expected end of each run)
         let cases: [(&str, &[usize], &[usize]); 5] = [
-            ("nothing is still one message", &[], &[0]),
+            ("no events give one message", &[], &[0]),
             ("all fit", &[10, 10], &[2]),
-            ("the limit itself is too much", &[40, 40], &[1, 2]),
-            ("one event above the limit goes alone", &[500, 10], &[1, 2]),
+            ("the limit is exclusive", &[40, 40], &[1, 2]),
+            ("an oversized event gets its own message", &[500, 10], &[1, 2]),
             ("greedy", &[30, 30, 30, 30], &[2, 4]),
         ];
         for (name, sizes, want) in cases {

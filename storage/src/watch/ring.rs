@@ -1,5 +1,5 @@
-//! The latest events, in memory, shared by all watchers. Without a listener there are none: making and
-//! dropping them is a quarter of what a put costs.
+//! A ring buffer of recent events, shared by all watchers. Events are created only while a listener
+//! exists, because they account for a quarter of the cost of a put.
 
 use std::{
     collections::VecDeque,
@@ -11,10 +11,10 @@ use std::{
 
 use crate::{Revision, command::Event};
 
-/// What an event costs beyond its keys and values, in bytes.
+/// Size counted per event, in addition to its keys and values.
 const EVENT_OVERHEAD_BYTES: usize = 256;
 
-/// Somebody who needs the events that are made while this lives.
+/// A guard that keeps events being buffered until it is dropped.
 #[derive(Debug)]
 pub struct Listener(Arc<AtomicUsize>);
 
@@ -24,56 +24,56 @@ impl Drop for Listener {
     }
 }
 
-/// Events in order of revision, bounded by count and bytes; the oldest revisions go first and
-/// as a whole.
+/// Events in revision order, bounded by count and size. Evicts whole revisions, oldest first.
 #[derive(Debug)]
 pub(crate) struct EventRing {
     events: VecDeque<Arc<Event>>,
     bytes: usize,
     events_max: usize,
     bytes_max: usize,
-    /// Every event at or above this revision is here.
+    /// All events at or above this revision are buffered.
     floor: Revision,
     listeners: Arc<AtomicUsize>,
 }
 
 impl EventRing {
-    /// An empty ring of a store whose next change is at `floor`.
+    /// Creates an empty buffer for a store whose next revision is `floor`.
     pub(crate) fn new(floor: Revision, events_max: usize, bytes_max: usize) -> Self {
         let listeners = Arc::default();
         Self { events: VecDeque::new(), bytes: 0, events_max, bytes_max, floor, listeners }
     }
 
-    /// Has the ring keep events from the next change on.
+    /// Starts buffering events with the next change.
     pub(crate) fn listen(&self) -> Listener {
         self.listeners.fetch_add(1, Ordering::Acquire);
         Listener(Arc::clone(&self.listeners))
     }
 
-    /// Whether events are to be made and pushed; else revisions are [skipped](Self::set_floor).
+    /// Returns true if events must be pushed. Otherwise writers [skip](Self::set_floor) the
+    /// revision.
     pub(crate) fn has_listeners(&self) -> bool {
         self.listeners.load(Ordering::Acquire) > 0
     }
 
-    /// Takes over those who listen to `other`.
+    /// Takes over the listeners of `other`.
     pub(crate) fn inherit_listeners(&mut self, other: &Self) {
         self.listeners = Arc::clone(&other.listeners);
     }
 
-    /// Begins at `floor`, without events.
+    /// Clears the buffer and restarts it at `floor`.
     pub(crate) fn set_floor(&mut self, floor: Revision) {
         self.events.clear();
         self.bytes = 0;
         self.floor = floor;
     }
 
-    /// Adds an event; the caller trims once its revision is whole.
+    /// Appends an event. The caller must call `trim` after the last event of a revision.
     pub(crate) fn push(&mut self, event: Arc<Event>) {
         self.bytes += event_bytes(&event);
         self.events.push_back(event);
     }
 
-    /// Drops the oldest revisions until the bounds hold.
+    /// Evicts the oldest revisions until the buffer is within its limits.
     pub(crate) fn trim(&mut self) {
         while self.events.len() > self.events_max || self.bytes > self.bytes_max {
             let Some(revision) = self.events.front().map(|event| event.kv.mod_revision) else {
@@ -88,8 +88,8 @@ impl EventRing {
         }
     }
 
-    /// Whole revisions from `from` on, about `max` events; `None` when older ones are wanted
-    /// than are here.
+    /// Returns roughly `max` events starting at revision `from`, without splitting a revision.
+    /// Returns `None` if `from` is no longer buffered.
     pub(crate) fn since(&self, from: Revision, max: usize) -> Option<Vec<Arc<Event>>> {
         if from < self.floor {
             return None;
@@ -134,14 +134,14 @@ mod tests {
             ring.push(event(revision));
         }
         ring.trim();
-        assert_eq!(revisions(&ring, 2, 9), None, "revision 2 left as a whole");
-        assert_eq!(revisions(&ring, 3, 1), Some(vec![3, 3, 3]), "max does not cut a revision");
+        assert_eq!(revisions(&ring, 2, 9), None, "revision 2 is evicted entirely");
+        assert_eq!(revisions(&ring, 3, 1), Some(vec![3, 3, 3]), "max does not split a revision");
         assert_eq!(revisions(&ring, 4, 9), Some(vec![]));
         for _ in 0..5 {
             ring.push(event(4));
         }
         ring.trim();
-        assert_eq!(revisions(&ring, 4, 9), None, "a revision above the bound is not kept");
+        assert_eq!(revisions(&ring, 4, 9), None, "an oversized revision is evicted");
         assert_eq!(revisions(&ring, 5, 9), Some(vec![]));
     }
 

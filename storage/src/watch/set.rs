@@ -1,14 +1,13 @@
-//! The watchers that a key concerns.
+//! An index of watchers by key range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::interval::IntervalMap;
 use crate::types::KeyRange;
 
-/// Watchers by the keys they watch. `Id` is whatever names a watcher to the caller.
+/// Watchers indexed by the keys they watch. `Id` is the caller's watcher identifier.
 ///
-/// Cost: single keys O(log n); ranges O(log n + matches) in the number of distinct ranges,
-/// expected.
+/// A lookup takes O(log n) for single keys, and expected O(log n + matches) for n distinct ranges.
 #[derive(Debug)]
 pub struct WatcherSet<Id> {
     range_by_id: BTreeMap<Id, KeyRange>,
@@ -27,7 +26,7 @@ impl<Id> Default for WatcherSet<Id> {
 }
 
 impl<Id: Ord + Clone> WatcherSet<Id> {
-    /// Adds a watcher, in place of one of the same id.
+    /// Adds a watcher, replacing any with the same ID.
     pub fn insert(&mut self, id: Id, range: KeyRange) {
         self.remove(&id);
         if range.end.is_empty() {
@@ -38,7 +37,7 @@ impl<Id: Ord + Clone> WatcherSet<Id> {
         self.range_by_id.insert(id, range);
     }
 
-    /// Removes a watcher; false where there was none.
+    /// Removes a watcher. Returns false if it did not exist.
     pub fn remove(&mut self, id: &Id) -> bool {
         let Some(range) = self.range_by_id.remove(id) else { return false };
         if range.end.is_empty() {
@@ -58,13 +57,13 @@ impl<Id: Ord + Clone> WatcherSet<Id> {
         true
     }
 
-    /// What a watcher watches.
+    /// Returns the range of a watcher.
     #[must_use]
     pub fn range(&self, id: &Id) -> Option<&KeyRange> {
         self.range_by_id.get(id)
     }
 
-    /// Calls `each` for every watcher of `key`, each once, in no particular order.
+    /// Calls `visit` once for each watcher of `key`, in no particular order.
     pub fn matches(&self, key: &[u8], mut visit: impl FnMut(&Id)) {
         if let Some(ids) = self.single_keys.get(key) {
             ids.iter().for_each(&mut visit);
@@ -72,20 +71,20 @@ impl<Id: Ord + Clone> WatcherSet<Id> {
         self.ranges.stab(key, &mut |ids: &BTreeSet<Id>| ids.iter().for_each(&mut visit));
     }
 
-    /// Number of watchers.
+    /// Returns the number of watchers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.range_by_id.len()
     }
 
-    /// True without watchers.
+    /// Returns true if there are no watchers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.range_by_id.is_empty()
     }
 }
 
-/// The exclusive end; `None` for no end.
+/// Returns the exclusive end, or `None` if the range is unbounded.
 fn exclusive_end(range: &KeyRange) -> Option<&[u8]> {
     Some(&range.end[..]).filter(|end| *end != b"\0")
 }

@@ -1,8 +1,8 @@
-//! Bytes that no good client sends, and good ones to spoil.
+//! Malformed inputs, and valid inputs to mutate.
 
 use crate::support::random::Random;
 
-/// What an HTTP/2 connection starts with (RFC 9113, section 3.4).
+/// The HTTP/2 connection preface (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 // Frame types of RFC 9113, section 6.
@@ -20,7 +20,7 @@ pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 
-/// One frame.
+/// Encodes one frame.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small payload");
     let mut bytes = length.to_be_bytes()[1..].to_vec();
@@ -30,7 +30,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     bytes
 }
 
-/// A connection's start and these frames.
+/// Encodes the preface and an empty SETTINGS frame, followed by `frames`.
 pub(crate) fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = PREFACE.to_vec();
     bytes.extend(frame(SETTINGS, 0, 0, b""));
@@ -61,7 +61,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
     fields.iter().flat_map(|(name, value)| header(name, value)).collect()
 }
 
-/// A message with gRPC's prefix.
+/// Encodes a length-prefixed gRPC message.
 pub(crate) fn message(compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![compressed];
     bytes.extend(claimed_length.to_be_bytes());
@@ -69,7 +69,7 @@ pub(crate) fn message(compressed: u8, claimed_length: u32, payload: &[u8]) -> Ve
     bytes
 }
 
-/// A whole call: headers and one message.
+/// Encodes a connection with one complete call: headers and one message.
 fn complete_call(path: &str, compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
     connection(&[
         frame(HEADERS, END_HEADERS, 1, &call(path)),
@@ -77,7 +77,7 @@ fn complete_call(path: &str, compressed: u8, claimed_length: u32, payload: &[u8]
     ])
 }
 
-/// Frames of many streams, each by its odd number.
+/// Concatenates the frames of `count` streams with consecutive odd IDs.
 pub(crate) fn on_streams(count: u32, frames: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
     (0..count).flat_map(|index| frames(2 * index + 1)).collect()
 }
@@ -85,7 +85,7 @@ pub(crate) fn on_streams(count: u32, frames: impl Fn(u32) -> Vec<u8>) -> Vec<u8>
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// Things that arrive on a port that the world can reach.
+/// Returns malformed inputs for the client port.
 pub(crate) fn client_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let mut all = http1_garbage();
     all.extend(http2_garbage());
@@ -134,20 +134,20 @@ fn http2_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let mut huge_frame = connection(&[]);
     huge_frame.extend([0xFF, 0xFF, 0xFF, DATA, 0, 0, 0, 0, 1]);
     let cases = vec![
-        ("a cut preface", half),
+        ("a truncated preface", half),
         ("a frame of 16 MiB", huge_frame),
         ("settings of a bad size", connection(&[frame(SETTINGS, 0, 0, b"12345")])),
         ("settings on a stream", connection(&[frame(SETTINGS, 0, 1, b"")])),
         ("a window above the limit", connection(&[window(0, 0x7FFF_FFFF), window(0, 0x7FFF_FFFF)])),
         ("a window of zero", connection(&[window(0, 0)])),
-        ("data on no stream", connection(&[frame(DATA, 0, 0, b"x")])),
+        ("data on stream 0", connection(&[frame(DATA, 0, 0, b"x")])),
         ("data on an idle stream", connection(&[frame(DATA, 0, 7, b"x")])),
         ("an even stream", connection(&[open(2)])),
-        ("streams backwards", connection(&[open(5), open(3)])),
+        ("decreasing stream IDs", connection(&[open(5), open(3)])),
         ("a push", connection(&[frame(PUSH_PROMISE, END_HEADERS, 1, &[0, 0, 0, 2])])),
         ("padding above the payload", connection(&[frame(DATA, PADDED, 1, &[200, 1])])),
         ("a bad index", connection(&[frame(HEADERS, END_HEADERS, 1, &[0xFF; 20])])),
-        ("a cut header", connection(&[frame(HEADERS, END_HEADERS, 1, &[0, 100, b'x'])])),
+        ("a truncated header", connection(&[frame(HEADERS, END_HEADERS, 1, &[0, 100, b'x'])])),
         (
             "a table of 4 GiB",
             connection(&[frame(HEADERS, END_HEADERS, 1, b"\x3f\xe1\xff\xff\xff\x0f")]),
@@ -157,8 +157,11 @@ fn http2_garbage() -> Vec<(&'static str, Vec<u8>)> {
             connection(&[frame(HEADERS, END_HEADERS, 1, b"\x00\x84\xff\xff\xff\xff\x00")]),
         ),
         ("no path", connection(&[frame(HEADERS, END_HEADERS, 1, &header(":method", "POST"))])),
-        ("capital letters", connection(&[frame(HEADERS, END_HEADERS, 1, &header("Te", "x"))])),
-        ("a continuation of nothing", connection(&[continuation(1)])),
+        (
+            "an uppercase header name",
+            connection(&[frame(HEADERS, END_HEADERS, 1, &header("Te", "x"))]),
+        ),
+        ("a continuation without headers", connection(&[continuation(1)])),
         ("a broken continuation", connection(&[frame(HEADERS, 0, 1, &call(PUT)), window(0, 1)])),
         ("an unknown frame", connection(&[frame(200, 0xFF, 1, b"whatever")])),
         ("a stream that depends on itself", connection(&[frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 0])])),
@@ -190,7 +193,7 @@ fn window(stream: u32, increment: u32) -> Vec<u8> {
 }
 
 fn grpc_garbage() -> Vec<(&'static str, Vec<u8>)> {
-    // A put whose key claims 2^63 bytes; and a txn that nests as deep as its bytes allow.
+    // A put whose key length is 2^63, and a deeply nested txn.
     let long_field = [0x0A, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
     let deep = nested_txn(2_000);
     let deep_length = u32::try_from(deep.len()).expect("small");
@@ -203,7 +206,7 @@ fn grpc_garbage() -> Vec<(&'static str, Vec<u8>)> {
         ("a message of 4 GiB", complete_call(PUT, 0, u32::MAX, b"x")),
         ("a compressed message", complete_call(PUT, 1, 1, b"x")),
         ("a bad flag", complete_call(PUT, 77, 1, b"x")),
-        ("a cut message", complete_call(PUT, 0, 10, b"x")),
+        ("a truncated message", complete_call(PUT, 0, 10, b"x")),
         ("two messages in a unary call", complete_call(PUT, 0, 0, &message(0, 0, b""))),
         ("invalid protobuf", complete_call(PUT, 0, 4, b"\xff\xff\xff\xff")),
         ("a field of 2^63 bytes", complete_call(PUT, 0, 10, &long_field)),
@@ -211,13 +214,13 @@ fn grpc_garbage() -> Vec<(&'static str, Vec<u8>)> {
         ("no such method", complete_call("/etcdserverpb.KV/Explode", 0, 0, b"")),
         ("no such service", complete_call("/nobody.Here/Put", 0, 0, b"")),
         ("an empty watch request", complete_call(WATCH, 0, 0, b"")),
-        ("a watch that is no protobuf", complete_call(WATCH, 0, 3, b"\x0a\xff\xff")),
+        ("a watch with invalid protobuf", complete_call(WATCH, 0, 3, b"\x0a\xff\xff")),
         ("a deep transaction", complete_call("/etcdserverpb.KV/Txn", 0, deep_length, &deep)),
-        ("calls without reading answers", connection(&[many])),
+        ("calls without reading responses", connection(&[many])),
     ]
 }
 
-/// Transactions inside each other, `depth` of them: TxnRequest.success[0].request_txn...
+/// Encodes `depth` nested transactions: `TxnRequest.success[0].request_txn...`
 pub(crate) fn nested_txn(depth: usize) -> Vec<u8> {
     let field = |tag: u8, payload: &[u8]| {
         let mut bytes = vec![tag];
@@ -233,7 +236,7 @@ pub(crate) fn nested_txn(depth: usize) -> Vec<u8> {
     (0..depth).fold(Vec::new(), |inner, _| field(0x12, &field(0x22, &inner)))
 }
 
-/// Things that arrive on a port meant for members.
+/// Returns malformed inputs for the peer port.
 pub(crate) fn peer_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let mut long_frame = u32::MAX.to_be_bytes().to_vec();
     long_frame.extend([1; 100]);
@@ -242,21 +245,21 @@ pub(crate) fn peer_garbage() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("a frame of 4 GiB", long_frame),
         ("a frame of 2^64 bytes", long_frame_little),
-        ("frames of no bytes", vec![0; 4096]),
+        ("empty frames", vec![0; 4096]),
         (
-            "a peer message of etcd",
+            "an etcd peer message",
             b"POST /raft HTTP/1.1\r\nHost: x\r\nX-Etcd-Cluster-ID: 1\r\nContent-Length: 4\r\n\r\n\xff\xff\xff\xff"
                 .to_vec(),
         ),
         (
-            "a peer snapshot of etcd",
+            "an etcd peer snapshot",
             b"POST /raft/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 9223372036854775807\r\n\r\n\0\0\0"
                 .to_vec(),
         ),
     ]
 }
 
-/// Requests that are right as they are.
+/// Returns valid requests to mutate.
 pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
     let json = |path: &str, body: &str| {
         format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
@@ -279,8 +282,8 @@ pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Flips, cuts, doubles, inserts: a few small damages. The kept keys cannot be named by them,
-/// since no valid request names them.
+/// Applies a few small random mutations. They cannot hit the seeded keys, which no valid request
+/// mentions.
 pub(crate) fn mutate(mut bytes: Vec<u8>, random: &mut Random) -> Vec<u8> {
     for _ in 0..=random.below(4) {
         let offset = random.below(bytes.len().max(1));

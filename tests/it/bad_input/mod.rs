@@ -1,5 +1,5 @@
-//! Whatever arrives on a port, the server goes on: it answers with an error or closes, keeps its
-//! data, serves other clients, and holds no memory for it.
+//! On malformed input the server must return an error or close the connection, keep its data, keep
+//! serving other clients and not leak memory.
 
 pub(crate) mod frames;
 
@@ -21,20 +21,20 @@ use crate::support::{
     wait,
 };
 
-/// Keys written before the bad input; all must be there after it.
+/// Number of keys written before the bad input. All must survive it.
 const SEEDED_KEYS: usize = 100;
-/// Memory a member may hold after everything here, in bytes.
+/// Maximum resident memory at the end of a test, in bytes.
 const RSS_MAX: u64 = 1 << 30;
-/// Time an innocent client may have to wait for its answer.
+/// Timeout for a well-behaved client's request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time to wait for what the server does with bad bytes: it may also do nothing.
+/// How long to read after sending bad bytes. The server need not respond.
 const READ_TIMEOUT: Duration = Duration::from_millis(150);
 /// Request size limit of etcd, in bytes.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
-/// Above this gRPC itself refuses a message, in bytes.
+/// Message size limit of the gRPC layer, in bytes.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
 
-/// A member with data, and the means to see that it is well.
+/// A member with seeded data, plus health checks.
 struct Target {
     runtime: tokio::runtime::Runtime,
     cluster: Cluster,
@@ -59,7 +59,7 @@ impl Target {
         self.cluster.members[0].client_port()
     }
 
-    /// A new client writes and reads, over both transports, in time.
+    /// Checks that a new client is served in time over both JSON and gRPC.
     fn check_serving(&mut self, after: &str) -> Result<()> {
         self.cluster.members[0].check_running().with_context(|| format!("after {after}"))?;
         self.probes += 1;
@@ -83,7 +83,7 @@ impl Target {
         Ok(())
     }
 
-    /// Everything kept is there, now and after a restart, and memory is bounded.
+    /// Checks that memory is bounded and that the seeded keys exist before and after a restart.
     fn finish(mut self) -> Result<()> {
         let rss = resident_bytes(self.cluster.members[0].pid()?)?;
         ensure!(rss < RSS_MAX, "the server holds {} MiB", rss >> 20);
@@ -116,7 +116,7 @@ fn rejects_malformed_json() -> Result<()> {
     let deep_list = "[".repeat(200_000);
     let deep_txn = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(5_000), "1");
     let long_number = format!(r#"{{"key":"YQ==","limit":{}}}"#, "9".repeat(5_000));
-    // Path, body, statuses that are right.
+    // Path, body and acceptable statuses.
     let cases: [(&str, &str, &[u16]); 24] = [
         ("/v3/kv/range", r#"{"key":"#, &[400]),
         ("/v3/kv/range", r#"{"key":"YQ==""#, &[400]),
@@ -165,11 +165,11 @@ fn rejects_malformed_json() -> Result<()> {
 #[test]
 fn enforces_request_size_limit() -> Result<()> {
     let mut target = Target::start()?;
-    // Bytes of the value; HTTP status, gRPC code and text of the answer.
+    // Name, value size, and the expected HTTP status, gRPC code and message.
     let cases = [
         ("just below the limit", REQUEST_BYTES_MAX - 512, 200, 0, ""),
         ("just above", REQUEST_BYTES_MAX + 1, 400, 3, "etcdserver: request is too large"),
-        ("above what gRPC takes", MESSAGE_BYTES_MAX + 1, 429, 8, "larger than max"),
+        ("above the gRPC limit", MESSAGE_BYTES_MAX + 1, 429, 8, "larger than max"),
         ("far above", 8 * MESSAGE_BYTES_MAX, 429, 8, "larger than max"),
     ];
     for (name, bytes, status, code, text) in cases {
@@ -188,7 +188,7 @@ fn enforces_request_size_limit() -> Result<()> {
             Client::with_timeout(&url, PROBE_TIMEOUT).put("big", vec![b'y'; bytes]).await
         });
         match put {
-            Ok(_) => ensure!(code == 0, "{name}: gRPC took it"),
+            Ok(_) => ensure!(code == 0, "{name}: gRPC put succeeded"),
             Err(status) => {
                 ensure!(i32::from(status.code()) == code, "{name}: gRPC {status}");
                 ensure!(status.message().contains(text), "{name}: gRPC {status}");
@@ -233,7 +233,7 @@ fn survives_mutated_requests() -> Result<()> {
     let (client, peer) = (target.client_port(), target.cluster.members[0].peer_port());
     let valid = frames::valid_requests();
     for round in 0..40 {
-        // Many at once: what matters is the state of the server afterwards.
+        // Send concurrently, since only the server's state afterwards matters.
         std::thread::scope(|scope| {
             for _ in 0..16 {
                 let bytes = frames::mutate(random.pick(&valid).clone(), &mut random);
@@ -250,7 +250,7 @@ fn survives_mutated_requests() -> Result<()> {
 fn half_open_connections_do_not_block_clients() -> Result<()> {
     let mut target = Target::start()?;
     let preface = frames::PREFACE;
-    // What each says before it falls silent.
+    // Bytes that each connection sends before it stalls.
     let prefixes: [(&str, &[u8]); 5] = [
         ("nothing", b""),
         ("half a preface", &preface[..10]),
@@ -265,7 +265,7 @@ fn half_open_connections_do_not_block_clients() -> Result<()> {
     for (name, bytes) in prefixes {
         for _ in 0..60 {
             let mut stream = connect(target.client_port())?;
-            // The server may close at once; the point is that we do not.
+            // The server may close immediately, but the client keeps its end open.
             drop(stream.write_all(bytes));
             open.push(stream);
         }
@@ -275,19 +275,19 @@ fn half_open_connections_do_not_block_clients() -> Result<()> {
         target.check_serving(&format!("60 connections that send {name}"))?;
     }
     drop(open);
-    target.check_serving("all of them gone")?;
+    target.check_serving("closing all connections")?;
     target.finish()
 }
 
 fn connect(port: u16) -> Result<TcpStream> {
-    // A full backlog clears quickly; it is no failure of the server.
+    // Retry, because a briefly full accept backlog is not a server failure.
     wait::eventually_blocking("connect", Duration::from_secs(5), || {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], port));
         Ok(TcpStream::connect_timeout(&address, Duration::from_secs(1))?)
     })
 }
 
-/// Sends bytes and reads what comes, briefly. Refusals and resets are fine.
+/// Sends `bytes` and briefly drains the response, ignoring connection errors.
 fn send(port: u16, bytes: &[u8]) {
     let exchange = || -> Result<()> {
         let mut stream = connect(port)?;

@@ -1,9 +1,11 @@
-//! Random traces: every option of every key-value request, over few keys so that they meet.
+//! Generates random traces that cover every option of every KV request, over a few keys so that
+//! requests interact.
 //!
-//! Left out on purpose, because etcd 3.5.1 crashes on them or because its answers were changed
-//! later: unknown sort targets; a delete from a key on together with a put that ignores its
-//! value or lease in one transaction; watches that start exactly at the compacted revision or
-//! below zero.
+//! These cases are excluded because etcd 3.5.1 crashes on them or later releases changed the
+//! response:
+//! - unknown sort targets
+//! - a from-key delete and a put with `ignore_value` or `ignore_lease` in one transaction
+//! - watches that start exactly at the compacted revision or below zero
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
@@ -11,7 +13,7 @@ use serde_json::{Map, Value, json};
 use super::step::{Method, Step, Transport};
 use crate::support::random::Random;
 
-/// Keys: prefixes of each other, neighbours, and bytes at both ends of the order.
+/// Includes keys that are prefixes of each other, adjacent keys, and the lowest and highest bytes.
 const KEYS: [&[u8]; 18] = [
     b"\0",
     b"\0\0",
@@ -32,30 +34,30 @@ const KEYS: [&[u8]; 18] = [
     b"\xff\xff",
     b"long/long/long/long/long/long/key",
 ];
-/// The range end that means every key from the start on.
+/// The range end that selects all keys from the start key onward.
 const FROM_KEY: &[u8] = b"\0";
-/// Leases that exist at times.
+/// Lease IDs that traces grant and revoke.
 const LEASES: [i64; 6] = [1, 2, 3, 77, -5, 4_611_686_018_427_387_904];
 /// A lease that never exists.
 const NO_LEASE: i64 = 999;
-/// Nesting of transactions.
+/// Maximum transaction nesting depth.
 const DEPTH_MAX: usize = 3;
-/// Operations in one transaction that etcd takes.
+/// etcd's limit on operations per transaction.
 const TXN_OPERATIONS_MAX: usize = 128;
 
-/// Writes traces from a seed.
+/// Generates traces from a seed.
 #[derive(Debug)]
 pub(crate) struct Generator {
     random: Random,
 }
 
 impl Generator {
-    /// A generator that repeats itself for the same seed.
+    /// Creates a generator that is deterministic for a given seed.
     pub(crate) fn new(seed: u64) -> Self {
         Self { random: Random::new(seed) }
     }
 
-    /// A trace of `count` steps.
+    /// Returns a trace of `count` steps.
     pub(crate) fn steps(&mut self, count: usize) -> Vec<Step> {
         (0..count).map(|_| self.step()).collect()
     }
@@ -92,7 +94,7 @@ impl Generator {
         if self.random.chance(1) { b"" } else { self.random.pick::<&[u8]>(&KEYS) }
     }
 
-    /// A range end: none, the prefix of `key`, everything after it, another key, nothing at all.
+    /// Picks a range end: none, the prefix end of `key`, from-key, another key, or an empty range.
     fn end(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         match self.random.weighted(&[40, 25, 15, 18, 2]) {
             0 => None,
@@ -116,12 +118,13 @@ impl Generator {
         if self.random.chance(10) { NO_LEASE } else { *self.random.pick(&LEASES) }
     }
 
-    /// A number as text or as number; the gateway takes both.
+    /// Encodes a number as a JSON string or number. The gateway accepts both.
     fn number(&mut self, number: i64) -> Value {
         if self.random.chance(50) { json!(number) } else { json!(number.to_string()) }
     }
 
-    /// Mostly in history, at times compacted, in the future, zero or negative.
+    /// Picks a revision that is usually valid, but sometimes compacted, in the future, zero or
+    /// negative.
     fn revision(&mut self) -> Value {
         match self.random.weighted(&[50, 25, 10, 8, 7]) {
             0 => json!(format!("@now-{}", self.random.below(30))),
@@ -240,7 +243,7 @@ impl Generator {
             0 => json!({ "request_put": self.put() }),
             1 => {
                 let mut range = self.range();
-                // Most reads are of the present, else most transactions would fail.
+                // Mostly read the current revision, or most transactions would fail.
                 if let Some(fields) = range.as_object_mut()
                     && self.random.chance(70)
                 {
@@ -297,7 +300,7 @@ impl Generator {
         json!(format!("@now-{}", self.random.below(20)))
     }
 
-    /// At the limit of operations, and one over it.
+    /// Returns a transaction at the operation limit or one above it.
     fn long_txn(&mut self) -> Value {
         let count = TXN_OPERATIONS_MAX + self.random.below(2);
         let put = |index: usize| {
@@ -334,7 +337,7 @@ impl Generator {
     }
 }
 
-/// The range end that makes `[key, end)` all keys with prefix `key`.
+/// Returns the range end that selects all keys with prefix `key`.
 fn prefix_end(key: &[u8]) -> Vec<u8> {
     let mut end = key.to_vec();
     while let Some(last) = end.last_mut() {
@@ -347,7 +350,7 @@ fn prefix_end(key: &[u8]) -> Vec<u8> {
     FROM_KEY.to_vec()
 }
 
-/// Takes `ignore_*` out of the puts of a transaction that deletes from a key on.
+/// Removes `ignore_*` from the puts of a transaction that has a from-key delete.
 fn sanitize(txn: &mut Value) {
     let from_key = Value::String(STANDARD.encode(FROM_KEY));
     if has_delete_to(txn, &from_key) {

@@ -1,8 +1,8 @@
-//! The same seeded random requests to real etcd and to the server under test, over JSON and
-//! gRPC: every answer must be equal, revisions and error texts included.
+//! Sends the same seeded random requests to etcd and to the server under test, over JSON and gRPC.
+//! All responses must match, including revisions and error messages.
 //!
-//! Both servers start empty, so revisions are equal without translation. A failing run is
-//! shortened by leaving out steps and printed as requests that can be sent by hand.
+//! Both servers start empty, so revisions are directly comparable. A failing trace is shrunk and
+//! printed as requests that can be replayed by hand.
 
 mod generate;
 mod normalize;
@@ -26,11 +26,11 @@ use crate::support::{
     random::{Random, env_number, seed},
 };
 
-/// Seeds played when `TRIPOD_DIFFERENTIAL_SEEDS` does not say otherwise.
+/// Default for `TRIPOD_DIFFERENTIAL_SEEDS`.
 const SEEDS: u64 = 4;
-/// Steps per seed when `TRIPOD_DIFFERENTIAL_STEPS` does not say otherwise.
+/// Default for `TRIPOD_DIFFERENTIAL_STEPS`, the number of steps per seed.
 const STEPS: u64 = 1500;
-/// No further seed is started after this time, so that a slow machine still ends in time.
+/// No new seed starts after this time, which bounds the run on slow machines.
 const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
@@ -52,24 +52,24 @@ fn random_requests_match_etcd() -> Result<()> {
             break;
         }
     }
-    eprintln!("differential: {executed} equal answers in {:?}", start.elapsed());
+    eprintln!("differential: {executed} matching responses in {:?}", start.elapsed());
     Ok(())
 }
 
-/// Where two servers parted.
+/// The first divergence between the two servers.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
-    /// Position of the step.
+    /// Index of the step.
     pub(crate) index: usize,
-    /// What differs, with both values.
+    /// Description of the difference, with both values.
     pub(crate) difference: String,
-    /// The requests as sent, up to and with the failing one.
+    /// The requests sent, up to and including the failing one.
     pub(crate) sent: Vec<String>,
 }
 
-/// Plays a trace on two fresh servers until an answer differs.
+/// Runs a trace on two fresh servers until a response differs.
 fn run(trace: &[Step]) -> Result<Option<Failure>> {
-    // The reference's data is thrown away, so it need not wait for the disk.
+    // The reference's data is discarded, so it can skip fsync.
     let reference = Options::reference()?.flag("--unsafe-no-fsync");
     let mut reference = Runner::start(reference)?;
     let mut candidate = Runner::start(Options::candidate(1)?)?;
@@ -80,11 +80,12 @@ fn run(trace: &[Step]) -> Result<Option<Failure>> {
         let (want, got) = std::thread::scope(|scope| {
             let other = scope.spawn(|| candidate.execute(&step, revisions));
             let want = reference.execute(&step, revisions);
-            (want, other.join().expect("playing does not panic"))
+            (want, other.join().expect("candidate thread panicked"))
         });
-        // A reference that fails makes the test unusable; a candidate that fails is a finding.
+        // An error from the reference aborts the test. An error from the candidate counts as a
+        // difference.
         let want = want?;
-        let got = got.unwrap_or_else(|error| Value::String(format!("no answer: {error:#}")));
+        let got = got.unwrap_or_else(|error| Value::String(format!("no response: {error:#}")));
         sent.push(step.to_string());
         revisions.update(&step, &want);
         if let Some(difference) =
@@ -96,7 +97,7 @@ fn run(trace: &[Step]) -> Result<Option<Failure>> {
     Ok(None)
 }
 
-/// A change to answers that a comparison must notice: a name, and what it does to one answer.
+/// A named corruption of a response that the comparison must detect.
 type Mutation = (&'static str, fn(&mut Value));
 
 #[test]
@@ -108,7 +109,7 @@ fn detects_corrupted_responses() -> Result<()> {
         ("a version too high", |response| on_number(response, "version", 1)),
         ("a count too low", |response| on_number(response, "count", -1)),
         ("one more deleted", |response| on_number(response, "deleted", 1)),
-        ("no more", |response| remove_field(response, "more")),
+        ("missing `more` flag", |response| remove_field(response, "more")),
         ("no previous pair", |response| remove_field(response, "prev_kv")),
         ("no lease on a pair", |response| remove_field(response, "lease")),
         ("a delete event as a put", |response| remove_field(response, "type")),
@@ -128,7 +129,7 @@ fn detects_corrupted_responses() -> Result<()> {
         let want = normalize_response(&step, response.clone());
         ensure!(
             difference(&want, &normalize_response(&step, response.clone())).is_none(),
-            "unequal to itself"
+            "response differs from itself"
         );
         for (count, (_, mutate)) in detected.iter_mut().zip(mutations) {
             let mut changed = response.clone();
@@ -137,7 +138,7 @@ fn detects_corrupted_responses() -> Result<()> {
         }
     }
     for (count, (name, _)) in detected.iter().zip(mutations) {
-        ensure!(*count > 0, "{name}: not noticed in 600 steps");
+        ensure!(*count > 0, "{name}: not detected in 600 steps");
     }
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! What may differ between two correct servers, and nothing else.
+//! Normalizes the parts of a response that may differ between two correct servers.
 //!
-//! Left out: ids of cluster and member, the term. Put into one order: leases, keys of a lease,
-//! and pairs with equal sort keys. Left open: remaining seconds of a lease by one, and the
-//! wording of errors that a library made rather than etcd.
+//! - Removed: cluster ID, member ID and term.
+//! - Sorted: leases, a lease's keys, and pairs with equal sort keys.
+//! - Tolerated: a one-second difference in remaining TTL, and the wording of errors from libraries.
 
 use serde_json::{Value, json};
 
 use super::step::{Method, Step, integer};
 
-/// The answer with everything open taken out.
+/// Returns the response without its nondeterministic parts.
 pub(crate) fn normalize_response(step: &Step, mut response: Value) -> Value {
     strip_headers(&mut response);
     if let Step::Call { method, body, .. } = step
@@ -44,7 +44,7 @@ fn sort(list: Option<&mut Value>) {
     }
 }
 
-/// Follows a transaction and its answer down to every range.
+/// Normalizes every range in a transaction's response, recursively.
 fn normalize_txn(txn: &Value, txn_response: &mut Value) {
     let succeeded = txn_response.get("succeeded") == Some(&json!(true));
     let branch = if succeeded { "success" } else { "failure" };
@@ -65,8 +65,8 @@ fn normalize_txn(txn: &Value, txn_response: &mut Value) {
     }
 }
 
-/// etcd's sort is not stable, so pairs with equal sort keys come in any order; and a limit that
-/// cuts through them keeps any of them.
+/// etcd's sort is unstable: pairs with equal sort keys come in any order, and a limit that splits
+/// them may keep any subset.
 fn normalize_ties(range: &Value, response: &mut Value) {
     let target = match range.get("sort_target").and_then(Value::as_str) {
         Some("VERSION") => "version",
@@ -78,7 +78,7 @@ fn normalize_ties(range: &Value, response: &mut Value) {
     let is_truncated = response.get("more") == Some(&json!(true));
     let Some(kvs) = response.get_mut("kvs").and_then(Value::as_array_mut) else { return };
     if target == "value" && range.get("keys_only") == Some(&json!(true)) {
-        // The sort key itself is not shown.
+        // The response does not include the sort key.
         let returned = std::mem::take(kvs);
         *kvs = if is_truncated { vec![json!(returned.len())] } else { sorted(returned) };
         return;
@@ -105,7 +105,7 @@ fn sorted(mut values: Vec<Value>) -> Vec<Value> {
     values
 }
 
-/// The first difference between two normalised answers, or `None`.
+/// Returns the first difference between two normalized responses.
 pub(crate) fn difference(want: &Value, got: &Value) -> Option<String> {
     if is_library_error(want) {
         let code = |response: &Value| response.get("code").cloned();
@@ -114,7 +114,7 @@ pub(crate) fn difference(want: &Value, got: &Value) -> Option<String> {
     compare(want, got, "$")
 }
 
-/// Errors worded by a JSON, protobuf or gRPC library.
+/// Returns whether the error message comes from a JSON, protobuf or gRPC library.
 fn is_library_error(response: &Value) -> bool {
     let message = response.get("message").and_then(Value::as_str);
     message.is_some_and(|message| !message.starts_with("etcdserver: "))
@@ -129,14 +129,14 @@ fn compare(want: &Value, got: &Value, path: &str) -> Option<String> {
                 match (want_fields.get(name), got_fields.get(name)) {
                     (Some(want), Some(got)) if name == "TTL" && ttls_match(want, got) => None,
                     (Some(want), Some(got)) => compare(want, got, &inner),
-                    (want, got) => Some(format!("{inner}: etcd {want:?}, here {got:?}")),
+                    (want, got) => Some(format!("{inner}: etcd {want:?}, candidate {got:?}")),
                 }
             })
         }
         (Value::Array(want_items), Value::Array(got_items)) => {
             if want_items.len() != got_items.len() {
                 let (want, got) = (want_items.len(), got_items.len());
-                return Some(format!("{path}: etcd has {want} items, here {got}"));
+                return Some(format!("{path}: etcd has {want} items, candidate {got}"));
             }
             want_items
                 .iter()
@@ -145,11 +145,11 @@ fn compare(want: &Value, got: &Value, path: &str) -> Option<String> {
                 .find_map(|(index, (want, got))| compare(want, got, &format!("{path}[{index}]")))
         }
         _ if want == got => None,
-        _ => Some(format!("{path}: etcd {want}, here {got}")),
+        _ => Some(format!("{path}: etcd {want}, candidate {got}")),
     }
 }
 
-/// Remaining seconds of a lease may differ by one.
+/// The remaining TTL of a lease may differ by one second.
 fn ttls_match(want: &Value, got: &Value) -> bool {
     match (integer(want), integer(got)) {
         (Some(want), Some(got)) => want > 0 && got > 0 && want.abs_diff(got) <= 1,

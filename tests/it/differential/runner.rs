@@ -1,4 +1,4 @@
-//! Plays steps on one server and brings every answer into the gateway's JSON form.
+//! Executes steps on one server and converts every response to the gateway's JSON format.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -23,15 +23,15 @@ use crate::support::{
     http::{Http, Lines},
 };
 
-/// Limit of one answer, and of one watch as a whole.
+/// Timeout for one response or one complete watch.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The revisions that a trace's texts refer to. Followed from the reference's answers.
+/// The revisions that a trace's placeholders refer to, tracked from the reference's responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Revisions {
     /// Newest revision.
     now: i64,
-    /// Compacted revision, once there was a compaction.
+    /// Compacted revision, if any.
     compacted: Option<i64>,
 }
 
@@ -42,12 +42,12 @@ impl Default for Revisions {
 }
 
 impl Revisions {
-    /// Compacted revision; 1, that of the empty store, before the first compaction.
+    /// Returns the compacted revision, or 1 before the first compaction.
     pub(crate) fn low(self) -> i64 {
         self.compacted.unwrap_or(1)
     }
 
-    /// `@now-3`, `@now+1`, `@low`, ... as a revision.
+    /// Resolves a placeholder such as `@now-3`, `@now+1` or `@low`.
     pub(crate) fn revision(self, text: &str) -> i64 {
         let (base, offset) = match text.split_at_checked(4) {
             Some(("@low", offset)) => (self.low(), offset),
@@ -58,10 +58,10 @@ impl Revisions {
         base + offset
     }
 
-    /// Learns from an answer of the reference.
+    /// Updates the revisions from a response of the reference.
     pub(crate) fn update(&mut self, step: &Step, response: &Value) {
         let mut newest = self.now;
-        // Headers only: revisions of pairs have other names.
+        // This matches only headers, because key revisions use other field names.
         super::on_each(&mut response.clone(), "revision", &mut |revision| {
             newest = newest.max(integer(revision).unwrap_or(0));
         });
@@ -73,13 +73,13 @@ impl Revisions {
         }
     }
 
-    /// Whether a watch from `start` on, 0 for now, asks for what was compacted.
+    /// Returns whether a watch starting at `start` (0 for now) requests compacted history.
     fn is_compacted(self, start: i64) -> bool {
         start != 0 && self.compacted.is_some_and(|compacted| start < compacted)
     }
 }
 
-/// One fresh single-node server.
+/// Executes steps on a fresh single-member server.
 #[derive(Debug)]
 pub(crate) struct Runner {
     runtime: Runtime,
@@ -103,8 +103,8 @@ impl Runner {
         Ok(Self { runtime, cluster, http, client })
     }
 
-    /// Plays a step resolved with `marks`: `{"ok": body}`, `{"code": N, "message": T}`, or lanes of
-    /// a watch.
+    /// Executes a resolved step. Returns `{"ok": body}`, `{"code": N, "message": T}`, or the
+    /// messages of each watch.
     pub(crate) fn execute(&mut self, step: &Step, revisions: Revisions) -> Result<Value> {
         match step {
             Step::Call { transport: Transport::Json, method, body } => self.json(*method, body),
@@ -186,7 +186,7 @@ impl Runner {
         Ok(json!({ "ok": watches.into_value(&ends), "sentinels": sentinels }))
     }
 
-    /// Puts and deletes the start of each watched range; the revisions of both.
+    /// Puts and deletes the start key of each watched range, and returns both revisions.
     fn write_sentinels(&mut self, creates: &[Value]) -> Result<Vec<(i64, i64)>> {
         creates
             .iter()
@@ -206,12 +206,12 @@ fn header_revision(response: &Value) -> Result<i64> {
     revision.with_context(|| format!("no revision in {response}"))
 }
 
-/// What arrived for each watch of a stream.
+/// The messages received by each watch of a stream.
 #[derive(Debug, Default)]
 struct WatchLog {
-    /// By watch id, or `refused N`: all watches refused at once share the id -1.
+    /// Keyed by watch ID, or by `rejected N` because all rejected watches share the ID -1.
     watches: BTreeMap<String, Vec<Value>>,
-    /// Ids in the order of their creation, which is the order of the requests.
+    /// Watch IDs in creation order, which is the request order.
     created: Vec<String>,
     canceled: HashSet<String>,
     violations: Vec<String>,
@@ -221,7 +221,7 @@ impl WatchLog {
     fn record(&mut self, message: &Value) {
         let is = |name| message.get(name) == Some(&json!(true));
         let id = match message.get("watch_id").and_then(integer) {
-            Some(-1) => format!("refused {}", self.created.len()),
+            Some(-1) => format!("rejected {}", self.created.len()),
             id => id.unwrap_or(0).to_string(),
         };
         if is("created") {
@@ -236,7 +236,7 @@ impl WatchLog {
             messages.push(message.clone());
             return;
         };
-        // How events are packed into messages is left open; their order and content is not.
+        // Servers may batch events differently, but order and content must match.
         let header = message.pointer("/header/revision").and_then(integer).unwrap_or(0);
         for event in events {
             if mod_revision(event) > header {
@@ -246,8 +246,8 @@ impl WatchLog {
         }
     }
 
-    /// True once every watch has shown its end. One cancelled out of turn is complete as well: its
-    /// lane tells.
+    /// Returns whether every watch has reached its end. An unexpectedly canceled watch also counts;
+    /// its messages show the difference.
     fn is_complete(&self, ends: &[WatchEnd]) -> bool {
         ends.iter().zip(&self.created).all(|(end, id)| {
             let messages = || self.watches.get(id).into_iter().flatten().filter_map(first_event);
@@ -260,8 +260,8 @@ impl WatchLog {
         })
     }
 
-    /// The lanes, each up to its last change: later ones belong to other watches' ends, and
-    /// whether they arrived yet is chance.
+    /// Returns each watch's messages up to its sentinel. Later events belong to other watches'
+    /// sentinels and may not have arrived yet.
     fn into_value(mut self, ends: &[WatchEnd]) -> Value {
         for (end, id) in ends.iter().zip(&self.created) {
             let Some(messages) = self.watches.get_mut(id) else { continue };
@@ -277,20 +277,20 @@ impl WatchLog {
     }
 }
 
-/// What a watch must have shown before it is compared.
+/// The last message to wait for before comparing a watch.
 #[derive(Clone, Copy, Debug)]
 enum WatchEnd {
     /// The change with this revision.
     Change(i64),
-    /// That it is cancelled, for it asks for compacted revisions. etcd takes up to 100 ms for it.
+    /// A cancellation, because the start revision is compacted. etcd takes up to 100 ms to send it.
     Cancel,
-    /// Nothing after its creation: it need not show either closing change.
+    /// Nothing after creation, because the watch need not see either sentinel.
     Open,
 }
 
 impl WatchEnd {
-    /// The end of a watch, given the revisions of the closing put and delete of its key and the
-    /// marks before it.
+    /// Determines the end from the revisions of the sentinel put and delete, and the revisions
+    /// before the watch.
     fn new(create: &Value, (put, delete): (i64, i64), revisions: Revisions) -> Self {
         let start = create.get("start_revision").and_then(integer).unwrap_or(0);
         if revisions.is_compacted(start) {
@@ -304,7 +304,7 @@ impl WatchEnd {
             (false, true) => put,
             _ => delete,
         };
-        // A watch from the future on may see nothing of this.
+        // A watch that starts at a future revision may miss the sentinels.
         if start <= end { Self::Change(end) } else { Self::Open }
     }
 }
@@ -346,7 +346,7 @@ enum Stream {
         stream: Box<Streaming<Bytes>>,
         response: &'static str,
     },
-    /// gRPC refused it at once.
+    /// The gRPC call failed immediately.
     Rejected(Option<Value>),
 }
 
@@ -384,7 +384,7 @@ impl Stream {
         })
     }
 
-    /// The next message as the gateway would print it, without `result`.
+    /// Returns the next message in the gateway's format, without the `result` wrapper.
     fn next(&mut self, runtime: &Runtime, deadline: Instant) -> Result<Option<Value>> {
         match self {
             Self::Rejected(error) => Ok(error.take()),
@@ -399,7 +399,7 @@ impl Stream {
                 let message = runtime.block_on(async {
                     tokio::time::timeout(remaining, stream.message())
                         .await
-                        .context("no message in time")
+                        .context("timed out waiting for a message")
                 })?;
                 match message {
                     Ok(Some(bytes)) => Ok(Some(decode(response, bytes)?)),
@@ -418,7 +418,7 @@ fn status_to_json(status: &Status) -> Value {
 fn descriptor(name: &str) -> Result<MessageDescriptor> {
     static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();
     let pool = POOL.get_or_init(|| DescriptorPool::decode(DESCRIPTORS).ok());
-    let pool = pool.as_ref().context("the descriptors of the build decode")?;
+    let pool = pool.as_ref().context("failed to decode descriptors")?;
     pool.get_message_by_name(name).with_context(|| format!("no message {name}"))
 }
 
@@ -430,10 +430,7 @@ fn encode(name: &str, body: &Value) -> Result<Bytes> {
 
 fn decode(name: &str, bytes: Bytes) -> Result<Value> {
     let message = DynamicMessage::decode(descriptor(name)?, bytes)?;
-    ensure!(
-        message.unknown_fields().next().is_none(),
-        "{name} has fields that its definition does not know"
-    );
+    ensure!(message.unknown_fields().next().is_none(), "{name} has unknown fields");
     let options = SerializeOptions::new().use_proto_field_name(true);
     Ok(message.serialize_with_options(serde_json::value::Serializer, &options)?)
 }

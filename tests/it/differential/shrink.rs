@@ -1,4 +1,4 @@
-//! Shortens a failing trace by leaving out steps: first large parts, then single steps.
+//! Shrinks a failing trace by removing steps: first large chunks, then single steps.
 
 use std::{
     fmt,
@@ -9,21 +9,21 @@ use anyhow::Result;
 
 use super::{Failure, step::Step};
 
-/// Time spent on shortening; what is left then is shown as it is.
+/// Time budget for shrinking.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// The shortest failing trace found, as its requests.
+/// The shortest failing trace found, displayed as requests.
 pub(crate) struct Shortest(Failure);
 
 impl fmt::Display for Shortest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(formatter, "{}", self.0.difference)?;
-        writeln!(formatter, "after these requests to an empty server, the last one differing:")?;
+        writeln!(formatter, "requests sent to an empty server (the last response differs):")?;
         self.0.sent.iter().try_for_each(|request| writeln!(formatter, "  {request}"))
     }
 }
 
-/// Leaves out steps of `trace` as long as `run` still fails.
+/// Removes steps from `trace` as long as `run` still fails.
 pub(crate) fn shortest(
     mut trace: Vec<Step>,
     mut failure: Failure,

@@ -1,4 +1,4 @@
-//! One request of a trace: what is asked, by which method, over which transport.
+//! One request of a trace: its body, method and transport.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::runner::Revisions;
 
-/// How a request travels.
+/// The protocol used to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     /// The HTTP gateway.
@@ -30,7 +30,7 @@ pub(crate) enum Method {
 }
 
 impl Method {
-    /// JSON path, gRPC path, message name up to `Request`.
+    /// Returns the JSON path, the gRPC path and the message name without its `Request` suffix.
     fn names(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Range => ("/v3/kv/range", "KV/Range", "Range"),
@@ -68,21 +68,21 @@ impl Method {
     }
 }
 
-/// A step. Bodies are JSON as the gateway takes it; revisions may be texts such as `@now-3` or
-/// `@low+1`, so that a step keeps its meaning when others are left out.
+/// One step of a trace. Bodies use the gateway's JSON. Revisions may be placeholders such as
+/// `@now-3` or `@low+1`, so that a step keeps its meaning when others are removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Step {
-    /// One request, one answer.
+    /// A unary call.
     Call { transport: Transport, method: Method, body: Value },
     /// Renews leases on one stream.
     KeepAlive { transport: Transport, ids: Vec<i64> },
-    /// Opens these watches on one stream, then puts and deletes the start of each range, and
-    /// reads until those last events came.
+    /// Opens these watches on one stream, puts and deletes the start key of each range, and reads
+    /// until those events arrive.
     Watch { transport: Transport, creates: Vec<Value> },
 }
 
 impl Step {
-    /// The step with its revisions filled in.
+    /// Returns the step with its revision placeholders resolved.
     pub(crate) fn resolve(&self, revisions: Revisions) -> Self {
         match self.clone() {
             Self::Call { transport, method, mut body } => {
@@ -132,7 +132,8 @@ fn resolve_placeholders(value: &mut Value, revisions: Revisions) {
     }
 }
 
-/// Moves a start revision that releases of etcd treat differently: the compacted one, negatives.
+/// Avoids start revisions that etcd releases handle differently: the compacted revision and
+/// negative ones.
 fn adjust_start_revision(create: &mut Value, revisions: Revisions) {
     let Some(start) = create.get_mut("start_revision") else { return };
     let revision = integer(start).unwrap_or(0).max(1);
@@ -140,7 +141,7 @@ fn adjust_start_revision(create: &mut Value, revisions: Revisions) {
     *start = Value::String(adjusted.to_string());
 }
 
-/// A 64-bit integer as JSON carries it: text or number.
+/// Parses a 64-bit integer from a JSON string or number.
 pub(crate) fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::String(text) => text.parse().ok(),

@@ -1,9 +1,9 @@
-//! The bodies of the fuzz targets, run for a moment in every run of the tests.
+//! Runs each fuzz target briefly as part of the regular tests.
 //!
-//! `scripts/fuzz.sh` runs the same files (`fuzz/bodies`) with coverage feedback for as long as one
-//! likes, and takes minutes to compile. Here valid inputs are changed at random: less clever, at
-//! no cost but the time it runs. Inputs depend on the seed and the number of the run alone, so
-//! `TRIPOD_TEST_SEED` repeats them; `TRIPOD_FUZZ_SECONDS` lengthens each target's time.
+//! `scripts/fuzz.sh` runs the same targets with coverage feedback, but takes minutes to compile.
+//! This module only mutates valid inputs at random, which needs no extra build. Inputs depend only
+//! on the seed and the run number, so `TRIPOD_TEST_SEED` reproduces them. `TRIPOD_FUZZ_SECONDS`
+//! sets the time per target.
 
 #[path = "../../../fuzz/bodies/etcd_file.rs"]
 mod etcd_file;
@@ -34,27 +34,27 @@ use mutate::Mutator;
 
 use crate::support::random::{env_number, seed};
 
-/// Time of each target, in seconds.
+/// Default time per target, in seconds.
 const SECONDS: u64 = 2;
-/// Time one input may take, as in `scripts/fuzz.sh`.
+/// Timeout for one input, as in `scripts/fuzz.sh`.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Fewer inputs than this in the time would not be worth the name.
+/// Minimum number of inputs for a meaningful run.
 const RUNS_MIN: u64 = 100;
-/// Bytes of a bad input that are printed.
+/// Maximum number of bytes printed from a failing input.
 const PRINTED_BYTES_MAX: usize = 4_096;
 
-/// What came of the runs of one target.
+/// The result of fuzzing one target.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    /// All came back.
+    /// All runs returned.
     Passed { runs: u64 },
-    /// This one did not, within its time.
+    /// A run timed out.
     TimedOut { run: u64 },
-    /// This one panicked.
+    /// A run panicked.
     Panicked { run: u64, input: Vec<u8> },
 }
 
-/// Runs `target` with changed inputs until `time` is over.
+/// Runs `target` on mutated inputs for `duration`.
 fn run_target(
     seed: u64,
     duration: Duration,
@@ -64,7 +64,7 @@ fn run_target(
     let counter = Arc::new(AtomicU64::new(0));
     let (sender, receiver) = mpsc::channel();
     let count = Arc::clone(&counter);
-    // Not joined: a run that hangs would keep it.
+    // The thread is not joined, because a run may hang.
     std::thread::spawn(move || {
         let started = Instant::now();
         let mut run = 0;
@@ -88,14 +88,14 @@ fn run_target(
     receiver.recv_timeout(duration + 2 * INPUT_TIMEOUT).unwrap_or_else(timed_out)
 }
 
-/// Runs a target for its time and fails with what repeats a failure.
+/// Fuzzes a target and, on failure, panics with the information needed to reproduce it.
 fn fuzz(name: &str, mutator: Mutator, target: impl Fn(&[u8]) + Send + 'static) {
     let seed = seed();
     let seconds = env_number("TRIPOD_FUZZ_SECONDS").unwrap_or(SECONDS);
     eprintln!("fuzz: {name}: TRIPOD_TEST_SEED={seed}, {seconds} s");
     match run_target(seed, Duration::from_secs(seconds), mutator, target) {
         Outcome::Passed { runs } => {
-            eprintln!("fuzz: {name}: {runs} runs, all came back");
+            eprintln!("fuzz: {name}: {runs} runs passed");
             assert!(runs >= RUNS_MIN || seconds < SECONDS, "{name}: only {runs} runs");
         }
         Outcome::TimedOut { run } => {
@@ -152,8 +152,8 @@ fn survives_mutated_etcd_files() {
     });
 }
 
-/// A fuzzer that finds nothing shows nothing: a fault behind a checked prefix, and one that only
-/// a changed length reaches, are found within the usual time, and found again by the seed.
+/// Tests the fuzzer itself. It must find a bug that needs a valid prefix and a mutated length, and
+/// reproduce it from the seed.
 #[test]
 fn finds_and_reproduces_injected_bug() {
     let valid = || vec![[&b"head"[..], &8_u32.to_le_bytes(), b"contents"].concat()];
@@ -161,7 +161,7 @@ fn finds_and_reproduces_injected_bug() {
         let Some(rest) = input.strip_prefix(b"head") else { return };
         let Some((len, rest)) = rest.split_first_chunk::<4>() else { return };
         let len = u32::from_le_bytes(*len) as usize;
-        // As code that believes a length.
+        // The bug: trust the length.
         let _ = &rest[..len];
     };
     let duration = Duration::from_secs(20);

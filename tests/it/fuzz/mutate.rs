@@ -1,16 +1,16 @@
-//! Changes valid inputs at random.
+//! Randomly mutates valid inputs.
 
 use crate::support::random::Random;
 
-/// Most changes of one input.
+/// Maximum number of mutations per input.
 const MUTATIONS_MAX: usize = 6;
-/// Inputs are not grown above this many bytes.
+/// Maximum input size.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// One in so many inputs is random from end to end.
+/// One in N inputs is entirely random.
 const RANDOM_ONE_IN: usize = 40;
-/// Bytes of such an input, at most.
+/// Maximum size of an entirely random input.
 const RANDOM_BYTES_MAX: usize = 600;
-/// Numbers at which lengths, counts and indexes go wrong.
+/// Boundary values for lengths, counts and indexes.
 const BOUNDARY_VALUES: [u64; 12] = [
     0,
     1,
@@ -26,20 +26,20 @@ const BOUNDARY_VALUES: [u64; 12] = [
     u64::MAX,
 ];
 
-/// Makes the inputs of a target.
+/// Generates inputs for a target.
 pub(super) struct Mutator {
     seeds: Vec<Vec<u8>>,
     dictionary: &'static [&'static [u8]],
 }
 
 impl Mutator {
-    /// From valid inputs, and words that the format knows.
+    /// Creates a mutator from valid inputs and a dictionary of the format's tokens.
     pub(super) fn new(seeds: Vec<Vec<u8>>, dictionary: &'static [&'static [u8]]) -> Self {
-        assert!(!seeds.is_empty(), "there is nothing to change");
+        assert!(!seeds.is_empty(), "no seed inputs");
         Self { seeds, dictionary }
     }
 
-    /// The input of run number `run`. The first ones are the valid inputs as they are.
+    /// Returns the input for run number `run`. The first runs use the unmodified seeds.
     pub(super) fn input(&self, seed: u64, run: u64) -> Vec<u8> {
         if let Some(valid) = usize::try_from(run).ok().and_then(|run| self.seeds.get(run)) {
             return valid.clone();
@@ -58,7 +58,7 @@ impl Mutator {
 
     fn mutate(&self, random: &mut Random, input: &mut Vec<u8>) {
         let offset = random.below(input.len());
-        // Damage near the front meets headers and lengths.
+        // Favor the start of the input, where headers and lengths are.
         let offset = if random.chance(30) { offset % 64 } else { offset };
         let end = offset + random.below(input.len() - offset.min(input.len()) + 1).min(200);
         match random.weighted(&[30, 15, 20, 8, 8, 8, 8, 10, 8]) {
@@ -79,7 +79,7 @@ impl Mutator {
                 let new = bytes(random, 24);
                 input.splice(offset..offset, new);
             }
-            // The end of another valid input, or a piece of it.
+            // Splice in part of another seed.
             7 => {
                 let other = random.pick(&self.seeds);
                 let from = random.below(other.len());
@@ -100,7 +100,7 @@ impl Mutator {
     }
 }
 
-/// Writes a number where a length may be: fixed in either order, or a varint.
+/// Writes a number at `offset` as a little-endian, big-endian or varint field.
 fn set_number(random: &mut Random, input: &mut Vec<u8>, offset: usize) {
     let near_length = (input.len() as u64).wrapping_add(random.bits() % 5).wrapping_sub(2);
     let number = match random.below(3) {

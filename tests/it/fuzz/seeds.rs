@@ -1,4 +1,4 @@
-//! Valid inputs of the fuzz targets.
+//! Seed inputs for the fuzz targets.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use tripod_storage::{
     log::{Wal, WalOptions},
 };
 
-/// Bytes of a log segment, the least there are.
+/// The minimum log segment size.
 const SEGMENT_BYTES: u64 = 16 << 10;
 
-/// Segments as the log writes them, and lists of records for the target to make one of.
+/// Returns real log segments, plus record lists that the target turns into segments.
 pub(super) fn segments() -> Result<Vec<Vec<u8>>> {
     let dir = tempfile::tempdir()?;
     let mut wal = Wal::open(
@@ -53,7 +53,7 @@ pub(super) fn segments() -> Result<Vec<Vec<u8>>> {
     Ok(seeds)
 }
 
-/// Bodies of requests, each behind the number of its message.
+/// Returns JSON bodies, each prefixed with the index of its message type.
 pub(super) fn json() -> Vec<Vec<u8>> {
     let bodies = [
         (
@@ -90,12 +90,13 @@ pub(super) fn json() -> Vec<Vec<u8>> {
     let numbered = bodies.iter().map(|(name, text)| {
         let id = schema.message(&format!("etcdserverpb.{name}")).expect(name);
         let number = schema.messages().position(|known| known == id).expect(name);
-        [&[u8::try_from(number).expect("fewer messages")][..], text.as_bytes()].concat()
+        [&[u8::try_from(number).expect("message index fits in a byte")][..], text.as_bytes()]
+            .concat()
     });
     numbered.collect()
 }
 
-/// What JSON is made of.
+/// Dictionary of JSON tokens.
 pub(super) const JSON_TOKENS: &[&[u8]] = &[
     b"{",
     b"}",
@@ -123,13 +124,13 @@ pub(super) const JSON_TOKENS: &[&[u8]] = &[
     b"====",
 ];
 
-/// What clients send behind the preface.
+/// Returns client frames that follow the preface.
 pub(super) fn http2() -> Vec<Vec<u8>> {
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
         [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     };
-    // Method, scheme and path by index and as text, then fields with and without the table.
+    // Indexed method and scheme, a literal path, then fields with and without indexing.
     let mut block = vec![0x83, 0x86, 0x44, 20];
     block.extend_from_slice(b"/etcdserverpb.KV/Put");
     block.extend_from_slice(b"\x40\x0ccontent-type\x10application/grpc\x00\x02te\x08trailers");
@@ -150,7 +151,7 @@ pub(super) fn http2() -> Vec<Vec<u8>> {
             frame(3, 0, 11, &[0, 0, 0, 8]),
         ]
         .concat(),
-        // Padding, a priority, trailers, a goodbye.
+        // Padding, priority, trailers and GOAWAY.
         [
             settings,
             frame(1, 0x2c, 13, &[&[2, 0, 0, 0, 0, 9], &block[..], &[0, 0]].concat()),
@@ -162,7 +163,7 @@ pub(super) fn http2() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Chunks of a whole state, each behind its length.
+/// Returns snapshots as length-prefixed chunks.
 pub(super) fn snapshots() -> Result<Vec<Vec<u8>>> {
     let snapshot = |commands: Vec<Command>| -> Result<Vec<u8>> {
         let engine = Arc::new(MemoryEngine::default());
@@ -188,7 +189,7 @@ pub(super) fn snapshots() -> Result<Vec<Vec<u8>>> {
     Ok(vec![snapshot(Vec::new())?, snapshot(vec![put(3)])?, snapshot(commands)?])
 }
 
-/// Cuts what [`snapshots`] makes, also where the lengths were changed.
+/// Splits the output of [`snapshots`] into chunks, tolerating mutated lengths.
 pub(super) fn split_chunks(mut input: &[u8]) -> Vec<&[u8]> {
     let mut chunks = Vec::new();
     while let Some((length, rest)) = input.split_first_chunk::<4>() {
@@ -200,11 +201,11 @@ pub(super) fn split_chunks(mut input: &[u8]) -> Vec<&[u8]> {
     chunks
 }
 
-/// Changes of a database file: a place in two bytes, then what is there instead.
+/// Returns database file mutations, each a two-byte offset followed by the new byte.
 pub(super) fn file_changes() -> Vec<Vec<u8>> {
     let mut seeds = vec![Vec::new()];
     for page in 0_u16..12 {
-        // The fields of a page's header: its number, kind, entries and overflow.
+        // Page header fields: ID, flags, count and overflow.
         for field in [0, 8, 10, 12, 16, 20, 24] {
             for value in [0, 1, 2, 4, 0x10, 0xff] {
                 let offset = (page * 4096 + field).to_le_bytes();

@@ -1,5 +1,5 @@
-//! What monitoring sees of running servers: metrics, health, reports, reflection; and that the
-//! documents speak of nothing else.
+//! Observability: metrics, health checks, debug endpoints and reflection, and their consistency
+//! with the docs.
 
 mod names;
 mod parser;
@@ -19,10 +19,10 @@ use crate::support::{
     wait,
 };
 
-/// How long a probe, a watch or a health check may take to show.
+/// Timeout for a probe, watch or health change to become visible.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The metrics of a server on 127.0.0.1.
+/// Scrapes the metrics of a server on 127.0.0.1.
 fn scrape(port: u16) -> Result<Families> {
     let response = Http::new(port).get("/metrics")?;
     ensure!(response.status == 200, "{}", response.text());
@@ -31,7 +31,7 @@ fn scrape(port: u16) -> Result<Families> {
     parse(&response.text())
 }
 
-/// The value of the one sample with these labels.
+/// Returns the value of the only sample with these labels.
 fn value(families: &Families, name: &str, labels: &[(&str, &str)]) -> Result<f64> {
     let family = name.strip_suffix("_count").filter(|base| families.contains_key(*base));
     let family = families.get(family.unwrap_or(name)).with_context(|| format!("no {name}"))?;
@@ -45,8 +45,8 @@ fn value(families: &Families, name: &str, labels: &[(&str, &str)]) -> Result<f64
     Ok(found[0].value)
 }
 
-/// The log is synced before an answer; the rest of the store follows with far fewer syncs. A sled that was synced with each
-/// batch took thirty times as many.
+/// The WAL is synced before each response, and the store far less often. Syncing sled with every
+/// batch took thirty times as many syncs.
 #[tokio::test(flavor = "multi_thread")]
 async fn syncs_wal_per_write_and_store_rarely() -> Result<()> {
     const WRITES: u32 = 1_000;
@@ -65,7 +65,7 @@ async fn syncs_wal_per_write_and_store_rarely() -> Result<()> {
     }
     let [log, store] = syncs()?;
     let (log, store) = (log - before[0], store - before[1]);
-    eprintln!("{WRITES} writes one after the other: {log} syncs of the log, {store} of the store");
+    eprintln!("{WRITES} sequential writes: {log} WAL syncs, {store} store syncs");
     ensure!((f64::from(WRITES)..f64::from(WRITES + STORE_SYNCS_MAX)).contains(&log), "{log}");
     ensure!(store <= f64::from(STORE_SYNCS_MAX), "{store}");
     cluster.close()
@@ -139,7 +139,7 @@ async fn counters_track_client_requests() -> Result<()> {
     cluster.close()
 }
 
-/// As Prometheus asks.
+/// Prometheus requests gzip.
 #[tokio::test(flavor = "multi_thread")]
 async fn compresses_metrics_when_client_accepts_gzip() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
@@ -155,7 +155,7 @@ async fn compresses_metrics_when_client_accepts_gzip() -> Result<()> {
     cluster.close()
 }
 
-/// What operators ask for is timed where it went well.
+/// Only successful maintenance calls are timed.
 #[tokio::test(flavor = "multi_thread")]
 async fn maintenance_is_timed() -> Result<()> {
     let cluster = Cluster::start(Options::candidate(1)?).await?;
@@ -190,7 +190,7 @@ async fn metrics_listener_serves_without_quorum() -> Result<()> {
     cluster.members[0].add_flag(flag);
     cluster.members[0].start()?;
     let mut http = Http::new(port.number);
-    wait::eventually("the metrics URL answers", TIMEOUT, || async {
+    wait::eventually("metrics URL responds", TIMEOUT, || async {
         Http::new(port.number).get("/livez").map(drop)
     })
     .await?;

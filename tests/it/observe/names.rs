@@ -1,4 +1,5 @@
-//! Dashboard, alerts and the list of metrics name what a member exports, and all of it.
+//! Checks the dashboard, the alerts and the metrics reference against the metrics that a member
+//! exports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,14 +16,14 @@ use crate::support::{
     wait,
 };
 
-/// What our metric names begin with.
+/// Prefixes of exported metric names.
 const PREFIXES: [&str; 5] = ["etcd_", "grpc_server_", "process_", "os_fd_", "tripod_"];
 
 fn read(name: &str) -> Result<String> {
     fs::read_to_string(repository().join("docs").join(name)).with_context(|| name.to_owned())
 }
 
-/// The metric names in a PromQL expression.
+/// Returns the metric names in a PromQL expression.
 fn metrics_in(expression: &str) -> BTreeSet<String> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = expression.split(|c: char| !is_name_char(c));
@@ -30,7 +31,7 @@ fn metrics_in(expression: &str) -> BTreeSet<String> {
     words.filter(is_metric).map(str::to_owned).collect()
 }
 
-/// Every text under the key `expr`.
+/// Collects every string under the key `expr`.
 fn expressions(document: &Value, found: &mut Vec<String>) {
     match document {
         Value::Object(fields) => {
@@ -46,7 +47,7 @@ fn expressions(document: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// Names a query may use: families, and the samples of histograms.
+/// Returns the names that a query may use: families and histogram samples.
 fn exported(families: &Families) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (name, family) in families {
@@ -58,18 +59,18 @@ fn exported(families: &Families) -> BTreeSet<String> {
     names
 }
 
-/// Names and kinds in the tables of `docs/metrics.md`; and names listed as missing.
+/// Returns the names and types documented in `docs/metrics.md`, and the names listed as omitted.
 fn documented() -> Result<(BTreeMap<String, String>, BTreeSet<String>)> {
     let (mut present, mut missing) = (BTreeMap::new(), BTreeSet::new());
     let text = read("metrics.md")?;
-    let (list, rest) = text.split_once("## Left out").context("no list of what is left out")?;
+    let (list, rest) = text.split_once("## Left out").context("no section for omitted metrics")?;
     for line in list.lines().filter(|line| line.starts_with("| `")) {
         let mut cells = line.split('|').map(str::trim).skip(1);
         let name = cells.next().context("no name")?.trim_matches('`').to_owned();
         let kind = cells.next().context("no kind")?.to_owned();
         ensure!(
             cells.next().is_some_and(|description| !description.is_empty()),
-            "{name} has no meaning"
+            "{name} has no description"
         );
         ensure!(present.insert(name.clone(), kind).is_none(), "{name} is listed twice");
     }
@@ -123,9 +124,9 @@ async fn docs_match_exported_metrics() -> Result<()> {
         }
         let not_exported: Vec<_> =
             present.keys().filter(|name| !kinds.contains_key(*name)).collect();
-        assert!(not_exported.is_empty(), "documented and not exported: {not_exported:?}");
+        assert!(not_exported.is_empty(), "documented but not exported: {not_exported:?}");
         let unexpected: Vec<_> = missing.iter().filter(|name| kinds.contains_key(*name)).collect();
-        assert!(unexpected.is_empty(), "listed as left out, and exported: {unexpected:?}");
+        assert!(unexpected.is_empty(), "listed as omitted but exported: {unexpected:?}");
     }
     let leaders = all.iter().map(|families| value(families, "etcd_server_is_leader", &[]));
     assert_eq!(leaders.sum::<Result<f64>>()?, 1.0);

@@ -1,10 +1,11 @@
-//! A strict reader of the Prometheus text format: whatever a server may not rely on is an error.
+//! A strict parser for the Prometheus text format. It rejects anything that a scraper is not
+//! guaranteed to accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// One family as exported.
+/// A metric family.
 #[derive(Debug, Default)]
 pub(crate) struct Family {
     /// `counter`, `gauge` or `histogram`.
@@ -13,7 +14,7 @@ pub(crate) struct Family {
     pub(crate) samples: Vec<Sample>,
 }
 
-/// One line with a value.
+/// One sample line.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
     pub(crate) name: String,
@@ -24,9 +25,9 @@ pub(crate) struct Sample {
 /// Families by name.
 pub(crate) type Families = BTreeMap<String, Family>;
 
-/// Reads a whole document.
+/// Parses a complete scrape response.
 pub(crate) fn parse(text: &str) -> Result<Families> {
-    ensure!(text.ends_with('\n'), "the last line does not end");
+    ensure!(text.ends_with('\n'), "missing final newline");
     let mut families = Families::new();
     let mut current = String::new();
     let mut help = None;
@@ -42,7 +43,11 @@ pub(crate) fn parse(text: &str) -> Result<Families> {
             ensure!(is_name(name), "bad name in {}", location());
             ensure!(matches!(kind, "counter" | "gauge" | "histogram"), "{}", location());
             let family = Family { kind: kind.to_owned(), samples: Vec::new() };
-            ensure!(families.insert(name.to_owned(), family).is_none(), "twice: {}", location());
+            ensure!(
+                families.insert(name.to_owned(), family).is_none(),
+                "duplicate family: {}",
+                location()
+            );
             current = name.to_owned();
         } else {
             let sample = sample(line).with_context(location)?;
@@ -50,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Families> {
             let suffix = sample.name.strip_prefix(&current).with_context(location)?;
             let allowed: &[&str] =
                 if family.kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
-            ensure!(allowed.contains(&suffix), "not of family {current}: {}", location());
+            ensure!(allowed.contains(&suffix), "not in family {current}: {}", location());
             family.samples.push(sample);
         }
     }
@@ -63,14 +68,15 @@ pub(crate) fn parse(text: &str) -> Result<Families> {
 fn check(family: &Family) -> Result<()> {
     let mut seen = BTreeSet::new();
     for sample in &family.samples {
-        ensure!(seen.insert((&sample.name, &sample.labels)), "two samples {sample:?}");
+        ensure!(seen.insert((&sample.name, &sample.labels)), "duplicate sample {sample:?}");
         let is_valid = sample.value.is_finite() && (family.kind == "gauge" || sample.value >= 0.0);
         ensure!(is_valid, "{sample:?}");
     }
     if family.kind != "histogram" {
         return Ok(());
     }
-    // By the labels besides `le`: bounds and counts in order, and the count behind them.
+    // Bucket bounds and counts in order, keyed by the labels other than `le`. `_count` must follow
+    // the buckets.
     let mut series: BTreeMap<BTreeMap<String, String>, Vec<(f64, f64)>> = BTreeMap::new();
     for sample in &family.samples {
         let mut labels = sample.labels.clone();
@@ -118,15 +124,15 @@ fn sample(line: &str) -> Result<Sample> {
                     rest = &after[1..];
                     break;
                 }
-                _ => bail!("labels do not end"),
+                _ => bail!("unterminated label set"),
             }
         }
     }
     let value = rest.strip_prefix(' ').context("no space before the value")?;
-    Ok(Sample { name: name.to_owned(), labels, value: value.parse().context("no number")? })
+    Ok(Sample { name: name.to_owned(), labels, value: value.parse().context("invalid number")? })
 }
 
-/// A label value up to its closing quote, and what follows.
+/// Parses a label value up to its closing quote and returns it with the remaining text.
 fn quoted(text: &str) -> Result<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.char_indices();
@@ -141,7 +147,7 @@ fn quoted(text: &str) -> Result<(String, &str)> {
             other => value.push(other),
         }
     }
-    bail!("a label value does not end")
+    bail!("unterminated label value")
 }
 
 #[test]
@@ -158,7 +164,7 @@ fn rejects_invalid_format() {
         ("# HELP a x\n# TYPE a gauge\na NaN\n", "not a number"),
         (
             "# HELP a x\n# TYPE a histogram\na_bucket{le=\"1\"} 2\na_bucket{le=\"+Inf\"} 1\na_sum 1\na_count 1\n",
-            "falling",
+            "decreasing buckets",
         ),
         ("# HELP a x\n# TYPE a histogram\na_bucket{le=\"+Inf\"} 1\na_sum 1\na_count 2\n", "count"),
     ] {

@@ -1,4 +1,4 @@
-//! gRPC health checking and server reflection, by clients that know no definitions of ours.
+//! gRPC health checking and server reflection, using clients that do not know the etcd protos.
 
 use anyhow::{Context as _, Result, ensure};
 use prost::Message as _;
@@ -56,7 +56,7 @@ async fn health_tracks_leader_availability() -> Result<()> {
     cluster.close()
 }
 
-/// Asks one question on a stream of its own.
+/// Sends one reflection request on a new stream.
 async fn reflect(
     client: &mut ServerReflectionClient<Channel>,
     query: MessageRequest,
@@ -64,10 +64,10 @@ async fn reflect(
     let request = ServerReflectionRequest { host: "h".to_owned(), message_request: Some(query) };
     let requests = tokio_stream::iter([request.clone()]);
     let mut responses = client.server_reflection_info(requests).await?.into_inner();
-    let response = responses.next().await.context("no answer")??;
-    ensure!(response.original_request == Some(request), "another question was answered");
-    ensure!(responses.next().await.is_none(), "two answers to one question");
-    response.message_response.context("an empty answer")
+    let response = responses.next().await.context("no response")??;
+    ensure!(response.original_request == Some(request), "response echoes a different request");
+    ensure!(responses.next().await.is_none(), "more than one response");
+    response.message_response.context("empty response")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,8 +132,8 @@ async fn serves_v1alpha_reflection() -> Result<()> {
     >::default();
     let requests = tonic::Request::new(tokio_stream::iter([request]));
     let responses = client.streaming(requests, path.parse()?, codec).await?;
-    let response = responses.into_inner().next().await.context("no answer")??;
-    let list = response.message_response.context("an empty answer")?;
+    let response = responses.into_inner().next().await.context("no response")??;
+    let list = response.message_response.context("empty response")?;
     assert!(matches!(list, MessageResponse::ListServicesResponse(_)), "{list:?}");
     cluster.close()
 }

@@ -38,7 +38,7 @@ fn binary_keys_and_values_round_trip() -> Result<()> {
     assert_eq!(http.get("/kv/a%2F/../b%00//?rev=2")?.body, bytes);
     let fresh = http.request("GET", "/kv/a%2F/../b%00//", &[("If-None-Match", "\"3\"")], b"")?;
     assert_eq!(fresh.status, 304);
-    // The same key through the gateway: no tidying happened.
+    // Read the key through the gateway to confirm that the path was not normalized.
     let range = http.post("/v3/kv/range", &json!({"key": "YS8vLi4vYgAvLw=="}))?;
     assert_eq!(range.json()?["kvs"][0]["value"], "bmV3");
     assert_eq!(http.get("/kv/a/b")?.status, 404);
@@ -121,7 +121,7 @@ fn only_one_conditional_write_wins() -> Result<()> {
     let mut http = server.http();
     for round in 0..5 {
         let initial = http.request("PUT", "/kv/k", &[], b"start")?;
-        let etag = initial.header("etag").context("an etag")?.to_owned();
+        let etag = initial.header("etag").context("missing etag")?.to_owned();
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let (mut http, etag) = (server.http(), etag.clone());
@@ -146,7 +146,7 @@ fn only_one_conditional_write_wins() -> Result<()> {
     server.close()
 }
 
-/// One server-sent event: its name, id and data.
+/// Reads one server-sent event and returns its name, ID and data.
 fn event(lines: &mut Lines) -> Result<(String, Option<i64>, Value)> {
     let (mut name, mut id, mut data) = (String::new(), None, Value::Null);
     loop {
@@ -181,7 +181,7 @@ fn watch_streams_changes_and_resumes() -> Result<()> {
         ("delete", Some(4), &json!({"key": "p/a", "mod_revision": 4}))
     );
     drop(lines);
-    // Two keys in one revision: the first event has the id of what was seen before, the last its own.
+    // With two keys in one revision, only the last event advances the ID.
     let put = |key: &str| json!({"request_put": {"key": key, "value": "Mg=="}});
     http.post("/v3/kv/txn", &json!({"success": [put("cC94"), put("cC95")]}))?;
     let mut lines = Lines::get(server.port(), "/kv/p/?watch&prefix", &[("Last-Event-ID", "4")])?;

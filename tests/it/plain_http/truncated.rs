@@ -1,6 +1,5 @@
-//! Requests whose announced body breaks off, because a client died or its connection was cut: they
-//! change nothing, however much of them makes sense. Source: etcd issue 11713, where a value became
-//! empty.
+//! A request whose body is truncated by a client crash or disconnect must have no effect, even if
+//! the partial body parses. Source: etcd issue 11713, where a value became empty.
 
 use std::{
     io::{Read as _, Write as _},
@@ -16,7 +15,7 @@ const FORM: &str = "Content-Type: application/x-www-form-urlencoded\r\n";
 const PUT: &str = r#"{"key":"Y29uZg==","value":"Y3V0"}"#;
 const DELETE: &str = r#"{"key":"Y29uZg=="}"#;
 
-/// Sends a part of a request and no more; returns all of the answer.
+/// Sends a truncated request and returns the full response.
 fn send_truncated(port: u16, head: &str, part: &str, is_chunked: bool) -> Result<String> {
     let mut client = TcpStream::connect(("127.0.0.1", port))?;
     client.set_read_timeout(Some(Duration::from_secs(20)))?;

@@ -1,4 +1,4 @@
-//! Plain HTTP while authentication is on: no path is a way around it.
+//! No plain HTTP path may bypass authentication.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Server, default_deadline};
 use crate::support::http::{Http, Lines};
 
-/// Makes root, and a reader of what begins with `r/`; switches authentication on.
+/// Creates root and a user with read access to the prefix `r/`, then enables authentication.
 fn enable(http: &mut Http) -> Result<()> {
     let key = |text: &str| BASE64_STANDARD.encode(text);
     let permission = json!({"permType": "READ", "key": key("r/"), "range_end": key("r0")});
@@ -31,7 +31,7 @@ fn enable(http: &mut Http) -> Result<()> {
 fn login(http: &mut Http, name: &str) -> Result<String> {
     let response =
         http.post("/v3/auth/authenticate", &json!({"name": name, "password": "r"}))?.json()?;
-    Ok(response["token"].as_str().context("a token")?.to_owned())
+    Ok(response["token"].as_str().context("missing token")?.to_owned())
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn plain_http_enforces_authentication() -> Result<()> {
     }
     let response = http.request("GET", "/v2/keys/old", &[], b"")?.json()?;
     ensure!(response["errorCode"] == 110, "{response}");
-    // Nothing of that changed anything.
+    // The rejected requests had no effect.
     let unchanged = http.request("GET", "/kv/r/1", &[("Authorization", root)], b"")?;
     ensure!(unchanged.body == b"one", "{}", unchanged.text());
     check_watch_permissions(&server, reader, default_deadline())?;
@@ -90,7 +90,7 @@ fn plain_http_enforces_authentication() -> Result<()> {
     server.close()
 }
 
-/// `GHSA-xg4h-6gfc-h4m8`: the right to read a part is none to watch more.
+/// `GHSA-xg4h-6gfc-h4m8`: read permission on a range must not allow watching a wider one.
 fn check_watch_permissions(server: &Server, reader: &str, deadline: Instant) -> Result<()> {
     let token = [("Authorization", reader)];
     for (path, want) in [("/kv/r/?prefix&watch", 200), ("/kv/?prefix&watch", 403)] {

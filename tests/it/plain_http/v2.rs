@@ -56,14 +56,10 @@ fn wait_sends_headers_before_first_event() -> Result<()> {
     };
     assert_eq!(watchers(&mut http)?, 1);
     drop(lines);
-    wait::eventually_blocking(
-        "the waiter is forgotten",
-        std::time::Duration::from_secs(10),
-        || {
-            anyhow::ensure!(watchers(&mut http)? == 0);
-            Ok(())
-        },
-    )?;
+    wait::eventually_blocking("watcher is removed", std::time::Duration::from_secs(10), || {
+        anyhow::ensure!(watchers(&mut http)? == 0);
+        Ok(())
+    })?;
     server.close()
 }
 
@@ -96,7 +92,7 @@ fn restart_keeps_keys_index_history_and_expirations() -> Result<()> {
     assert_eq!(after.header("x-etcd-index"), before.header("x-etcd-index"));
     let node = |response: &crate::support::http::HttpResponse| -> Result<serde_json::Value> {
         let mut node = response.json()?["node"]["nodes"][0]["nodes"][0].clone();
-        node["ttl"] = json!("left open");
+        node["ttl"] = json!("ignored");
         Ok(node)
     };
     assert_eq!(node(&after)?, node(&before)?);

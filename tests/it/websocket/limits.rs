@@ -1,4 +1,4 @@
-//! Clients that send too much, or nonsense, or do not read.
+//! Websocket clients that send oversized or invalid data, or do not read.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ async fn rejects_oversized_messages() -> Result<()> {
             tokio::task::block_in_place(|| Http::new(port).post("/v3/kv/put", &large(bytes)))?;
         assert_eq!(*error, want.json()?);
     }
-    // More than any request may have, in one message and in one document of many messages.
+    // Exceed the hard limit, first with one message and then with one document split across
+    // messages.
     let mut socket = Socket::open(port, "/v3/kv/put").await?;
     let sent = socket.0.send(Message::binary(vec![b' '; 9 << 20])).await;
     match socket.next().await? {
@@ -75,7 +76,7 @@ async fn garbage_closes_only_its_own_websocket() -> Result<()> {
         let head = "GET /v3/watch HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAA\r\n\r\n";
         let mut bytes = head.as_bytes().to_vec();
-        // An unmasked frame first, so that nothing of it can be a message.
+        // Start with an unmasked frame, so that the random bytes cannot form a valid message.
         bytes.extend_from_slice(&[0x81, 0x7f & random.bits().to_le_bytes()[0]]);
         for _ in 0..round * 20 {
             bytes.extend_from_slice(&random.bits().to_le_bytes());
@@ -83,7 +84,7 @@ async fn garbage_closes_only_its_own_websocket() -> Result<()> {
         stream.write_all(&bytes).await?;
         let mut got = Vec::new();
         let read = timeout(TIMEOUT, stream.read_to_end(&mut got)).await;
-        ensure!(read.is_ok(), "round {round}: the connection stays");
+        ensure!(read.is_ok(), "round {round}: connection is still open");
         ensure!(got.starts_with(b"HTTP/1.1 101"), "round {round}");
         ensure!(got.ends_with(b"incorrect mask flag"), "round {round}");
     }
@@ -92,7 +93,7 @@ async fn garbage_closes_only_its_own_websocket() -> Result<()> {
     cluster.close()
 }
 
-/// Events that a client has not read wait where they are, not in memory made for them; all come.
+/// Unread events stay in the store instead of being buffered, and all are eventually delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_reader_gets_all_events_without_blocking_writers() -> Result<()> {
     const PUTS: usize = 300;
@@ -106,7 +107,7 @@ async fn slow_reader_gets_all_events_without_blocking_writers() -> Result<()> {
         let value = format!("{index}:{value}");
         timeout(Duration::from_secs(5), put(port, "k", &value))
             .await
-            .context("a put waits for the reader")??;
+            .context("put blocked on the slow reader")??;
     }
     let mut next = 0;
     while next < PUTS {

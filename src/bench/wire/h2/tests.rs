@@ -1,10 +1,10 @@
-//! A client against answers that are written out byte by byte.
+//! Tests the client against handcrafted server frames.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a server may send for three calls: one fine, one refused, one reset.
+/// Returns server frames for successful, rejected and reset calls.
 fn server_bytes() -> Vec<u8> {
     let mut bytes = vec![];
     frame(&mut bytes, SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100, 0, 4, 0, 1, 0, 0]);
@@ -24,7 +24,7 @@ fn server_bytes() -> Vec<u8> {
     frame(&mut bytes, HEADERS, END_STREAM, 3, &rejected[..9]);
     frame(&mut bytes, CONTINUATION, END_HEADERS, 3, &rejected[9..]);
     frame(&mut bytes, RST_STREAM, 0, 5, &[0, 0, 0, 8]);
-    // Frames of a stream that is gone are dropped.
+    // Frames for a closed stream are dropped.
     frame(&mut bytes, DATA, END_STREAM, 5, b"late");
     frame(&mut bytes, HEADERS, END_HEADERS, 7, &[0x88]);
     frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 7, &[0xbe]);
@@ -133,7 +133,7 @@ fn queues_body_larger_than_window() {
         frame(&mut grant, WINDOW_UPDATE, 0, 1, &50_000_u32.to_be_bytes());
         codec.feed(&grant, &mut vec![]).unwrap();
         let more = data_frames(&codec.output);
-        assert!(!more.is_empty(), "a grant lets something out");
+        assert!(!more.is_empty(), "a window update releases data");
         sent.extend(more);
     }
     let first: Vec<u8> = sent.iter().filter(|f| f.0 == 1).flat_map(|f| f.2.clone()).collect();

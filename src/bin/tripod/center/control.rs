@@ -1,6 +1,7 @@
-//! What `tripod center drill` asks of `tripod center up`: to take a center away, and to bring it back after a time.
+//! The control socket over which `tripod center drill` requests temporary faults from `tripod
+//! center up`.
 //!
-//! The time is kept by `up`, so a center comes back even if whoever asked has died.
+//! `up` owns the timer, so the center is restored even if the drill process dies.
 
 use std::{
     io,
@@ -15,36 +16,37 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// The socket, in the folder of the members.
+/// Name of the socket in the deployment directory.
 const SOCKET_FILE: &str = "up.sock";
-/// Bytes of a request or an answer.
+/// Maximum size of a request or response.
 const LINE_BYTES_MAX: u64 = 4_096;
-/// Time for a request to be written: nobody looks after the members meanwhile.
+/// Timeout for serving a request. It is short because members are not supervised in the meantime.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for its answer.
+/// How long the client waits for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How a center is taken away.
+/// The fault to inject into a center.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FaultKind {
-    /// Its lines to all others are cut; its members run on
+    /// Partition the center from all others; its members keep running
     #[value(alias = "cut")]
     #[serde(rename = "cut")]
     Partition,
-    /// Its members stand still, with their connections open
+    /// Pause the center's members (SIGSTOP), leaving their connections open
     #[value(alias = "freeze")]
     #[serde(rename = "freeze")]
     Pause,
-    /// Its members are killed
+    /// Kill the center's members (SIGKILL)
     Kill,
-    /// Its leader hands over, as before maintenance, and nothing else happens; this works on real machines, too
+    /// Only transfer leadership out of the center, as before maintenance; also works on real
+    /// deployments
     #[value(alias = "move")]
     #[serde(rename = "move")]
     MoveLeader,
 }
 
-/// Takes a center away.
+/// A request to inject a fault into a center.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Request {
     pub(super) center: String,
@@ -53,10 +55,10 @@ pub(super) struct Request {
     pub(super) seconds: u64,
 }
 
-/// Why it was not done.
+/// Success, or the reason the request was rejected.
 type Response = Result<(), String>;
 
-/// Where requests arrive. The file goes with it.
+/// The listening socket. Its file is removed on drop.
 pub(super) struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
@@ -64,14 +66,13 @@ pub(super) struct ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // Gone already.
+        // The file may already have been removed.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
 impl ControlSocket {
-    /// # Errors
-    /// The socket cannot be made.
+    /// Binds the socket in `dir`, replacing any stale socket file.
     pub(super) fn bind(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(SOCKET_FILE);
         if path.exists() {
@@ -79,16 +80,16 @@ impl ControlSocket {
                 .with_context(|| format!("cannot remove {}", path.display()))?;
         }
         let listener = UnixListener::bind(&path);
-        let listener = listener.with_context(|| format!("cannot make {}", path.display()))?;
+        let listener = listener.with_context(|| format!("failed to bind {}", path.display()))?;
         Ok(Self { listener, path })
     }
 
-    /// Somebody who asks. Cancel safe.
+    /// Accepts a connection. Cancel safe.
     pub(super) async fn accept(&self) -> io::Result<UnixStream> {
         Ok(self.listener.accept().await?.0)
     }
 
-    /// Answers his request by `act`.
+    /// Reads one request and responds with the result of `handler`.
     pub(super) async fn serve(
         accepted: io::Result<UnixStream>,
         handler: impl FnOnce(Request) -> Response,
@@ -101,19 +102,19 @@ impl ControlSocket {
             stream.write_all(response.as_bytes()).await?;
             anyhow::Ok(())
         };
-        // Whoever asked has gone, or was no drill.
+        // Ignore clients that disconnect or send an invalid request.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
     }
 }
 
-/// Asks the `up` that runs the members in `dir`.
+/// Sends a request to the `up` process that manages `dir`.
 ///
 /// # Errors
-/// It does not run, or refuses.
+/// Fails if `up` is not running or rejects the request.
 pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<()> {
     let exchange = async {
         let stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.with_context(|| {
-            format!("no 'tripod center up' runs the members in {}: start it first", dir.display())
+            format!("'tripod center up' is not running in {}; start it first", dir.display())
         })?;
         let mut stream = BufReader::new(stream);
         let request = serde_json::to_string(request)? + "\n";
@@ -122,20 +123,20 @@ pub(super) async fn send(dir: &Path, request: &Request) -> anyhow::Result<()> {
     };
     match tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
-        .context("'tripod center up' does not answer")??
+        .context("timed out waiting for 'tripod center up'")??
     {
         Ok(()) => Ok(()),
         Err(reason) => bail!(reason),
     }
 }
 
-/// The `up` that runs the members in `dir` is still there.
+/// Checks that the `up` process that manages `dir` is still running.
 ///
 /// # Errors
-/// It has ended, and its members with it.
+/// Fails if it has exited, which also stops its members.
 pub(super) async fn check_running(dir: &Path) -> anyhow::Result<()> {
     let stream = UnixStream::connect(dir.join(SOCKET_FILE)).await;
-    stream.map(drop).context("'tripod center up' has ended, and all members with it")
+    stream.map(drop).context("'tripod center up' has exited and its members have stopped")
 }
 
 async fn read_message<T: serde::de::DeserializeOwned>(

@@ -1,4 +1,5 @@
-//! `tripod center drill`: takes a center away, measures what clients of the others see, and compares it with the plan.
+//! `tripod center drill`: fails a center, measures the RTO and RPO seen by clients of the other
+//! centers, and compares them with the plan.
 
 use std::{
     cell::RefCell,
@@ -26,31 +27,31 @@ use super::{
 };
 use crate::ctl::Remote;
 
-/// Writing before the fault, to have something to compare with.
+/// How long clients write before the fault to establish a baseline, and again after it.
 const WARMUP: Duration = Duration::from_secs(1);
-/// Time after a failed write before the next attempt.
+/// Delay before retrying a failed write.
 const RETRY_BACKOFF: Duration = Duration::from_millis(10);
-/// Longest time for the leader to come home after its center is back.
+/// How long to wait for leadership to return to the preferred center.
 const FAILBACK_TIMEOUT: Duration = Duration::from_secs(90);
-/// How often it is looked for.
+/// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Keys that the drill writes.
+/// Prefix of the keys written during a drill.
 const KEY_PREFIX: &str = "tripod/drill/";
-/// Reports of drills, by their time.
+/// Prefix of stored drill reports, which are keyed by Unix time.
 const REPORT_PREFIX: &str = "tripod/drills/";
 
 /// Arguments of `center drill`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DrillArgs {
-    /// The center to lose, or whose leader moves
+    /// Center to fail, or to transfer leadership out of
     center: String,
-    /// How it is lost
+    /// Fault to inject
     #[arg(long, alias = "how", value_enum, default_value = "partition")]
     fault: FaultKind,
-    /// For how long, in seconds
+    /// Duration of the fault
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(5..=3_600))]
     seconds: u64,
-    /// What 'up' wrote
+    /// Directory created by 'up' or 'render'
     #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
     dir: PathBuf,
     /// Print the report as JSON
@@ -58,7 +59,7 @@ pub(crate) struct DrillArgs {
     json: bool,
 }
 
-/// What a drill found. Times in milliseconds.
+/// The results of a drill. Times are in milliseconds.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -66,30 +67,30 @@ struct Report {
     #[serde(rename = "how")]
     fault: FaultKind,
     seconds: u64,
-    /// Longest time in which a client of another center had no write acknowledged.
+    /// Measured RTO: the longest gap between acknowledged writes for a client of another center.
     #[serde(rename = "pauseMs")]
     rto_ms: f64,
     #[serde(rename = "plannedPauseMs")]
     planned_rto_ms: (f64, f64),
-    /// Writes acknowledged while it lasted.
+    /// Number of writes acknowledged during the drill.
     written: u64,
-    /// Of these, gone afterwards.
+    /// Measured RPO: the number of acknowledged writes missing afterward.
     lost: u64,
-    /// Who led meanwhile, with its center.
+    /// The leader during the fault, and its center.
     leader: Option<(String, String)>,
     planned_leader: String,
-    /// From the center's return until the leader was where it belongs.
+    /// Time from the center's recovery until leadership returned to the preferred center.
     #[serde(rename = "homeMs")]
     failback_ms: Option<f64>,
 }
 
-/// One client, which overwrites a key of its own with growing numbers.
+/// A client that repeatedly writes an increasing counter to its own key.
 struct Writer {
     remote: Remote,
     key: String,
-    /// The last number that was acknowledged.
+    /// The last acknowledged counter value.
     acknowledged: u64,
-    /// When that was.
+    /// Time of the last acknowledgment.
     last_ack: Instant,
     longest_gap: Duration,
 }
@@ -97,7 +98,7 @@ struct Writer {
 impl Writer {
     async fn run(&mut self, deadline: Instant) {
         let mut counter = self.acknowledged;
-        // The first one connects, and shows nothing.
+        // The first write establishes the connection and is not measured.
         let _ = self.remote.put(&self.key, "0").await;
         self.last_ack = Instant::now();
         while Instant::now() < deadline {
@@ -124,15 +125,17 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let preferred_center = preferred_leader.center.as_str();
     if args.fault == FaultKind::MoveLeader && args.center != preferred_center {
         bail!(
-            "center {} does not lead: {preferred_center} does, so move the leader from there",
+            "center {} is not the preferred leader center; transfer leadership from \
+         {preferred_center} instead",
             args.center
         );
     }
-    // Else nothing would be measured, and the plan speaks of a leader that is in its place.
+    // The plan assumes that the leader starts in the preferred center; otherwise the measurement is
+    // meaningless.
     if wait_for_preferred_leader(&manifest, args, preferred_center).await?.is_none() {
-        bail!("the leader is not in the center that should lead: see 'tripod center status'");
+        bail!("the leader is not in the preferred center; see 'tripod center status'");
     }
-    let planned = outcome.leader.as_ref().context("checked")?;
+    let planned = outcome.leader.as_ref().context("the plan predicts no leader")?;
     let survivors = manifest.members().filter(|(center, member)| {
         center.name != args.center && !member.learner && serving.contains(&member.name)
     });
@@ -163,11 +166,11 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
         control::send(&args.dir, &request).await?;
         if !args.json {
             output::print_line(&format!(
-                "center {} is away for {} s; it comes back by itself",
+                "center {} is unavailable for {} s and will be restored automatically",
                 args.center, args.seconds
             ));
         }
-        // Late enough for a successor, and before the center is back.
+        // Sample the leader after the election but before the center is restored.
         let sample_at = Instant::now() + fault_duration * 4 / 5;
         while Instant::now() < sample_at {
             control::check_running(&args.dir).await?;
@@ -210,12 +213,13 @@ pub(super) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     output::print_line(&if args.json { text } else { report.table() });
     ensure!(
         lost == 0,
-        "{lost} acknowledged writes are gone: please report this with the members' logs"
+        "{lost} acknowledged writes were lost; please report this bug and include the \
+         member logs"
     );
     Ok(())
 }
 
-/// What the plan says of it; refused where it would stop all writes.
+/// Returns the planned outcome of the drill, or an error if it would stop all writes.
 fn check_drill(
     manifest: &Manifest,
     args: &DrillArgs,
@@ -233,26 +237,31 @@ fn check_drill(
     let outcome = Plan::simulate(manifest, &faults);
     if outcome.leader.is_none() {
         let reason = if missing.is_empty() {
-            "the others have no majority: give them more voters in the manifest".to_owned()
+            "the other centers have no quorum; add voters to them in the manifest".to_owned()
         } else {
             format!("members already down: {}; restore them first", missing.join(", "))
         };
-        bail!("without center {} nobody could write, so it stays. {reason}", args.center);
+        bail!(
+            "drill rejected because losing center {} would stop all writes: {reason}",
+            args.center
+        );
     }
     let can_confirm = manifest.has_remote_quorum_without(|center, member| {
         center.name == args.center || !serving.contains(&member.name)
     });
     if manifest.requires_remote_quorum() && !can_confirm && args.fault != FaultKind::MoveLeader {
         bail!(
-            "without center {} nobody could confirm writes, which all wait for the other site ('durability: site'), so it \
-             stays. With 'when-site-lost: fall-back' they would go on",
+            "drill rejected: without center {}, no other site could confirm writes as \
+             required by 'durability: site'; set 'when-site-lost: fall-back' to let writes \
+             continue",
             args.center
         );
     }
     Ok(outcome)
 }
 
-/// Waits until the leader is in the center that should lead, and tells how long that took.
+/// Waits until the leader is in the preferred center. Returns the elapsed time, or `None` on
+/// timeout.
 async fn wait_for_preferred_leader(
     manifest: &Manifest,
     args: &DrillArgs,
@@ -274,11 +283,11 @@ impl Report {
         let seconds = |ms: f64| format!("{:.2} s", ms / 1e3);
         let (min, max) = self.planned_rto_ms;
         let planned = if max == 0.0 {
-            "no time".to_owned()
+            "0 s".to_owned()
         } else {
             format!("{} to {}", seconds(min), seconds(max))
         };
-        let leader = self.leader.as_ref().map_or("nobody".to_owned(), |(_, center)| center.clone());
+        let leader = self.leader.as_ref().map_or("none".to_owned(), |(_, center)| center.clone());
         let failback =
             self.failback_ms.map_or("timed out".to_owned(), |ms| format!("after {}", seconds(ms)));
         let row = |name: &str, planned: String, measured: String| {
@@ -287,13 +296,13 @@ impl Report {
         output::table(
             &["", "planned", "measured"],
             &[
-                row("no writes for", planned, seconds(self.rto_ms)),
+                row("RTO (write downtime)", planned, seconds(self.rto_ms)),
                 row(
-                    "acknowledged writes lost",
-                    "none".into(),
+                    "RPO (acknowledged writes lost)",
+                    "0".into(),
                     format!("{} of {}", self.lost, self.written),
                 ),
-                row("leader meanwhile in", self.planned_leader.clone(), leader),
+                row("leader center during fault", self.planned_leader.clone(), leader),
                 row("leader failback", "automatic".into(), failback),
             ],
         )
@@ -318,10 +327,10 @@ mod tests {
         };
         assert_eq!(check("", "remote", FaultKind::Partition, &[]), Ok(()));
         let error = check("", "production", FaultKind::Partition, &["d1"]).unwrap_err();
-        assert!(error.contains("d1 do not serve already"), "{error}");
+        assert!(error.contains("members already down: d1"), "{error}");
         let site = "\ndurability: site\n";
         let error = check(site, "remote", FaultKind::Kill, &[]).unwrap_err();
-        assert!(error.contains("nobody could confirm writes"), "{error}");
+        assert!(error.contains("no other site could confirm writes"), "{error}");
         assert_eq!(check(site, "production", FaultKind::Kill, &[]), Ok(()));
         assert!(check(site, "production", FaultKind::Kill, &["r2", "r3"]).is_err());
         assert_eq!(

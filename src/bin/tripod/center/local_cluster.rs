@@ -1,7 +1,8 @@
-//! `tripod center up`: every member of a manifest on this machine, each on a machine of its own as far as it can tell.
+//! `tripod center up`: runs every member of a manifest locally, each in its own network namespace.
 //!
-//! What `render` writes is started as it stands: the same configuration, certificates and command line, in the
-//! member's folder. Members that end are started again after a while, as their systemd unit says.
+//! The output of `render` is used unmodified: each member runs in its own directory with the same
+//! configuration, certificates and command line as in production. Members that exit are restarted
+//! after a delay, as their systemd units would be.
 
 use std::{
     fs::{File, OpenOptions},
@@ -31,19 +32,19 @@ use super::{
 };
 use crate::signals::StopSignals;
 
-/// As `RestartSec` of the units.
+/// Matches `RestartSec` in the systemd units.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// How often the members are looked after.
+/// Interval between supervision passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for the members to stop.
+/// How long to wait for members to stop before killing them.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// A start that takes longer says where to look.
+/// If startup takes longer than this, print the log path of a member that is not ready.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(30);
-/// Held while the members run: there is one such network on a machine.
+/// Locked while the members run, because a host supports only one simulated network.
 const LOCK_FILE: &str = "/run/tripod-center-up.lock";
-/// The log of a member, in its folder.
+/// Name of the log file in each member's directory.
 const LOG_FILE: &str = "log";
-/// Longest time for which a center is taken away.
+/// Maximum duration of an injected fault.
 const FAULT_SECONDS_MAX: u64 = 3_600;
 
 /// One member and its process.
@@ -53,28 +54,28 @@ struct Machine {
     dir: PathBuf,
     namespace: String,
     child: Option<Child>,
-    /// When it is started again; not before.
+    /// Earliest time at which the process is restarted.
     restart_at: Instant,
 }
 
-/// A center that is away until then.
+/// An injected fault and its expiry time.
 struct ActiveFault {
     center: usize,
     kind: FaultKind,
     until: Instant,
 }
 
-/// Runs until it is told to stop.
+/// Runs the cluster until a stop signal arrives.
 pub(super) async fn run(file: &Path, dir: &Path) -> anyhow::Result<()> {
     let (manifest, text) = super::read_manifest(file)?;
     let is_root = rustix::process::geteuid().is_root();
-    ensure!(is_root, "'tripod center up' makes network namespaces: run it as root");
+    ensure!(is_root, "'tripod center up' creates network namespaces and must be run as root");
     let mut signals = StopSignals::new()?;
-    // Before anything is touched: two would take each other's devices.
+    // Lock first, since two instances would use the same network devices.
     let lock = File::create(LOCK_FILE).with_context(|| format!("cannot write {LOCK_FILE}"))?;
     ensure!(
         lock.try_lock().is_ok(),
-        "another 'tripod center up' runs on this machine: stop it first"
+        "'tripod center up' is already running on this machine; stop it first"
     );
     let wan = Wan::new(&manifest)?;
     render::write(&manifest, &text, dir, &[])?;
@@ -100,11 +101,11 @@ pub(super) async fn run(file: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells when everybody serves, and what to do then.
+/// Prints startup progress, then usage hints once all members are ready.
 async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let count = manifest.members().count();
     output::print_line(&format!(
-        "starting {count} members, each in a network of its own, under {}",
+        "starting {count} members in separate network namespaces, with data in {}",
         dir.display()
     ));
     let started = Instant::now();
@@ -115,7 +116,7 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
         if serving.len() > ready {
             ready = serving.len();
             output::print_line(&format!(
-                "[{:.1} s] {ready} of {count} serve",
+                "[{:.1} s] {ready} of {count} members ready",
                 started.elapsed().as_secs_f64()
             ));
         }
@@ -125,7 +126,7 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
             if let Some((_, member)) = missing {
                 let log = dir.join(&member.name).join(LOG_FILE);
                 output::print_line(&format!(
-                    "{} does not serve yet; its log may say why: {}",
+                    "{} is not ready yet; check its log: {}",
                     member.name,
                     log.display()
                 ));
@@ -149,7 +150,8 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
 }
 
 struct LocalCluster {
-    /// This one; what is put in its place meanwhile runs from the next start on.
+    /// Path to the current executable. If the file is replaced, members pick it up on their next
+    /// restart.
     binary: PathBuf,
     wan: Wan,
     centers: Vec<String>,
@@ -172,11 +174,11 @@ impl LocalCluster {
             restart_at: Instant::now(),
         };
         let machines = manifest.members().map(machine).collect();
-        let binary = std::env::current_exe().context("cannot find this program")?;
+        let binary = std::env::current_exe().context("failed to locate the current executable")?;
         Ok(Self { binary, wan, centers, machines, faults: Vec::new() })
     }
 
-    /// Brings back centers whose time is over, and starts members that do not run.
+    /// Clears expired faults and starts members that are not running.
     fn supervise(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let expired: Vec<ActiveFault> =
@@ -187,7 +189,7 @@ impl LocalCluster {
                 FaultKind::Pause => self.signal(center, Signal::CONT),
                 FaultKind::Kill | FaultKind::MoveLeader => {}
             }
-            output::print_line(&format!("center {} is back", self.centers[center]));
+            output::print_line(&format!("center {} restored", self.centers[center]));
         }
         for machine in &mut self.machines {
             if let Some(child) = &mut machine.child {
@@ -212,10 +214,14 @@ impl LocalCluster {
         };
         if let Some(fault) = self.faults.first() {
             let name = &self.centers[fault.center];
-            return Err(format!("center {name} is away already: wait until it is back"));
+            return Err(format!(
+                "center {name} already has an active fault; wait until it is restored"
+            ));
         }
         if !(1..=FAULT_SECONDS_MAX).contains(seconds) {
-            return Err(format!("a center is taken away for 1 to {FAULT_SECONDS_MAX} seconds"));
+            return Err(format!(
+                "fault duration must be between 1 and {FAULT_SECONDS_MAX} seconds"
+            ));
         }
         let until = Instant::now() + Duration::from_secs(*seconds);
         match kind {
@@ -228,11 +234,11 @@ impl LocalCluster {
                 self.signal(center, Signal::KILL);
             }
             FaultKind::MoveLeader => {
-                return Err("a leader moves by itself: nothing is taken away".to_owned());
+                return Err("leadership transfer is not an injectable fault".to_owned());
             }
         }
         self.faults.push(ActiveFault { center, kind: *kind, until });
-        output::print_line(&format!("center {name} is away for {seconds} s"));
+        output::print_line(&format!("center {name} is unavailable for {seconds} s"));
         Ok(())
     }
 
@@ -244,7 +250,7 @@ impl LocalCluster {
 
     async fn stop(mut self) {
         for machine in &self.machines {
-            // A frozen one hears nothing.
+            // A paused process cannot handle SIGTERM.
             machine.signal(Signal::CONT);
             machine.signal(Signal::TERM);
         }
@@ -253,8 +259,8 @@ impl LocalCluster {
             let Some(child) = &mut machine.child else { continue };
             let remaining = deadline.saturating_duration_since(Instant::now());
             if timeout(remaining, child.wait()).await.is_err() {
-                output::print_line(&format!("{} does not stop and is killed", machine.name));
-                // It has ended meanwhile.
+                output::print_line(&format!("{} did not stop in time; killing it", machine.name));
+                // The process may already have exited.
                 let _ = child.kill().await;
             }
         }
@@ -262,7 +268,8 @@ impl LocalCluster {
 }
 
 impl Machine {
-    /// The command of its systemd unit, in its network and with the death of this process as its own.
+    /// Runs the systemd unit's command in the member's namespace. The child is killed if this
+    /// process dies.
     fn start(&self, binary: &Path) -> anyhow::Result<Child> {
         let log = self.dir.join(LOG_FILE);
         let log_file = OpenOptions::new().create(true).append(true).open(&log);
@@ -284,7 +291,7 @@ impl Machine {
     fn signal(&self, signal: Signal) {
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.and_then(Pid::from_raw) {
-            // It has ended meanwhile.
+            // The process may already have exited.
             let _ = kill_process(pid, signal);
         }
     }
@@ -292,7 +299,7 @@ impl Machine {
     fn report_exit(&self, status: ExitStatus) {
         let (name, log) = (&self.name, self.dir.join(LOG_FILE));
         output::print_line(&format!(
-            "member {name} has ended ({status}) and is started again; its log: {}",
+            "member {name} exited ({status}) and will be restarted; see {}",
             log.display()
         ));
     }

@@ -1,7 +1,8 @@
-//! The folder that `tripod center render` writes: one folder a machine, and one for clients.
+//! Writes the output of `tripod center render`: one directory per machine and one for clients.
 //!
-//! Doing it again brings everything up to date: configurations follow the manifest, certificates are kept until they
-//! no longer fit or are about to expire, and the authority is never replaced.
+//! Rendering again updates the output in place. Configuration files follow the manifest,
+//! certificates are reused until they no longer match or are close to expiry, and the CA is never
+//! replaced.
 
 use std::{
     fs,
@@ -20,27 +21,27 @@ use tripod::{
     net::tls::{CertificateAuthority, Subject, read_cert_info},
 };
 
-/// The manifest that the folder was made from.
+/// Copy of the manifest from which the directory was rendered.
 const MANIFEST_FILE: &str = "manifest.yaml";
-/// The variables of clients, one a line.
+/// Environment variables for clients, one per line.
 pub(super) const ENV_FILE: &str = "env";
-/// The user of the client's certificate; the one that may do everything once authentication is on.
+/// Common name of the client certificate. This user has full permissions once authentication is
+/// enabled.
 const CLIENT_USER: &str = "root";
 
-/// Seconds of a day.
 const DAY_SECS: i64 = 24 * 3600;
-/// Clocks of machines differ.
+/// Certificates are backdated to tolerate clock skew.
 const BACKDATE_SECS: i64 = 300;
-/// Days that a certificate lives, and that it must have left to be kept.
+/// Certificate lifetime, and the minimum remaining lifetime for reuse.
 const CERT_DAYS: i64 = 730;
 const DAYS_LEFT_MIN: i64 = 365;
-/// Days that the authority lives.
+/// CA lifetime.
 const CA_DAYS: i64 = 7_300;
 
-/// Writes or updates the folder.
+/// Creates or updates the output directory.
 ///
 /// # Errors
-/// The folder belongs to another cluster, or cannot be written; then nothing in it was changed.
+/// Fails on I/O errors, or without changing anything if the directory belongs to another cluster.
 pub(super) fn write(
     manifest: &Manifest,
     text: &str,
@@ -49,7 +50,7 @@ pub(super) fn write(
 ) -> anyhow::Result<()> {
     let is_known = |name: &&String| manifest.members().any(|(_, member)| member.name == **name);
     if let Some(unknown) = joining.iter().find(|name| !is_known(name)) {
-        bail!("there is no member {unknown} in the manifest");
+        bail!("member {unknown} is not in the manifest");
     }
     check_output_dir(manifest, dir)?;
     let joining = &joining_members(manifest, dir, joining)?[..];
@@ -75,17 +76,18 @@ pub(super) fn write(
         ensure_certificate(ca, &browser, "", Vec::new())?;
     }
     write_atomic(&client.join(ENV_FILE), &client_env(manifest, &client)?)?;
-    // Last: it says that the folder is whole.
+    // Written last, to mark the directory as complete.
     write_atomic(&dir.join(MANIFEST_FILE), text)
 }
 
-/// What to do with the folder, for people.
+/// Returns deployment instructions for the operator.
 pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     let mut text = format!(
-        "{} has a folder for each machine. As root, on a machine that reaches them all:\n\n",
+        "{} contains one directory per machine. Run as root on a host with SSH access to \
+         all of them:\n\n",
         dir.display()
     );
-    // Where one does not serve again the others stay as they are.
+    // Chain with `&&` so that the rollout stops at the first member that fails to come up.
     let line = |(_, member): (_, &Member)| {
         let (dir, name, address) = (dir.display(), &member.name, member.address);
         let scp_host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
@@ -105,28 +107,31 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     if manifest.tls {
         let ca_dir = dir.join(CA_DIR);
         text += &format!(
-            "\n\nKeep {} offline, and bring it back to render again: whoever has it can join the cluster.",
+            "\n\nStore {} offline and restore it before rendering again. Anyone with the \
+             CA key can join the cluster.",
             ca_dir.display()
         );
     }
     text
 }
 
-/// The variables of the folder's client, as names and values.
+/// Returns the client environment variables as name-value pairs.
 ///
 /// # Errors
-/// The folder was not made by `render` or `up`.
+/// Fails if `dir` was not created by `render` or `up`.
 pub(super) fn read_client_env(dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
     let path = dir.join(CLIENT_DIR).join(ENV_FILE);
     let text = fs::read_to_string(&path).with_context(|| {
         let path = path.display();
-        format!("cannot read {path}; is the cluster up here? Else name the folder that 'render' wrote with --dir")
+        format!(
+            "failed to read {path}; use --dir to specify the directory created by 'render' or 'up'"
+        )
     })?;
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-/// The manifest that the folder was made from.
+/// Loads the manifest from which `dir` was rendered.
 pub(super) fn load_manifest(dir: &Path) -> anyhow::Result<Manifest> {
     Ok(super::read_manifest(&dir.join(MANIFEST_FILE))?.0)
 }
@@ -142,34 +147,36 @@ fn client_env(manifest: &Manifest, client: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Another cluster's folder is left alone.
+/// Rejects a directory that holds unrelated files or an incompatible cluster.
 fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let path = dir.join(MANIFEST_FILE);
     if !path.exists() {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
             && !dir.join(CA_DIR).exists()
         {
-            bail!("{} holds other things: choose a new folder", dir.display());
+            bail!("{} contains unrelated files; choose a new directory", dir.display());
         }
         return Ok(());
     }
-    let old =
-        load_manifest(dir).with_context(|| format!("{} was changed by hand", path.display()))?;
+    let old = load_manifest(dir).with_context(|| {
+        format!("failed to load {}; it may have been edited manually", path.display())
+    })?;
     let (known, new) = (&old.cluster.value, &manifest.cluster.value);
     if known != new {
-        bail!("{} belongs to cluster {known}, not {new}: choose another folder", dir.display());
+        bail!("{} belongs to cluster {known}, not {new}; choose another directory", dir.display());
     }
     if old.tls != manifest.tls {
         bail!(
-            "a running cluster cannot change 'tls': members with and without do not understand each other. \
-             Choose a new folder if it never ran"
+            "cannot change 'tls' for an existing cluster, because TLS and plaintext \
+             members cannot communicate; choose a new directory if the cluster was never \
+             started"
         );
     }
     Ok(())
 }
 
-/// Those that are named, and those that joined by an earlier configuration. Voters that the running cluster does not know
-/// would found a second one.
+/// Returns the members in `requested` plus those previously rendered as joining. Rejects any other
+/// new voter, since it would bootstrap a second cluster.
 fn joining_members(
     manifest: &Manifest,
     dir: &Path,
@@ -190,7 +197,8 @@ fn joining_members(
         let is_known = old.members().any(|(_, known)| known.name == *name && !known.learner);
         if !is_known && !member.learner && !joining.contains(name) {
             bail!(
-                "member {name} is new: say --joining {name} if the cluster runs already, or choose a new folder if it never did"
+                "member {name} is new; pass --joining {name} if the cluster is running, or \
+                 choose a new directory if it was never started"
             );
         }
     }
@@ -211,8 +219,8 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Certifi
     let has_certificate = |entry: fs::DirEntry| entry.path().join(CERT_FILE).exists();
     if fs::read_dir(root)?.flatten().any(has_certificate) {
         bail!(
-            "{} is not here, and has signed the certificates that are: bring it back for this, or choose a new folder for \
-             a new cluster",
+            "CA directory {} is missing, but certificates signed by it exist; restore it, \
+             or choose a new directory for a new cluster",
             dir.display()
         );
     }
@@ -227,7 +235,8 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Certifi
     Ok(ca)
 }
 
-/// A certificate in `folder`, beside the authority's: the one that is there, if it fits and lives on.
+/// Writes a certificate and the CA certificate to `dir`. An existing certificate is reused if it
+/// still matches and is not close to expiry.
 fn ensure_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
@@ -269,10 +278,10 @@ fn ensure_certificate(
 fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir)
         .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)))
-        .with_context(|| format!("cannot make the folder {}", dir.display()))
+        .with_context(|| format!("failed to create directory {}", dir.display()))
 }
 
-/// Writes a file whole or not at all.
+/// Replaces a file atomically.
 fn write_atomic(path: &Path, text: &str) -> anyhow::Result<()> {
     let mut temp_path: PathBuf = path.to_owned();
     temp_path.as_mut_os_string().push(".part");
@@ -303,7 +312,7 @@ mod tests {
         assert!(read("p1/tripod.yaml").contains("10.81.1.9:2380"));
         fs::rename(out.join("authority"), dir.path().join("offline")).unwrap();
         let error = write(CITY).unwrap_err().to_string();
-        assert!(error.contains("bring it back"), "{error}");
+        assert!(error.contains("restore it"), "{error}");
         assert!(read("p1/tripod.yaml").contains("10.81.1.9:2380"), "nothing was changed");
         fs::rename(dir.path().join("offline"), out.join("authority")).unwrap();
         let error = write(&CITY.replace("cluster: city", "cluster: town")).unwrap_err();
@@ -333,7 +342,7 @@ mod tests {
         let config = fs::read_to_string(out.join("d2/tripod.yaml")).unwrap();
         assert!(
             config.contains(deploy::JOIN_EXISTING_LINE),
-            "once it has joined it never founds one"
+            "a joined member never bootstraps a cluster"
         );
         let error = write(&format!("{CITY}\ntls: false\n"), &[]).unwrap_err().to_string();
         assert!(error.contains("cannot change 'tls'"), "{error}");

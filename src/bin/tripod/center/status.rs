@@ -1,4 +1,4 @@
-//! `tripod center status`: who leads, who lags, and what the loss of a site would take with it.
+//! `tripod center status`: shows member roles, replication lag and the current RPO of each site.
 
 use std::{path::Path, time::Duration};
 
@@ -17,10 +17,10 @@ use tripod::{
 use super::render;
 use crate::ctl::Remote;
 
-/// A member that takes longer does not answer.
+/// A member that does not respond within this time is reported as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a member said, if it did.
+/// A member and its status, if it responded.
 struct MemberStatus<'a> {
     center: &'a Center,
     member: &'a Member,
@@ -36,7 +36,7 @@ impl MemberStatus<'_> {
     }
 }
 
-/// Asks all members of the manifest at once.
+/// Queries all members of the manifest concurrently.
 async fn query_members<'a>(
     manifest: &'a Manifest,
     dir: &Path,
@@ -57,7 +57,7 @@ async fn query_members<'a>(
     Ok(join_all(manifest.members().map(query)).await)
 }
 
-/// Names of the members that serve and know a leader.
+/// Returns the names of the members that are reachable and have a leader.
 pub(super) async fn serving_members(
     manifest: &Manifest,
     dir: &Path,
@@ -68,7 +68,7 @@ pub(super) async fn serving_members(
     Ok(statuses.iter().filter(is_serving).map(|entry| entry.member.name.clone()).collect())
 }
 
-/// The member that leads, and its center.
+/// Returns the names of the leader and its center.
 pub(super) async fn find_leader(
     manifest: &Manifest,
     dir: &Path,
@@ -78,23 +78,23 @@ pub(super) async fn find_leader(
     Ok(leader.map(|leader| (leader.member.name.clone(), leader.center.name.clone())))
 }
 
-/// Has the leader hand over to a voter of this center.
+/// Transfers leadership to a voter in `target_center`.
 ///
 /// # Errors
-/// Nobody leads, or nobody there can.
+/// Fails if there is no leader or the center has no reachable voter.
 pub(super) async fn move_leader(
     manifest: &Manifest,
     dir: &Path,
     target_center: &str,
 ) -> anyhow::Result<()> {
     let statuses = query_members(manifest, dir).await?;
-    let leader = newest_leader(&statuses).context("nobody leads")?;
+    let leader = newest_leader(&statuses).context("the cluster has no leader")?;
     let is_candidate =
         |entry: &&MemberStatus<'_>| entry.center.name == target_center && !entry.member.learner;
     let status = statuses.iter().filter(is_candidate).find_map(|entry| entry.status.as_ref());
     let target = status.and_then(|status| status.header.as_ref());
     let target =
-        target.with_context(|| format!("no member of center {target_center} could lead"))?;
+        target.with_context(|| format!("center {target_center} has no reachable voter"))?;
     let remote = Remote::new(&render::read_client_env(dir)?)?;
     remote
         .for_endpoint(&deploy::client_url(manifest, leader.member))?
@@ -102,16 +102,17 @@ pub(super) async fn move_leader(
         .await
 }
 
-/// A deposed leader that is cut off may not know it yet: the newest term counts.
+/// Returns the leader with the highest term, since a partitioned leader may not know that it was
+/// deposed.
 fn newest_leader<'a, 'b>(statuses: &'a [MemberStatus<'b>]) -> Option<&'a MemberStatus<'b>> {
     let leaders = statuses.iter().filter(|entry| entry.is_leader());
     leaders.max_by_key(|entry| entry.status.as_ref().map_or(0, |status| status.raft_term))
 }
 
-/// Prints it.
+/// Prints the cluster status.
 ///
 /// # Errors
-/// Nobody leads: after the table, so that scripts see it.
+/// Fails after printing the table if there is no leader, so that scripts can detect it.
 pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
     let manifest = render::load_manifest(dir)?;
     let statuses = query_members(&manifest, dir).await?;
@@ -123,10 +124,10 @@ pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
         .map(|entry| {
             let is_leader = leader.is_some_and(|leader| leader.member.name == entry.member.name);
             let role = match &entry.status {
-                None => "does not answer",
-                Some(_) if is_leader => "leads",
+                None => "unreachable",
+                Some(_) if is_leader => "leader",
                 Some(status) if status.is_learner => "learner",
-                Some(_) => "follows",
+                Some(_) => "follower",
             };
             let lag = match (&entry.status, leader_index) {
                 (Some(status), Some(leader_index)) => {
@@ -150,16 +151,18 @@ pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
     ));
     let Some(status) = leader.and_then(|leader| leader.status.as_ref()) else {
         let survivors = statuses.iter().filter_map(|entry| entry.status.as_ref());
-        // Whoever has most is the one to go on from.
+        // Recovery would start from the member with the highest applied index.
         let most_recent = survivors.max_by_key(|status| status.raft_applied_index);
         for loss in most_recent.iter().flat_map(|status| &status.site_losses) {
             let (site, writes, seconds) = (&loss.site, loss.writes, loss.milliseconds / 1_000);
             output::print_line(&format!(
-                "\nsite {site} was last heard of {seconds} s ago; at most about {writes} of its writes are not here"
+                "\nsite {site} was last seen {seconds} s ago; estimated RPO: up to \
+                 {writes} unreplicated writes"
             ));
         }
         bail!(
-            "\nnobody leads, so writes wait: start the members that do not answer, or look at their logs"
+            "\nthe cluster has no leader and writes are blocked; start the unreachable \
+             members or check their logs"
         );
     };
     output::print_line("");
@@ -169,21 +172,19 @@ pub(super) async fn show(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What would be gone with a site, for people.
+/// Describes the data that would be lost if a site failed now.
 fn format_rpo(loss: &SiteLoss) -> String {
     let SiteLoss { site, writes, bytes, milliseconds } = loss;
     if *writes == 0 {
-        return format!("if site {site} died now: no acknowledged write would be lost");
+        return format!("RPO if site {site} fails now: 0 (no acknowledged writes lost)");
     }
-    #[expect(clippy::cast_precision_loss, reason = "for people")]
+    #[expect(clippy::cast_precision_loss, reason = "display only")]
     let size = match *bytes as f64 {
         bytes if bytes < 1e3 => format!("{bytes} B"),
         bytes if bytes < 1e6 => format!("{:.1} kB", bytes / 1e3),
         bytes => format!("{:.1} MB", bytes / 1e6),
     };
-    format!(
-        "if site {site} died now: {writes} writes, {size}, the last {milliseconds} ms would be lost"
-    )
+    format!("RPO if site {site} fails now: {milliseconds} ms ({writes} writes, {size})")
 }
 
 #[cfg(test)]
@@ -195,11 +196,11 @@ mod tests {
         let loss = |writes, bytes| SiteLoss { site: "a".into(), writes, bytes, milliseconds: 41 };
         assert_eq!(
             format_rpo(&loss(3, 1_234)),
-            "if site a died now: 3 writes, 1.2 kB, the last 41 ms would be lost"
+            "RPO if site a fails now: 41 ms (3 writes, 1.2 kB)"
         );
         assert_eq!(
             format_rpo(&loss(0, 0)),
-            "if site a died now: no acknowledged write would be lost"
+            "RPO if site a fails now: 0 (no acknowledged writes lost)"
         );
     }
 }

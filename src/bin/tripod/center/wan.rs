@@ -1,12 +1,12 @@
-//! The network between the machines that `tripod center up` plays: every message takes the time that it would
-//! between their centers.
+//! The simulated WAN of `tripod center up`, which delays each packet by the latency between
+//! centers.
 //!
-//! Each machine is a network namespace whose only way out is a TUN device. All devices end here, where packets wait
-//! for half a round trip and go on to their destination. So members run unchanged, see the addresses and distances
-//! of the manifest, and a center can be cut off without their notice. The machine around them is one more place,
-//! beside the production center.
+//! Each machine is a network namespace whose only external interface is a TUN device. This module
+//! reads from all devices, holds each packet for half the round-trip time and forwards it. Members
+//! therefore run unmodified with the addresses and latencies in the manifest, and a center can be
+//! partitioned transparently. The host is attached as an extra port in the production center.
 //!
-//! Packets of the same distance stay in order: each distance has a queue and a thread of its own.
+//! Each distinct delay has its own queue and thread, so packets with the same delay stay in order.
 
 use std::{
     collections::BTreeMap,
@@ -25,54 +25,55 @@ use anyhow::{Context as _, bail, ensure};
 use tripod::centers::planning::manifest::Manifest;
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-/// Largest packet. Large ones, since each costs two switches between kernel and program.
+/// Large, because each packet crosses between kernel and user space twice.
 const MTU: u16 = 65_000;
-/// Packets under way at one distance; more are lost, as on any line.
+/// Capacity of each delay queue. Excess packets are dropped, as on a real link.
 const QUEUE_PACKETS_MAX: usize = 8_192;
-/// Address of the machine itself in this network: of the range for benchmarks, which nobody routes.
+/// The host's address, from the unrouted range reserved for benchmarking.
 const HOST_ADDRESS: &str = "198.18.0.1";
-/// The device through which this machine reaches the others.
+/// Name of the TUN device on the host.
 const HOST_DEVICE: &str = "tripod-wan";
-/// The device through which they reach everybody.
+/// Name of the TUN device in each namespace.
 const DEVICE: &str = "wan";
 
-/// One end of the network.
+/// A device attached to the network.
 struct Port {
     device: SyncDevice,
-    /// Its place in the list of centers.
+    /// Index of the center it belongs to.
     center: usize,
 }
 
-/// A packet on its way.
+/// A packet in flight.
 struct Packet {
     due: Instant,
     to: usize,
     bytes: Vec<u8>,
 }
 
-/// What all threads share.
+/// State shared by the forwarding threads.
 struct Shared {
     ports: Vec<Port>,
     by_address: BTreeMap<Ipv4Addr, usize>,
-    /// By center and center: the queue of their distance.
+    /// One-way delay and queue, indexed by source and destination center.
     links: Vec<Vec<(Duration, SyncSender<Packet>)>>,
-    /// Centers that nothing reaches or leaves.
+    /// Whether each center is partitioned from the others.
     partitioned: Vec<AtomicBool>,
 }
 
-/// The network.
+/// The simulated network.
 pub(super) struct Wan {
     shared: Arc<Shared>,
     _namespaces: Namespaces,
 }
 
-/// The machines' namespaces. They go when this is dropped, and what runs in them loses its connections.
+/// The members' network namespaces. They are deleted on drop, which disconnects any process still
+/// in them.
 #[derive(Default)]
 struct Namespaces(Vec<String>);
 
 impl Namespaces {
     fn add(&mut self, name: String) -> anyhow::Result<()> {
-        // Left behind by a process that was killed.
+        // Remove any stale namespace left by a killed process.
         let _ = Command::new("ip").args(["netns", "delete", &name]).output();
         ip(&format!("netns add {name}"))?;
         self.0.push(name);
@@ -83,28 +84,28 @@ impl Namespaces {
 impl Drop for Namespaces {
     fn drop(&mut self) {
         for name in &self.0 {
-            // Gone already, or in use by a process that somebody else started there.
+            // It may already be deleted, or in use by an unrelated process.
             let _ = Command::new("ip").args(["netns", "delete", name]).output();
         }
     }
 }
 
-/// The namespace of a member's machine.
+/// Returns the name of a member's network namespace.
 pub(super) fn namespace(cluster: &str, member: &str) -> String {
     format!("tripod-{cluster}-{member}")
 }
 
 impl Wan {
-    /// Makes a namespace for each member.
+    /// Creates the network, with one namespace per member.
     ///
     /// # Errors
-    /// Not root, no TUN devices, or an address that this machine reaches elsewhere already.
+    /// Fails without root or TUN support, or if an address is on a directly connected network.
     pub(super) fn new(manifest: &Manifest) -> anyhow::Result<Self> {
         let mut addresses = Vec::new();
         for (index, center) in manifest.centers().enumerate() {
             for member in &center.members {
                 let std::net::IpAddr::V4(address) = member.value.address else {
-                    bail!("member {}: 'up' plays IPv4 addresses only", member.value.name);
+                    bail!("member {}: 'up' supports only IPv4 addresses", member.value.name);
                 };
                 check_address_unused(address)?;
                 addresses.push((index, member.value.name.as_str(), address));
@@ -154,7 +155,7 @@ impl Wan {
         manifest: &Manifest,
         namespaces: Namespaces,
     ) -> anyhow::Result<Self> {
-        let mut shared = Arc::into_inner(shared).context("nobody has it yet")?;
+        let mut shared = Arc::into_inner(shared).context("network state is already shared")?;
         let mut queues: Vec<(Duration, SyncSender<Packet>)> = Vec::new();
         let mut receivers: Vec<Receiver<Packet>> = Vec::new();
         for a in manifest.centers() {
@@ -187,14 +188,14 @@ impl Wan {
         Ok(Self { shared, _namespaces: namespaces })
     }
 
-    /// Cuts a center off from all others, or lets it back.
+    /// Partitions a center from all others, or heals the partition.
     pub(super) fn set_partitioned(&self, center: usize, is_partitioned: bool) {
         self.shared.partitioned[center].store(is_partitioned, Ordering::Relaxed);
     }
 }
 
 impl Shared {
-    /// Takes what a place sends.
+    /// Reads packets from a port and queues them for delivery.
     fn receive(&self, from: usize) {
         let mut packet = vec![0; usize::from(MTU)];
         while let Ok(bytes) = self.ports[from].device.recv(&mut packet) {
@@ -209,24 +210,25 @@ impl Shared {
             let (a, b) = (self.ports[from].center, self.ports[to].center);
             let (delay, queue) = &self.links[a][b];
             let packet = Packet { due: Instant::now() + *delay, to, bytes: packet.to_vec() };
-            // A full line loses packets; their senders try again.
+            // Drop the packet if the queue is full; the sender retransmits.
             let _ = queue.try_send(packet);
         }
     }
 
-    /// Hands packets over when they are due.
+    /// Delivers packets once their delay has elapsed.
     fn deliver(&self, queue: &Receiver<Packet>) {
         while let Ok(Packet { due, to, bytes }) = queue.recv() {
             let wait = due.saturating_duration_since(Instant::now());
             if !wait.is_zero() {
                 thread::sleep(wait);
             }
-            // The device is down or its namespace gone: nobody is there.
+            // The device may be down or its namespace deleted.
             let _ = self.ports[to].device.send(&bytes);
         }
     }
 
-    /// The machine itself, the last place, sees everybody at any time.
+    /// Returns whether traffic between two ports is blocked. The host (the last port) is never
+    /// partitioned.
     fn is_partitioned(&self, from: usize, to: usize) -> bool {
         let host = self.ports.len() - 1;
         let (a, b) = (self.ports[from].center, self.ports[to].center);
@@ -236,7 +238,7 @@ impl Shared {
     }
 }
 
-/// Where an IPv4 packet goes.
+/// Returns the destination address of an IPv4 packet.
 fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     let bytes: [u8; 4] = packet.get(16..20)?.try_into().ok()?;
     (packet[0] >> 4 == 4).then(|| Ipv4Addr::from(bytes))
@@ -245,11 +247,11 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
 fn create_device(name: &str) -> anyhow::Result<SyncDevice> {
     let device = DeviceBuilder::new().name(name).mtu(MTU).build_sync();
     device.with_context(|| {
-        format!("cannot make the network device {name}; 'up' needs root and /dev/net/tun")
+        format!("failed to create network device {name}; 'up' requires root and /dev/net/tun")
     })
 }
 
-/// An address of a real machine nearby must not be played here.
+/// Rejects addresses that are local or directly connected, to avoid shadowing a real machine.
 fn check_address_unused(address: Ipv4Addr) -> anyhow::Result<()> {
     let output = Command::new("ip").args(["route", "get", &address.to_string()]).output();
     let output = output.context("cannot run 'ip' (Debian package iproute2)")?;
@@ -257,8 +259,8 @@ fn check_address_unused(address: Ipv4Addr) -> anyhow::Result<()> {
     let is_remote = route.is_empty() || route.contains(" via ");
     ensure!(
         is_remote,
-        "{address} belongs to this machine or to a network that it is in ({}): is the cluster up already? Else give the \
-         members other addresses",
+        "{address} is local or on a directly connected network ({}); check whether the \
+         cluster is already running, or use different member addresses",
         route.lines().next().unwrap_or_default().trim()
     );
     Ok(())

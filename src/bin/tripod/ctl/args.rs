@@ -1,8 +1,8 @@
 //! etcdctl's commands and flags.
 //!
-//! Positional arguments are lists, checked by the commands: that gives etcdctl's own messages
-//! and its tolerance for extra ones. Booleans are plain switches here; [`parse`] lets them have
-//! Go's values, as in `--flag=false`.
+//! Positional arguments are collected into lists and validated by each command, which reproduces
+//! etcdctl's error messages and its tolerance of extra arguments. Booleans are declared as plain
+//! switches; [`parse`] adds support for Go-style values such as `--flag=false`.
 
 mod backup;
 mod normalize;
@@ -19,12 +19,12 @@ pub(super) use self::{
     users::{AuthCommand, RoleCommand, UserCommand},
 };
 
-/// A client of any etcd-compatible server
+/// Command-line client for any etcd-compatible server
 #[derive(Debug, Parser)]
 #[command(
     args_override_self = true,
     disable_version_flag = true,
-    after_help = "Flags of all commands are variables too: ETCDCTL_ENDPOINTS is --endpoints."
+    after_help = "Global flags can also be set in the environment, e.g. ETCDCTL_ENDPOINTS for --endpoints."
 )]
 pub(super) struct Ctl {
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub(super) struct Ctl {
     pub(super) command: Command,
 }
 
-/// Form of the output.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
     Simple,
@@ -55,81 +55,82 @@ impl Format {
     }
 }
 
-/// Time for a short command, if nobody says otherwise.
+/// Default value of `--command-timeout`.
 pub(super) const COMMAND_TIMEOUT: &str = "5s";
 
 fn go_duration(text: &str) -> Result<Duration, duration::DurationError> {
     duration::parse(text)
 }
 
-/// Flags of every command.
+/// Global flags.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Global {
-    /// Servers, separated by commas
+    /// Comma-separated server endpoints
     #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub(super) endpoints: Vec<String>,
-    /// Output form
+    /// Output format (simple, json, fields, table or protobuf)
     #[arg(short = 'w', long, global = true, default_value = "simple")]
     pub(super) write_out: String,
     /// Print bytes as hexadecimal escapes
     #[arg(long, global = true)]
     pub(super) hex: bool,
-    /// Time to connect
+    /// Connection timeout
     #[arg(long, global = true, default_value = "2s",
           value_parser = go_duration, value_name = "TIME")]
     pub(super) dial_timeout: Duration,
-    /// Time for a short command
+    /// Timeout for short-lived commands
     #[arg(long, global = true, default_value = COMMAND_TIMEOUT,
           value_parser = go_duration, value_name = "TIME")]
     pub(super) command_timeout: Duration,
-    /// Silence after which a connection is pinged
+    /// Idle time before sending a keepalive ping
     #[arg(long, global = true, default_value = "2s",
           value_parser = go_duration, value_name = "TIME")]
     pub(super) keepalive_time: Duration,
-    /// Time a pinged server has to answer
+    /// Timeout for keepalive pings
     #[arg(long, global = true, default_value = "6s",
           value_parser = go_duration, value_name = "TIME")]
     pub(super) keepalive_timeout: Duration,
-    /// User as NAME:PASSWORD, or NAME with --password
+    /// Credentials as NAME:PASSWORD, or NAME with --password
     #[arg(long, global = true, default_value = "")]
     pub(super) user: String,
-    /// Password of --user
+    /// Password for --user
     #[arg(long, global = true, default_value = "")]
     pub(super) password: String,
-    /// Authorities of the servers' certificates
+    /// CA bundle for verifying server certificates
     #[arg(long, global = true, default_value = "")]
     pub(super) cacert: String,
     /// Client certificate
     #[arg(long, global = true, default_value = "")]
     pub(super) cert: String,
-    /// Private key of --cert
+    /// Private key for --cert
     #[arg(long, global = true, default_value = "")]
     pub(super) key: String,
-    /// Speak cleartext; =false to encrypt endpoints without a scheme
+    /// Use plaintext for endpoints without a scheme; set to false to use TLS
     #[arg(long, global = true, default_value = "true")]
     pub(super) insecure_transport: bool,
-    /// Do not verify the servers' certificates
+    /// Skip server certificate verification
     #[arg(long, global = true)]
     pub(super) insecure_skip_tls_verify: bool,
-    /// Use cleartext servers of DNS records too; =false to leave them out
+    /// Allow plaintext endpoints from DNS discovery; set to false to ignore them
     #[arg(long, global = true, default_value = "true")]
     pub(super) insecure_discovery: bool,
-    /// Domain whose DNS records name the servers
+    /// Domain for DNS SRV discovery of endpoints
     #[arg(short = 'd', long, global = true, default_value = "")]
     pub(super) discovery_srv: String,
-    /// Suffix of the services of --discovery-srv
+    /// Service name suffix for --discovery-srv
     #[arg(long, global = true, default_value = "")]
     pub(super) discovery_srv_name: String,
-    /// What writes wait for: 'quorum', or 'site' (another city, too); else as the cluster has it
+    /// Write durability: 'quorum', or 'site' to also wait for another site; empty uses the cluster
+    /// setting
     #[arg(long, global = true, default_value = "", value_name = "LEVEL")]
     pub(super) durability: String,
-    /// Log of the client library
+    /// Enable client debug logging
     #[arg(long, global = true, hide = true)]
     pub(super) debug: bool,
 }
 
 impl Global {
-    /// Spaces around the endpoints of a list, and commas too many, mean nothing.
+    /// Trims whitespace around endpoints and drops empty entries.
     pub(super) fn normalize_endpoints(&mut self) {
         let raw = std::mem::take(&mut self.endpoints);
         let trimmed = raw.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
@@ -149,30 +150,30 @@ pub(super) enum Command {
     Txn(TxnArgs),
     /// Watch a key or range
     Watch(WatchArgs),
-    /// Leases
+    /// Manage leases
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Members
+    /// Manage cluster members
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Authentication
+    /// Manage authentication
     #[command(subcommand)]
     Auth(AuthCommand),
-    /// Users
+    /// Manage users
     #[command(subcommand)]
     User(UserCommand),
-    /// Roles
+    /// Manage roles
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Single servers
+    /// Inspect individual endpoints
     Endpoint(EndpointArgs),
-    /// Measure the cluster
+    /// Check cluster performance and memory usage
     #[command(subcommand)]
     Check(super::check::CheckCommand),
-    /// Forget history before a revision
+    /// Compact the history before a revision
     #[command(alias = "compact")]
     Compaction(CompactionArgs),
-    /// Alarms
+    /// Manage alarms
     #[command(subcommand)]
     Alarm(AlarmCommand),
     /// Defragment the servers' storage
@@ -180,24 +181,24 @@ pub(super) enum Command {
     /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Copy a prefix to another cluster and follow its changes
+    /// Continuously mirror a key prefix to another cluster
     MakeMirror(MirrorArgs),
-    /// Hand the leadership to another member
+    /// Transfer leadership to another member
     MoveLeader(Positional),
     /// Hold a lock until interrupted, or while a command runs
     Lock(LockArgs),
-    /// Lead an election until interrupted, or listen to its leaders
+    /// Campaign in an election and lead until interrupted, or observe its leaders
     Elect(ElectArgs),
     /// Print the version
     Version,
     /// Print a completion script for a shell
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
 
-/// Arguments without flags.
+/// Positional arguments.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Positional {
     #[arg(value_name = "ARG")]
@@ -206,65 +207,65 @@ pub(super) struct Positional {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct PutArgs {
-    /// Key and value; without a value it is read from standard input
+    /// Key and value; if omitted, the value is read from standard input
     #[arg(value_name = "KEY [VALUE]")]
     pub(super) args: Vec<OsString>,
-    /// Lease to attach, in hexadecimal
+    /// ID of the lease to attach, in hexadecimal
     #[arg(long, default_value = "0", value_name = "ID")]
     pub(super) lease: String,
-    /// Print the pair before the change
+    /// Print the previous key-value pair
     #[arg(long)]
     pub(super) prev_kv: bool,
-    /// Keep the value
+    /// Keep the key's current value
     #[arg(long)]
     pub(super) ignore_value: bool,
-    /// Keep the lease
+    /// Keep the key's current lease
     #[arg(long)]
     pub(super) ignore_lease: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct GetArgs {
-    /// Key, or the range from KEY up to END
+    /// Key, or the range [KEY, END)
     #[arg(value_name = "KEY [END]")]
     pub(super) args: Vec<OsString>,
-    /// 'l' reads through the cluster, 's' from one server
+    /// Read consistency: 'l' (linearizable) or 's' (serializable)
     #[arg(long, default_value = "l")]
     pub(super) consistency: String,
-    /// ASCEND or DESCEND
+    /// Sort order: ASCEND or DESCEND
     #[arg(long, default_value = "")]
     pub(super) order: String,
-    /// CREATE, KEY, MODIFY, VALUE or VERSION
+    /// Sort field: CREATE, KEY, MODIFY, VALUE or VERSION
     #[arg(long, default_value = "")]
     pub(super) sort_by: String,
-    /// Most pairs to get
+    /// Maximum number of keys to return; 0 means no limit
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) limit: i64,
-    /// All keys with this prefix
+    /// Treat KEY as a prefix
     #[arg(long)]
     pub(super) prefix: bool,
-    /// All keys from this one on
+    /// Include all keys greater than or equal to KEY
     #[arg(long)]
     pub(super) from_key: bool,
     /// Read as of this revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) rev: i64,
-    /// Lowest revision a key was created at
+    /// Minimum create revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) min_create_rev: i64,
-    /// Highest revision a key was created at
+    /// Maximum create revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) max_create_rev: i64,
-    /// Lowest revision a key was changed at
+    /// Minimum modification revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) min_mod_rev: i64,
-    /// Highest revision a key was changed at
+    /// Maximum modification revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) max_mod_rev: i64,
-    /// Leave the values out
+    /// Return keys without values
     #[arg(long)]
     pub(super) keys_only: bool,
-    /// Get the number only
+    /// Return only the number of matching keys
     #[arg(long)]
     pub(super) count_only: bool,
     /// Print values only
@@ -274,19 +275,19 @@ pub(super) struct GetArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct DelArgs {
-    /// Key, or the range from KEY up to END
+    /// Key, or the range [KEY, END)
     #[arg(value_name = "KEY [END]")]
     pub(super) args: Vec<OsString>,
-    /// All keys with this prefix
+    /// Treat KEY as a prefix
     #[arg(long)]
     pub(super) prefix: bool,
-    /// All keys from this one on
+    /// Include all keys greater than or equal to KEY
     #[arg(long)]
     pub(super) from_key: bool,
-    /// Print what was deleted
+    /// Print the deleted key-value pairs
     #[arg(long)]
     pub(super) prev_kv: bool,
-    /// It is a range (as two arguments say already)
+    /// Delete a range of keys (implied when END is given)
     #[arg(long)]
     pub(super) range: bool,
 }
@@ -295,29 +296,29 @@ pub(super) struct DelArgs {
 pub(super) struct TxnArgs {
     #[arg(hide = true)]
     pub(super) args: Vec<String>,
-    /// Say what is read next
+    /// Prompt for each section of the transaction
     #[arg(short, long)]
     pub(super) interactive: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct WatchArgs {
-    /// Key, or the range from KEY up to END
+    /// Key, or the range [KEY, END)
     #[arg(value_name = "KEY [END]")]
     pub(super) args: Vec<OsString>,
     /// Command to run for each event
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) exec: Vec<OsString>,
-    /// Read watch lines from standard input
+    /// Read watch commands from standard input
     #[arg(short, long)]
     pub(super) interactive: bool,
-    /// All keys with this prefix
+    /// Treat KEY as a prefix
     #[arg(long)]
     pub(super) prefix: bool,
-    /// First revision
+    /// Revision to start from
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(super) rev: i64,
-    /// Print the pair before each event
+    /// Print the previous key-value pair with each event
     #[arg(long)]
     pub(super) prev_kv: bool,
     /// Print progress notifications
@@ -329,48 +330,48 @@ pub(super) struct WatchArgs {
 pub(super) struct LockArgs {
     /// Name of the lock
     pub(super) name: Option<OsString>,
-    /// Command to run while it is held
+    /// Command to run while holding the lock
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub(super) command: Vec<OsString>,
-    /// Seconds until the lock is free if this program dies
+    /// Session TTL; the lock is released after this time if the process dies
     #[arg(long, default_value_t = 10, allow_negative_numbers = true, value_name = "SECONDS")]
     pub(super) ttl: i64,
 }
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct ElectArgs {
-    /// Name of the election, and the value to publish as its leader
+    /// Election name, and the value to publish when elected
     #[arg(value_name = "NAME [VALUE]")]
     pub(super) args: Vec<OsString>,
-    /// Print the leaders instead of campaigning
+    /// Observe leader changes instead of campaigning
     #[arg(short, long)]
     pub(super) listen: bool,
-    /// Seconds until another may lead if this program dies
+    /// Session TTL; leadership is released after this time if the process dies
     #[arg(long, default_value_t = 60, allow_negative_numbers = true, value_name = "SECONDS")]
     pub(super) ttl: i64,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LeaseCommand {
-    /// Create a lease of TTL seconds
+    /// Create a lease with the given TTL in seconds
     Grant(Positional),
-    /// End a lease and its keys
+    /// Revoke a lease and delete its keys
     Revoke(Positional),
-    /// Remaining time of a lease
+    /// Show the remaining TTL of a lease
     Timetolive {
         #[command(flatten)]
         id: Positional,
-        /// Print its keys
+        /// Also list the attached keys
         #[arg(long)]
         keys: bool,
     },
-    /// All leases
+    /// List all leases
     List(Positional),
     /// Renew a lease until interrupted
     KeepAlive {
         #[command(flatten)]
         id: Positional,
-        /// Renew once
+        /// Renew once and exit
         #[arg(long)]
         once: bool,
     },
@@ -382,10 +383,10 @@ pub(super) enum MemberCommand {
     Add {
         #[command(flatten)]
         name: Positional,
-        /// Its peer URLs, separated by commas
+        /// Comma-separated peer URLs of the member
         #[arg(long, default_value = "")]
         peer_urls: String,
-        /// Without a vote
+        /// Add the member as a non-voting learner
         #[arg(long)]
         learner: bool,
     },
@@ -395,38 +396,38 @@ pub(super) enum MemberCommand {
     Update {
         #[command(flatten)]
         id: Positional,
-        /// Its peer URLs, separated by commas
+        /// Comma-separated peer URLs of the member
         #[arg(long, default_value = "")]
         peer_urls: String,
     },
-    /// All members
+    /// List all members
     List {
         #[command(flatten)]
         extra: Positional,
-        /// 'l' asks the cluster, 's' one server
+        /// Read consistency: 'l' (linearizable) or 's' (serializable)
         #[arg(long, default_value = "l")]
         consistency: String,
     },
-    /// Give a learner a vote
+    /// Promote a learner to a voting member
     Promote(Positional),
 }
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct PermissionArgs {
-    /// Role, permission (to grant), key, end of the range
+    /// Role, permission type (when granting), key and optional range end
     #[arg(value_name = "ARG")]
     pub(super) args: Vec<String>,
-    /// All keys with this prefix
+    /// Treat the key as a prefix
     #[arg(long)]
     pub(super) prefix: bool,
-    /// All keys from this one on
+    /// Include all keys greater than or equal to the key
     #[arg(long)]
     pub(super) from_key: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct EndpointArgs {
-    /// Ask all members of the cluster
+    /// Query all cluster members instead of --endpoints
     #[arg(long, global = true)]
     pub(super) cluster: bool,
     #[command(subcommand)]
@@ -435,15 +436,15 @@ pub(super) struct EndpointArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EndpointCommand {
-    /// State of each server
+    /// Show the status of each endpoint
     Status(Positional),
-    /// Whether each server commits
+    /// Check the health of each endpoint
     Health(Positional),
-    /// Hash of each server's keys
+    /// Show the key-value store hash of each endpoint
     Hashkv {
         #[command(flatten)]
         args: Positional,
-        /// Newest revision to hash
+        /// Hash up to this revision; 0 means the latest
         #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         rev: i64,
     },
@@ -454,16 +455,16 @@ pub(super) struct CompactionArgs {
     /// First revision to keep
     #[command(flatten)]
     pub(super) revision: Positional,
-    /// Wait until the space is free
+    /// Wait until the compacted revisions are physically removed
     #[arg(long)]
     pub(super) physical: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum AlarmCommand {
-    /// All alarms
+    /// List active alarms
     List(Positional),
-    /// Silence all alarms
+    /// Clear all alarms
     Disarm(Positional),
 }
 
@@ -471,10 +472,10 @@ pub(super) enum AlarmCommand {
 pub(super) struct DefragArgs {
     #[command(flatten)]
     pub(super) extra: Positional,
-    /// All members of the cluster
+    /// Defragment all cluster members instead of --endpoints
     #[arg(long)]
     pub(super) cluster: bool,
-    /// A data directory not in use
+    /// Offline data directory; has no effect, because running members reclaim space automatically
     #[arg(long, default_value = "")]
     pub(super) data_dir: String,
 }
@@ -510,7 +511,7 @@ mod tests {
             assert_eq!(put.args, ["k", "-v"], "{args:?}");
         }
         let Command::Put(put) = parse(&["put", "k", "--", "--prefix=false"]).command else {
-            panic!("no put")
+            panic!("expected a put command")
         };
         assert_eq!(put.args, ["k", "--prefix=false"]);
     }
@@ -520,7 +521,7 @@ mod tests {
         let Command::Watch(watch) =
             parse(&["watch", "a", "--rev", "3", "b", "--", "sh", "-c", "x"]).command
         else {
-            panic!("no watch")
+            panic!("expected a watch command")
         };
         assert_eq!(watch.args, ["a", "b"]);
         assert_eq!(watch.exec, ["sh", "-c", "x"]);

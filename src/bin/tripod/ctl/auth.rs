@@ -1,4 +1,4 @@
-//! auth, user, role: the switch of authentication, users, roles and their permissions.
+//! The `auth`, `user` and `role` commands.
 
 use prost::Message;
 use tripod::etcd::proto::{
@@ -16,12 +16,12 @@ use super::{
     print::{Output, range_text},
 };
 
-/// The user and the role that may do everything.
+/// Name of the superuser and its role.
 const ROOT: &str = "root";
-/// The end of a range without one, and the first key of all.
+/// The smallest key; as a range end, it means unbounded.
 const ZERO: &str = "\0";
 
-/// The only argument.
+/// Returns the only argument, or a usage error.
 fn single_arg<'a>(args: &'a Positional, usage: &str) -> Result<&'a str, Exit> {
     match args.args.as_slice() {
         [arg] => Ok(arg),
@@ -33,7 +33,7 @@ fn expect_no_args(args: &Positional, usage: &str) -> Result<(), Exit> {
     if args.args.is_empty() { Ok(()) } else { Err(Exit::bad_args(usage)) }
 }
 
-/// Sends a request that changes something and prints its answer.
+/// Sends a mutating request and prints the response.
 macro_rules! change {
     ($session:expr, $request:expr, $($text:tt)*) => {{
         let session: &Session = $session;
@@ -47,7 +47,7 @@ macro_rules! change {
     }};
 }
 
-/// Runs one of the commands of `auth`.
+/// Runs an `auth` subcommand.
 pub(super) async fn run(session: &Session, command: AuthCommand) -> Result<(), Exit> {
     match command {
         AuthCommand::Enable(args) => {
@@ -68,7 +68,8 @@ pub(super) async fn run(session: &Session, command: AuthCommand) -> Result<(), E
     }
 }
 
-/// Switches authentication on; gives root the role that is missing, as etcdctl does.
+/// Enables authentication. Like etcdctl, creates and grants the root role if the root user lacks
+/// it.
 async fn enable(session: &Session) -> Result<(), Exit> {
     loop {
         let result = session.client.call(Effect::Writes, &pb::AuthEnableRequest {}).await;
@@ -82,7 +83,7 @@ async fn enable(session: &Session) -> Result<(), Exit> {
     }
 }
 
-/// Runs one of the commands of `user`.
+/// Runs a `user` subcommand.
 pub(super) async fn user(session: &Session, command: UserCommand) -> Result<(), Exit> {
     match command {
         UserCommand::Add { name, interactive, new_user_password, no_password } => {
@@ -162,7 +163,7 @@ async fn role_get(session: &Session, role: &str) -> Result<(), Exit> {
     session.print(&Output::Role(role, &response))
 }
 
-/// Runs one of the commands of `role`.
+/// Runs a `role` subcommand.
 pub(super) async fn role(session: &Session, command: RoleCommand) -> Result<(), Exit> {
     match command {
         RoleCommand::Add(args) => {
@@ -228,7 +229,8 @@ async fn revoke_permission(session: &Session, range: &PermissionArgs) -> Result<
     change!(session, request, "{text}")
 }
 
-/// Key and end that arguments and flags mean. The empty key stands for the first one.
+/// Returns the key and range end selected by the arguments and flags. An empty key means the
+/// smallest key.
 fn permission_range(
     range: &PermissionArgs,
     key: &str,

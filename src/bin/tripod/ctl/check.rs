@@ -1,7 +1,7 @@
-//! check perf, check datascale: how a cluster does under etcd's standard loads.
+//! `check perf` and `check datascale`: run etcd's standard workloads against a cluster.
 //!
-//! Loads, verdicts and their texts are etcdctl's. The bar goes to standard error.
-//! Source: etcdctl 3.5.1, observed.
+//! The workloads, pass criteria and messages match etcdctl. The progress bar is written to stderr.
+//! Source: observed behavior of etcdctl 3.5.1.
 
 mod load;
 mod memory;
@@ -21,57 +21,57 @@ use super::{
     exit::{BAD_FEATURE, Exit, FAILED, INVALID_INPUT},
 };
 
-/// Bytes of a megabyte, as etcdctl counts.
+/// Bytes per megabyte, as defined by etcdctl.
 const MEGABYTE: f64 = 1024.0 * 1024.0;
-/// Slowest put that passes, in seconds.
+/// Maximum passing put latency, in seconds.
 const SLOWEST_MAX_S: f64 = 0.5;
-/// Spread of the latencies that passes, in seconds.
+/// Maximum passing latency standard deviation, in seconds.
 const STDDEV_MAX_S: f64 = 0.1;
-/// Part of the asked rate that does not pass yet.
+/// Throughput must exceed this fraction of the target rate.
 const RATE_RATIO_MIN: f64 = 0.9;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CheckCommand {
-    /// Whether the cluster takes writes fast enough
+    /// Check the cluster's write throughput and latency
     Perf {
         #[command(flatten)]
         args: CheckArgs,
         /// Prefix of the keys written
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
-        /// Seconds of load
+        /// Duration of the workload
         #[arg(long, default_value_t = 60, hide = true, value_name = "SECONDS")]
         seconds: u64,
     },
-    /// How much memory keys take at the first server
+    /// Measure how much memory a data set uses on the first endpoint
     Datascale {
         #[command(flatten)]
         args: CheckArgs,
         /// Prefix of the keys written
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
-        /// Keys instead of those of the load
+        /// Override the workload's number of keys
         #[arg(long, hide = true, value_name = "N")]
         keys: Option<u64>,
     },
 }
 
-/// What both checks take.
+/// Flags shared by both checks.
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
-    /// s(small), m(medium), l(large) or xl(xLarge)
+    /// Workload size: s (small), m (medium), l (large) or xl (xLarge)
     #[arg(long, default_value = "s")]
     load: String,
-    /// Compact to the last revision afterwards
+    /// Compact to the latest revision after the check
     #[arg(long)]
     auto_compact: bool,
-    /// Defragment the servers afterwards
+    /// Defragment the endpoints after the check
     #[arg(long)]
     auto_defrag: bool,
 }
 
 impl CheckArgs {
-    /// The one of four sizes that the load names.
+    /// Returns the entry of `sizes` selected by `--load`.
     fn select_size<T: Copy>(&self, sizes: [T; 4]) -> Result<T, Exit> {
         let index = match self.load.as_str() {
             "s" | "small" => 0,
@@ -84,7 +84,7 @@ impl CheckArgs {
     }
 }
 
-/// Runs one of the checks.
+/// Runs a `check` subcommand.
 pub(super) async fn run(
     session: &Session,
     global: &Global,
@@ -156,7 +156,7 @@ pub(super) async fn run(
     }
 }
 
-/// The errors of a load, if there were any.
+/// Formats the workload's errors, if any.
 fn format_errors(outcome: &Outcome) -> Option<String> {
     if outcome.errors.is_empty() {
         return None;
@@ -165,12 +165,12 @@ fn format_errors(outcome: &Outcome) -> Option<String> {
     Some(format!("FAIL: too many errors\n{}", lines.collect::<String>()))
 }
 
-/// etcdctl's verdict on a load of `rate` puts a second, and whether it is good.
+/// Returns etcdctl's report for a target of `rate` puts per second, and whether the check passed.
 fn perf_report(outcome: &Outcome, rate: f64) -> (String, bool) {
     let failed = format_errors(outcome);
     let throughput = outcome.throughput();
     let (slowest, stddev) = (outcome.slowest_s(), outcome.stddev_s());
-    // The whole number above, as etcdctl prints it.
+    // etcdctl prints the next higher integer.
     let rounded = throughput.floor() + 1.0;
     let checks = [
         if throughput / rate <= RATE_RATIO_MIN {
@@ -198,7 +198,7 @@ fn perf_report(outcome: &Outcome, rate: f64) -> (String, bool) {
     (text, passed)
 }
 
-/// etcdctl's verdict on the memory that keys took.
+/// Returns etcdctl's memory usage report, and whether the check passed.
 fn datascale_report(outcome: &Outcome, megabytes: f64) -> (String, bool) {
     match format_errors(outcome) {
         Some(text) => (text, false),
@@ -206,7 +206,7 @@ fn datascale_report(outcome: &Outcome, megabytes: f64) -> (String, bool) {
     }
 }
 
-/// Whether there is no key under a prefix.
+/// Returns whether no key has the given prefix.
 async fn is_empty(client: &Client, prefix: &str) -> Result<bool, Exit> {
     let request = RangeRequest {
         key: prefix.to_owned().into(),
@@ -218,7 +218,7 @@ async fn is_empty(client: &Client, prefix: &str) -> Result<bool, Exit> {
     Ok(response.count == 0)
 }
 
-/// Deletes what a load wrote, and frees its space if that is asked for.
+/// Deletes the workload's keys, then compacts and defragments if requested.
 async fn clean_up(
     session: &Session,
     global: &Global,
@@ -249,7 +249,7 @@ async fn clean_up(
     Ok(())
 }
 
-/// The first key behind all keys of a prefix; that of everything where there is none.
+/// Returns the range end for `prefix`, or `\0` (unbounded) if it has no successor.
 fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     while let Some(last) = end.pop() {

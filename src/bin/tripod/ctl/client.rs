@@ -1,7 +1,7 @@
-//! Connections to servers: dialing, failover, the auth token, deadlines.
+//! The gRPC client: dialing, failover, authentication and timeouts.
 //!
-//! Endpoints are tried in turn. A request that only reads moves on to the next endpoint when one
-//! is unavailable; a write is sent once, since nobody knows whether a lost one took effect.
+//! Endpoints are tried in order. A read fails over to the next endpoint if one is unavailable. A
+//! write is sent only once, because it may have been applied even if its response was lost.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -23,16 +23,16 @@ use super::{
     password,
 };
 
-/// Pause before the endpoints are tried again after all of them failed.
+/// Delay before retrying after all endpoints have failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Shortest time between pings, as in gRPC's Go library: servers drop clients that ping more.
+/// Minimum ping interval, as in grpc-go. Servers disconnect clients that ping more often.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
-/// A connection that says with every request who asks and how safe writes shall be.
+/// A channel that attaches the auth token and durability level to every request.
 pub(super) type Connection = InterceptedService<Channel, RequestMetadata>;
 
-/// What every request says, where there is something to say.
+/// Optional metadata attached to every request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequestMetadata {
     token: Option<MetadataValue<Ascii>>,
@@ -51,31 +51,33 @@ impl Interceptor for RequestMetadata {
     }
 }
 
-/// The value of `--durability`; none where the cluster decides.
+/// Parses `--durability`. Returns `None` to use the cluster's setting.
 fn durability(global: &Global) -> Result<Option<MetadataValue<Ascii>>, Exit> {
     match global.durability.as_str() {
         "" => Ok(None),
         "quorum" => Ok(Some(MetadataValue::from_static("quorum"))),
         "site" => Ok(Some(MetadataValue::from_static("site"))),
-        other => Err(Exit::bad_args(format!("--durability {other}: 'quorum' or 'site'"))),
+        other => Err(Exit::bad_args(format!(
+            "invalid --durability {other}: expected 'quorum' or 'site'"
+        ))),
     }
 }
 
-/// Whether a request may be sent again when its answer was lost.
+/// Whether a request is safe to retry if its response is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It changes nothing.
+    /// The request is idempotent and may be retried.
     Reads,
-    /// It may have changed something already.
+    /// The request may already have been applied and must not be retried.
     Writes,
 }
 
 /// One endpoint.
 struct Server {
-    /// As the user wrote it.
+    /// The endpoint as given by the user.
     name: String,
     endpoint: Endpoint,
-    /// Speaks TLS.
+    /// Set if the endpoint uses TLS.
     dialer: Option<Dialer>,
 }
 
@@ -88,7 +90,7 @@ impl Server {
     }
 }
 
-/// A client of several equal endpoints.
+/// A client for a set of interchangeable endpoints.
 pub(super) struct Client {
     servers: Vec<Server>,
     dial_timeout: Duration,
@@ -99,23 +101,23 @@ pub(super) struct Client {
     state: RefCell<State>,
 }
 
-/// What is remembered between requests.
+/// State retained between requests.
 #[derive(Default)]
 struct State {
     /// Endpoint to use or try next.
     index: usize,
     connection: Option<Connection>,
-    /// A server refused the user of the flags.
+    /// Whether a server rejected the credentials.
     auth_failed: bool,
-    /// Why the last endpoint did not answer, for the user.
+    /// The most recent endpoint failure, shown to the user on timeout.
     last_error: Option<String>,
 }
 
 impl Client {
-    /// A client of all `global.endpoints`. Connects only when it is used.
+    /// Creates a client for `global.endpoints`. It connects lazily.
     ///
     /// # Errors
-    /// No endpoint at all, one that is no address, or certificates that cannot be used.
+    /// Fails if there are no endpoints, or if an endpoint or the TLS flags are invalid.
     pub(super) fn new(global: &Global) -> Result<Self, Exit> {
         if global.endpoints.is_empty() {
             return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
@@ -145,16 +147,16 @@ impl Client {
         })
     }
 
-    /// A client of one endpoint alone, with the flags of a client that exists already.
+    /// Creates a client for a single endpoint with the same flags.
     pub(super) fn for_endpoint(&self, global: &Global, endpoint: &str) -> Result<Self, Exit> {
         let global = Global { endpoints: vec![endpoint.to_owned()], ..global.clone() };
         Self::new(&global)
     }
 
-    /// Sends a request, at the latest within the command timeout.
+    /// Sends a request, subject to the command timeout.
     ///
     /// # Errors
-    /// The server's refusal, or that the time is up.
+    /// Fails if the server returns an error or the timeout expires.
     pub(super) async fn call<R: Unary>(
         &self,
         effect: Effect,
@@ -164,7 +166,7 @@ impl Client {
         Ok(unary::decode(response)?)
     }
 
-    /// Boxed, or it would be compiled into each of its callers.
+    /// Returns a boxed future so that the code is not duplicated in every caller.
     fn exchange(
         &self,
         effect: Effect,
@@ -175,7 +177,7 @@ impl Client {
         Box::pin(self.call_with(effect, send))
     }
 
-    /// As [`Client::call`], for whatever `request` does with a connection.
+    /// Like [`Client::call`], but runs an arbitrary `request` on the connection.
     pub(super) async fn call_with<T>(
         &self,
         effect: Effect,
@@ -191,7 +193,7 @@ impl Client {
         })
     }
 
-    /// [`Client::call_with`] with the server's status.
+    /// Like [`Client::call_with`], but returns the raw gRPC status on failure.
     async fn call_status<T>(
         &self,
         effect: Effect,
@@ -215,10 +217,10 @@ impl Client {
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
     }
 
-    /// A connection within the dial timeout, for streams that live longer than a command.
+    /// Connects within the dial timeout. Used for streams that outlive the command timeout.
     ///
     /// # Errors
-    /// No endpoint could be reached, or the user was refused.
+    /// Fails if no endpoint is reachable or authentication fails.
     pub(super) async fn dial(&self) -> Result<Connection, Exit> {
         match timeout_at(Instant::now() + self.dial_timeout, self.connection()).await {
             Ok(connection) => connection.map_err(|status| self.to_exit(status)),
@@ -231,7 +233,7 @@ impl Client {
         }
     }
 
-    /// Drops the connection in use, so that the next one goes to the next endpoint.
+    /// Drops the current connection and advances to the next endpoint.
     pub(super) fn fail_over(&self, reason: String) {
         let mut state = self.state.borrow_mut();
         state.connection = None;
@@ -240,8 +242,8 @@ impl Client {
         state.index += 1;
     }
 
-    /// The connection in use, or a new one to the first endpoint that answers. Tries for ever;
-    /// the caller has the deadline.
+    /// Returns the current connection, or connects to the first reachable endpoint. Retries
+    /// indefinitely, so the caller must apply a timeout.
     async fn connection(&self) -> Result<Connection, Status> {
         if let Some(connection) = self.state.borrow().connection.clone() {
             return Ok(connection);
@@ -267,7 +269,7 @@ impl Client {
         }
     }
 
-    /// Asks for a token. A server without authentication needs none.
+    /// Obtains an auth token, unless authentication is disabled on the server.
     async fn authenticate(&self, channel: &Channel) -> Result<RequestMetadata, Status> {
         let metadata = RequestMetadata { token: None, durability: self.durability.clone() };
         let Some((name, password)) = &self.user else { return Ok(metadata) };
@@ -294,22 +296,24 @@ impl Client {
         }
     }
 
-    /// A refused user is as bad as no connection, as in etcdctl.
+    /// Converts a status to an exit. As in etcdctl, an authentication failure counts as a
+    /// connection error.
     fn to_exit(&self, status: Status) -> Exit {
         let exit = Exit::from(status);
         if self.state.borrow().auth_failed { Exit { code: BAD_CONNECTION, ..exit } } else { exit }
     }
 }
 
-/// The server is unavailable or the connection broke, so another server may do better.
+/// Returns whether the server is unavailable or the connection failed, so that another endpoint may
+/// succeed.
 pub(super) fn is_unavailable(status: &Status) -> bool {
-    // Only a status made on this side has a cause; the wire carries none.
+    // Only locally created statuses have a source error.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
-/// Name and password of the flags.
+/// Returns the user name and password from the flags.
 fn credentials(global: &Global) -> Result<Option<(String, String)>, Exit> {
-    // A password without a user means nothing to etcdctl.
+    // etcdctl ignores a password without a user.
     if global.user.is_empty() {
         return Ok(None);
     }
@@ -321,10 +325,11 @@ fn credentials(global: &Global) -> Result<Option<(String, String)>, Exit> {
 }
 
 impl Global {
-    /// Asks for the password where flags name a user alone. Once: each endpoint may have a client of its own.
+    /// Prompts for the password if the flags give only a user name. It is stored so that
+    /// per-endpoint clients do not prompt again.
     ///
     /// # Errors
-    /// There is nobody to ask.
+    /// Fails if the password cannot be read.
     pub(super) fn prompt_for_password(&mut self) -> Result<(), Exit> {
         if !self.user.is_empty() && self.password.is_empty() && !self.user.contains(':') {
             let password = password::prompt("Password: ")?;

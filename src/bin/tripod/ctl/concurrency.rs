@@ -1,7 +1,7 @@
-//! lock and elect: hold a lock or lead an election for as long as this program runs.
+//! `lock` and `elect`: hold a lock or leadership while the process runs.
 //!
-//! A lease of the given TTL is renewed in the background. It ends with the command, so that the
-//! next in line need not wait for it to expire.
+//! A lease with the given TTL is kept alive in the background. It is revoked on exit, so that the
+//! next waiter does not have to wait for it to expire.
 
 use std::{cell::Cell, ffi::OsString, process::Stdio};
 
@@ -28,30 +28,30 @@ use super::{
 };
 use crate::signals::StopSignals;
 
-/// How a command under a lock is told its key and revision.
+/// Environment variables that pass the lock's key and revision to the command.
 const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 const REVISION_VARIABLE: &str = "ETCD_LOCK_REV";
 
-/// What a wait ended with.
+/// The outcome of [`while_held`].
 enum Outcome<T> {
     Done(T),
-    /// A signal asked to stop.
+    /// A stop signal arrived.
     Signaled,
 }
 
-/// How far a lock or an election is, which decides what a signal ends.
+/// The state of a lock or election, which determines how signals are handled.
 #[derive(Clone, Copy, Default)]
 enum Stage {
-    /// Others have it.
+    /// Waiting to acquire it.
     #[default]
     Waiting,
-    /// A command runs under it, and gets its own signals.
+    /// A command is running and handles signals itself.
     Running,
-    /// It is held until a signal comes.
+    /// Held until a signal arrives.
     Held,
 }
 
-/// Runs `work` for as long as the lease lives and no signal ends it.
+/// Runs `work` until it completes, the lease is lost, or a signal stops it.
 async fn while_held<T>(
     session: &Session,
     (lease, ttl): (i64, i64),
@@ -76,7 +76,7 @@ async fn while_held<T>(
     }
 }
 
-/// The pair of a key that was just made.
+/// Prints the key-value pair that represents ownership.
 async fn print_owner_key(session: &Session, key: &Bytes, lost_message: &str) -> Result<(), Exit> {
     let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
     let response = session.client.call(Effect::Reads, &request).await?;
@@ -118,7 +118,7 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
     result.map(drop)
 }
 
-/// Runs a command to its end: its exit code.
+/// Runs a command to completion and returns its exit code.
 async fn run_command(command: &[OsString], key: &Bytes, revision: i64) -> Result<u8, Exit> {
     let [program, arguments @ ..] = command else { return Ok(0) };
     let key = String::from_utf8_lossy(key.chunk()).into_owned();

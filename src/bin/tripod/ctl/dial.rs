@@ -1,4 +1,4 @@
-//! TLS of the connections to servers.
+//! Endpoint parsing and TLS dialing.
 
 use std::{
     future::Future,
@@ -17,33 +17,32 @@ use tripod::net::tls::{Connector, Settings, Trust};
 
 use super::{args::Global, exit::Exit};
 
-/// Port of an `https` endpoint that names none.
+/// Default port of `https` endpoints.
 const DEFAULT_PORT: u16 = 443;
-/// How an endpoint begins that is a socket file.
+/// Prefix of Unix socket endpoints.
 const UNIX_SCHEME: &str = "unix:";
-/// What is spoken inside TLS.
 const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2"];
 
-/// Opens encrypted connections for gRPC.
+/// Opens TLS connections for gRPC.
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     connector: Arc<Connector>,
-    /// Name that the servers' certificates must be for, where it is not that of the endpoint.
+    /// Overrides the host name that server certificates are verified against.
     server_name: Option<String>,
 }
 
-/// Where an endpoint is. What the user writes may lack the scheme, the host, or both.
+/// A parsed endpoint. User input may omit the scheme, the host, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Address {
-    /// It speaks TLS.
+    /// Whether to use TLS.
     pub(super) secure: bool,
-    /// Host and port; of a socket file, `unix:` and the path.
+    /// `host:port`, or `unix:` followed by the socket path.
     pub(super) authority: String,
 }
 
 impl Address {
-    /// Reads an endpoint. Without a scheme it is meant encrypted where certificates or authorities
-    /// are named, without a host it is on this machine.
+    /// Parses an endpoint. Without a scheme, TLS is used if any TLS file is configured or
+    /// `--insecure-transport` is false. The host defaults to localhost.
     pub(super) fn parse(endpoint: &str, global: &Global) -> Self {
         if let Some(path) = endpoint.strip_prefix(UNIX_SCHEME) {
             let path = path.strip_prefix("//").unwrap_or(path);
@@ -59,7 +58,7 @@ impl Address {
         Self { secure, authority: format!("{host}{}", authority.trim_end_matches('/')) }
     }
 
-    /// As gRPC wants it.
+    /// Returns the URI for the gRPC channel.
     pub(super) fn uri(&self) -> String {
         if self.authority.starts_with(UNIX_SCHEME) {
             return self.authority.clone();
@@ -69,22 +68,22 @@ impl Address {
 }
 
 impl Dialer {
-    /// A dialer with the certificates of the flags. Servers that DNS names must prove the domain
-    /// that was asked for: their own names come from DNS, which proves nothing. etcdctl asks
-    /// for it only with `--insecure-discovery=false`.
+    /// Creates a dialer from the TLS flags. Servers found by DNS discovery are verified against the
+    /// discovery domain, because host names from DNS are unauthenticated. etcdctl does this only
+    /// with `--insecure-discovery=false`.
     ///
     /// # Errors
-    /// Half a pair of certificate and key, or files that cannot be used.
+    /// Fails if only one of the certificate and key is set, or if a file is invalid.
     pub(super) fn new(global: &Global) -> Result<Self, Exit> {
         let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
         Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
     }
 }
 
-/// TLS with the certificates of the flags, to speak one of `protocols`.
+/// Builds a connector from the TLS flags that offers `protocols` with ALPN.
 ///
 /// # Errors
-/// Half a pair of certificate and key, or files that cannot be used.
+/// Fails if only one of the certificate and key is set, or if a file is invalid.
 pub(super) fn connector(
     global: &Global,
     protocols: &'static [&'static [u8]],
@@ -140,7 +139,7 @@ mod tests {
 
     use super::{super::args, *};
 
-    /// The years 2000 and 2100, in seconds since 1970.
+    /// The years 2000 and 2100 as Unix timestamps.
     const NOT_BEFORE: i64 = 946_684_800;
     const NOT_AFTER: i64 = 4_102_444_800;
 
@@ -182,7 +181,7 @@ mod tests {
         }
     }
 
-    /// A server whose certificate of `authority` is for `hosts`; its port.
+    /// Starts a TLS server with a certificate for `hosts` issued by `ca`, and returns its port.
     async fn serve(dir: &Path, name: &str, ca: &CertificateAuthority, hosts: &[&str]) -> u16 {
         let issued = ca.issue(&subject(name, hosts)).unwrap();
         let (cert_file, key_file) = (dir.join(name), dir.join(format!("{name}-key")));
@@ -200,7 +199,7 @@ mod tests {
         port
     }
 
-    /// A server that is reachable and speaks no TLS.
+    /// Starts a plaintext server and returns its port.
     async fn serve_cleartext() -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -212,9 +211,9 @@ mod tests {
         port
     }
 
-    /// CVE-2020-15136: etcd's gateway asked for certificates only of the servers that DNS had named;
-    /// GHSA-j86v: it took a port that answers for a server. Every endpoint proves what it is,
-    /// however it was found and in whatever order it is tried.
+    /// etcd's gateway verified only DNS-discovered endpoints (CVE-2020-15136) and accepted any
+    /// reachable port as a server (GHSA-j86v). Every endpoint must be verified, regardless of how
+    /// it was discovered or the order in which it is tried.
     #[tokio::test]
     async fn verifies_explicit_and_discovered_endpoints() {
         let dir = tempfile::tempdir().unwrap();
@@ -233,7 +232,8 @@ mod tests {
         let ca = ca.display().to_string();
         let explicit = [(untrusted, false), (good, true), (wrong_name, false), (cleartext, false)];
         let explicit = [&explicit[..], &[(for_domain, false), (good, true)]].concat();
-        // From DNS, which proves nothing: they must be of the domain that was asked for.
+        // DNS is unauthenticated, so discovered servers need a certificate for the discovery
+        // domain.
         let discovered =
             vec![(for_domain, true), (wrong_name, false), (good, false), (cleartext, false)];
         for (flags, endpoints) in

@@ -1,4 +1,4 @@
-//! Endpoints by DNS SRV records: `--discovery-srv`.
+//! Endpoint discovery with DNS SRV records (`--discovery-srv`).
 
 use tripod::config::discovery;
 
@@ -8,11 +8,10 @@ use super::{
 };
 use crate::dns;
 
-/// Puts the servers that the records of `--discovery-srv` name in the place of `--endpoints`;
-/// nothing without that flag.
+/// Replaces `--endpoints` with the discovered endpoints if `--discovery-srv` is set.
 ///
 /// # Errors
-/// The records cannot be read.
+/// Fails if the DNS lookup fails.
 pub(super) async fn endpoints(global: &mut Global) -> Result<(), Exit> {
     if global.discovery_srv.is_empty() {
         return Ok(());
@@ -25,14 +24,14 @@ pub(super) async fn endpoints(global: &mut Global) -> Result<(), Exit> {
     for endpoint in ignored {
         eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
     }
-    // As in etcdctl: with nothing found the flag's servers are asked.
+    // Like etcdctl, fall back to `--endpoints` if nothing was discovered.
     if !accepted.is_empty() {
         global.endpoints = accepted;
     }
     Ok(())
 }
 
-/// The endpoints to use, and those that are not secure enough.
+/// Splits endpoints into accepted ones and those ignored as insecure.
 fn filter_insecure(discovered: Vec<String>, secure_only: bool) -> (Vec<String>, Vec<String>) {
     discovered.into_iter().partition(|endpoint| !secure_only || endpoint.starts_with("https://"))
 }

@@ -1,4 +1,4 @@
-//! endpoint: status, health, hashkv; alarms; defrag. Each asks single servers, not the cluster.
+//! The `endpoint`, `alarm` and `defrag` commands, which address individual servers.
 
 use std::{path::Path, time::Instant};
 
@@ -17,7 +17,7 @@ use super::{
     print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
 };
 
-/// Runs one of the commands.
+/// Runs an `endpoint` subcommand.
 pub(super) async fn run(
     session: &Session,
     global: &Global,
@@ -31,7 +31,7 @@ pub(super) async fn run(
     }
 }
 
-/// The endpoints given, or those of all members.
+/// Returns the configured endpoints, or those of all members if `cluster` is set.
 async fn endpoints(session: &Session, global: &Global, cluster: bool) -> Result<Vec<String>, Exit> {
     if !cluster {
         return Ok(global.endpoints.clone());
@@ -103,13 +103,14 @@ async fn health(session: &Session, global: &Global, endpoints: &[String]) -> Res
     if unhealthy.is_empty() { Ok(()) } else { Err(Exit::new(FAILED, "unhealthy cluster")) }
 }
 
-/// Healthy is who answers a linearizable read and has no alarm, but for that of another site.
+/// An endpoint is healthy if it serves a linearizable read and has no alarms other than the remote
+/// site alarm.
 async fn check_health(client: &Client) -> Result<(), String> {
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     let read = client.call(Effect::Reads, &request).await;
     match read {
         Ok(_) => {}
-        // Being refused by name takes a working cluster, too.
+        // A permission error also shows that the cluster is working.
         Err(exit) if exit.message == "etcdserver: permission denied" => {}
         Err(exit) => return Err(exit.message),
     }
@@ -166,10 +167,10 @@ pub(super) async fn defrag(
 ) -> Result<(), Exit> {
     if !args.data_dir.is_empty() {
         if !Path::new(&args.data_dir).is_dir() {
-            let text = format!("there is no directory {}", args.data_dir);
+            let text = format!("directory {} does not exist", args.data_dir);
             return Err(Exit::new(FAILED, text));
         }
-        eprintln!("nothing to do: a member sees to it while it runs");
+        eprintln!("nothing to do: running members reclaim space automatically");
         return Ok(());
     }
     let mut failed = false;

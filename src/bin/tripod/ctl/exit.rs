@@ -1,24 +1,24 @@
-//! How a command ends: etcdctl's exit codes and messages.
+//! etcdctl-compatible exit codes and error messages.
 
 /// The request failed.
 pub(super) const FAILED: u8 = 1;
-/// No connection, or it broke.
+/// The connection failed or was lost.
 pub(super) const BAD_CONNECTION: u8 = 2;
-/// Input that cannot be read.
+/// The input could not be parsed.
 pub(super) const INVALID_INPUT: u8 = 3;
-/// Something this output form or client does not have.
+/// The output format or client does not support the feature.
 pub(super) const BAD_FEATURE: u8 = 4;
 /// The server ended a stream.
 pub(super) const INTERRUPTED: u8 = 5;
-/// Wrong arguments.
+/// The arguments are invalid.
 pub(super) const BAD_ARGS: u8 = 128;
 
-/// The end of a command that did not go well.
+/// A command failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Exit {
     /// Exit code.
     pub(super) code: u8,
-    /// What stands behind `Error: `; empty if everything has been said.
+    /// The text printed after `Error: `, or empty if the error was already reported.
     pub(super) message: String,
 }
 
@@ -31,12 +31,12 @@ impl Exit {
         Self::new(BAD_ARGS, message)
     }
 
-    /// Ends with a code and without another word.
+    /// Exits with `code` without printing a message.
     pub(super) fn silent(code: u8) -> Self {
         Self::new(code, "")
     }
 
-    /// A request ran out of time.
+    /// Returns the error for a request that timed out.
     pub(super) fn deadline() -> Self {
         Self::new(FAILED, "context deadline exceeded")
     }
@@ -48,8 +48,8 @@ impl From<tonic::Status> for Exit {
     }
 }
 
-/// A status as etcd's client prints it: etcd's own errors by their text, others with the code. One that was
-/// made on this side has a cause, which says more.
+/// Formats a status like etcd's client: etcd errors by their message, others with the gRPC code.
+/// For a locally created status, formats the more informative source error.
 pub(super) fn status_text(status: &tonic::Status) -> String {
     if let Some(cause) = std::error::Error::source(status) {
         return dial_error_text(cause);
@@ -62,7 +62,7 @@ pub(super) fn status_text(status: &tonic::Status) -> String {
     }
 }
 
-/// Why no connection came about. What the system says is in Go's words, since scripts look for them.
+/// Formats a connection error. OS errors use Go's wording, because scripts match on it.
 pub(super) fn dial_error_text(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = || std::iter::successors(Some(error), |error| error.source());
     let os_error =
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn formats_connection_refused_like_go() {
-        // ECONNREFUSED of Linux.
+        // ECONNREFUSED on Linux.
         let refused = Transport(io::Error::from_raw_os_error(111));
         assert_eq!(dial_error_text(&refused), "connect: connection refused");
         assert_eq!(dial_error_text(&io::Error::other("bad certificate")), "bad certificate");

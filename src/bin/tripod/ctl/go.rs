@@ -1,9 +1,9 @@
-//! Go's text forms that etcdctl's input and output are made of: quoted strings, integers, shell
-//! like words, byte sizes.
+//! Go-compatible parsing and formatting for etcdctl's input and output: quoted strings, integers,
+//! shell-like words and byte sizes.
 
 use std::borrow::Cow;
 
-/// Why a text is no number; the message is Go's.
+/// An integer parse error, with Go's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("strconv.{function}: parsing {}: {reason}", quote(text.as_bytes()))]
 pub(super) struct NumberError {
@@ -12,12 +12,12 @@ pub(super) struct NumberError {
     reason: &'static str,
 }
 
-/// `strconv.ParseInt` in one base.
+/// Equivalent of `strconv.ParseInt` with an explicit base.
 pub(super) fn parse_int(text: &str, radix: u32) -> Result<i64, NumberError> {
     i64::from_str_radix(text, radix).map_err(|error| number_error("ParseInt", text, &error))
 }
 
-/// `strconv.ParseUint` in one base. A sign is no digit.
+/// Equivalent of `strconv.ParseUint` with an explicit base. Rejects a leading sign.
 pub(super) fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
     let digits = if text.starts_with('+') { "" } else { text };
     u64::from_str_radix(digits, radix).map_err(|error| number_error("ParseUint", text, &error))
@@ -36,7 +36,7 @@ fn number_error(
     NumberError { function, text: text.to_owned(), reason }
 }
 
-/// A text in double quotes as Go's `%q` prints bytes.
+/// Quotes bytes like Go's `%q`.
 pub(super) fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::with_capacity(bytes.len() + 2);
     quoted.push('"');
@@ -71,12 +71,12 @@ fn quote_char(c: char, quoted: &mut String) {
 
 /// Printable in Go's sense: letters, marks, numbers, punctuation, symbols, and the plain space.
 fn is_printable(c: char) -> bool {
-    // Behind another character, so that a combining mark counts as printable.
+    // Prepend a base character so that combining marks count as printable.
     let text: String = ['a', c].into_iter().collect();
     c == '\'' || text.escape_debug().count() == 2
 }
 
-/// Reads a Go string literal at the start of `text`: its bytes and what follows.
+/// Parses a Go string literal at the start of `text`. Returns its value and the remaining input.
 pub(super) fn unquote_prefix(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(rest) = text.strip_prefix('`') {
         let (raw, rest) = rest.split_once('`')?;
@@ -96,7 +96,7 @@ pub(super) fn unquote_prefix(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Reads one escape behind its backslash and returns what follows.
+/// Parses the escape sequence after a backslash and returns the remaining input.
 fn unescape<'a>(rest: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     let c = rest.chars().next()?;
     let simple = match c {
@@ -134,7 +134,7 @@ fn unescape<'a>(rest: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     Some(&rest[skipped + digits..])
 }
 
-/// Splits a line into words: `"..."` with Go's escapes, `'...'` as it stands, or bare.
+/// Splits a line into words: `"..."` with Go escapes, `'...'` taken literally, or unquoted.
 pub(super) fn split_words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -156,7 +156,7 @@ pub(super) fn split_words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     Ok(words)
 }
 
-/// A byte size in decimal units with at most two digits, such as `20 kB` or `1.5 MB`.
+/// Formats a byte size in decimal units, such as `20 kB` or `1.5 MB`.
 pub(super) fn byte_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
@@ -174,7 +174,7 @@ pub(super) fn byte_size(bytes: u64) -> String {
     }
 }
 
-/// A JSON string as Go's encoder writes it, which also escapes what HTML would read.
+/// Encodes a JSON string like Go's encoder, including its HTML escaping.
 pub(super) fn json_string(text: &str) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');

@@ -1,4 +1,4 @@
-//! put, get, del, compaction.
+//! The `put`, `get`, `del` and `compaction` commands.
 
 use std::{
     ffi::OsString,
@@ -21,17 +21,17 @@ use super::{
     print::Output,
 };
 
-/// Range end that means "every key from here on".
+/// The range end that denotes an unbounded range.
 pub(super) const FROM_KEY: &[u8] = b"\0";
-/// The smallest key, which stands in for an empty one in ranges.
+/// The smallest key, used in place of an empty range start.
 const FIRST_KEY: &[u8] = b"\0";
 
-/// The bytes of an argument.
+/// Converts an argument to bytes.
 pub(super) fn arg_bytes(arg: OsString) -> Bytes {
     arg.into_vec().into()
 }
 
-/// Smallest key behind all keys with `prefix`.
+/// Returns the smallest key greater than all keys with `prefix`.
 pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -43,7 +43,7 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from_static(FROM_KEY)
 }
 
-/// Key and range end of a command's arguments.
+/// Returns the key and range end selected by a command's arguments.
 pub(super) fn key_range(
     command: &str,
     args: Vec<OsString>,
@@ -82,7 +82,7 @@ pub(super) fn key_range(
     })
 }
 
-/// The request of `put`. `read_value` is asked if no value is given.
+/// Builds a `put` request. Calls `read_value` if the arguments contain no value.
 pub(super) fn put_request(
     args: PutArgs,
     read_value: impl FnOnce() -> Option<Vec<u8>>,
@@ -112,7 +112,7 @@ pub(super) fn put_request(
     })
 }
 
-/// Whether `--consistency` asks one server alone.
+/// Returns whether `--consistency` selects serializable reads.
 pub(super) fn is_serializable(consistency: &str) -> Result<bool, Exit> {
     match consistency {
         "s" => Ok(true),
@@ -124,7 +124,7 @@ pub(super) fn is_serializable(consistency: &str) -> Result<bool, Exit> {
     }
 }
 
-/// The request of `get`.
+/// Builds a `get` request.
 pub(super) fn range_request(args: GetArgs) -> Result<RangeRequest, Exit> {
     if args.keys_only && args.count_only {
         return Err(Exit::bad_args(
@@ -164,7 +164,7 @@ pub(super) fn range_request(args: GetArgs) -> Result<RangeRequest, Exit> {
     })
 }
 
-/// The request of `del`.
+/// Builds a `del` request.
 pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> {
     let prev_kv = args.prev_kv;
     if args.args.len() > 2 {
@@ -176,11 +176,11 @@ pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> 
     Ok(DeleteRangeRequest { key, range_end, prev_kv })
 }
 
-/// All of standard input; none if it is a terminal or empty.
+/// Reads all of stdin. Returns `None` if it is empty or unreadable.
 fn read_stdin() -> Option<Vec<u8>> {
     let mut stdin = std::io::stdin();
     if stdin.is_terminal() {
-        eprintln!("reading the value from the terminal, end it with Ctrl-D");
+        eprintln!("reading the value from the terminal; press Ctrl-D to finish");
     }
     let mut value = Vec::new();
     stdin.read_to_end(&mut value).ok()?;

@@ -1,4 +1,4 @@
-//! lease: grant, revoke, timetolive, list, keep-alive.
+//! The `lease` commands.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use super::{
 
 /// A lease is renewed this many times within its TTL.
 const RENEWALS_PER_TTL: u32 = 3;
-/// Pause after a renewal that no server answered.
+/// Delay before retrying a failed renewal.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Runs one of the commands.
+/// Runs a `lease` subcommand.
 pub(super) async fn run(session: &Session, command: LeaseCommand) -> Result<(), Exit> {
     match command {
         LeaseCommand::Grant(args) => grant(session, &args).await,
@@ -33,26 +33,26 @@ pub(super) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
     }
 }
 
-/// The only argument as a lease id.
+/// Parses the only argument as a lease ID.
 fn lease_id(args: &Positional, usage: &str) -> Result<i64, Exit> {
     let [text] = args.args.as_slice() else { return Err(Exit::bad_args(usage)) };
     go::parse_int(text, 16)
         .map_err(|error| Exit::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
-/// A new lease of `ttl` seconds: its id.
+/// Grants a lease with a TTL of `ttl` seconds and returns its ID.
 pub(super) async fn grant_new(session: &Session, ttl: i64) -> Result<i64, Exit> {
     let request = LeaseGrantRequest { ttl, id: 0 };
     let response = session.client.call(Effect::Writes, &request).await?;
     Ok(response.id)
 }
 
-/// Ends a lease; one that has ended already, or cannot be reached, ends by itself.
+/// Revokes a lease, ignoring errors since it will expire anyway.
 pub(super) async fn try_revoke(session: &Session, id: i64) {
     drop(session.client.call(Effect::Writes, &LeaseRevokeRequest { id }).await);
 }
 
-/// Renews a lease until it is lost: expired, revoked, or without a server for its whole TTL.
+/// Renews a lease until it expires, is revoked, or cannot be renewed for a full TTL.
 pub(super) async fn keep_alive_until_lost(session: &Session, id: i64, ttl: i64) {
     let mut expires = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     loop {
@@ -120,7 +120,7 @@ async fn renew(session: &Session, id: i64) -> Result<LeaseKeepAliveResponse, Exi
                 LeaseClient::new(connection).lease_keep_alive(requests).await?.into_inner();
             let response = responses.message().await?;
             response.map(tonic::Response::new).ok_or_else(|| {
-                tonic::Status::unavailable("the server ended the stream without an answer")
+                tonic::Status::unavailable("the server closed the stream without a response")
             })
         })
         .await
@@ -146,7 +146,7 @@ async fn keep_alive(session: &Session, args: &Positional, once: bool) -> Result<
                 expires = Some(Instant::now() + ttl);
                 sleep(ttl / RENEWALS_PER_TTL).await;
             }
-            // Without a server a lease lives until its end, and so does the attempt.
+            // Keep retrying until the lease would have expired.
             Err(_) if expires.is_some_and(|expires| Instant::now() < expires) => {
                 sleep(RETRY_BACKOFF).await;
             }

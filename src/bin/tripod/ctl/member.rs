@@ -1,4 +1,4 @@
-//! member: add, remove, update, list, promote; move-leader.
+//! The `member` and `move-leader` commands.
 
 use tripod::{
     config::Urls,
@@ -17,7 +17,7 @@ use super::{
     print::Output,
 };
 
-/// Runs one of the commands.
+/// Runs a `member` subcommand.
 pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(), Exit> {
     match command {
         MemberCommand::Add { name, peer_urls, learner } => {
@@ -34,12 +34,12 @@ pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(),
     }
 }
 
-/// All members, as the cluster agrees on them or as one server knows them.
+/// Lists the members with a linearizable or serializable read.
 pub(super) async fn list(client: &Client, linearizable: bool) -> Result<MemberListResponse, Exit> {
     client.call(Effect::Reads, &MemberListRequest { linearizable }).await
 }
 
-/// The only argument as a member id.
+/// Parses the only argument as a member ID.
 fn member_id(args: &Positional) -> Result<u64, Exit> {
     let [text] = args.args.as_slice() else {
         return Err(Exit::bad_args("member ID is not provided"));
@@ -49,7 +49,7 @@ fn member_id(args: &Positional) -> Result<u64, Exit> {
     })
 }
 
-/// Peer URLs, checked before they go anywhere.
+/// Validates and splits a list of peer URLs.
 fn peer_urls(text: &str) -> Result<Vec<String>, Exit> {
     if text.is_empty() {
         return Err(Exit::bad_args("member peer urls not provided"));
@@ -68,7 +68,7 @@ async fn add(session: &Session, name: &Positional, urls: &str, learner: bool) ->
     if session.style.format != Format::Simple {
         return Ok(());
     }
-    // The flags of the new member, ready to use.
+    // Print the environment variables needed to start the new member.
     let new_id = response.member.as_ref().map(|member| member.id).unwrap_or_default();
     let mut cluster = Vec::new();
     for member in &response.members {
@@ -105,7 +105,8 @@ async fn promote(session: &Session, args: &Positional) -> Result<(), Exit> {
     session.print(&Output::MemberPromote(id, &response))
 }
 
-/// Runs `move-leader`: only the leader can do it, so it has to be among the endpoints.
+/// Runs `move-leader`. The request must go to the leader, which must therefore be one of the
+/// endpoints.
 pub(super) async fn move_leader(
     session: &Session,
     global: &Global,

@@ -1,11 +1,11 @@
-//! make-mirror: copies a prefix to another cluster and follows its changes.
+//! `make-mirror`: copies a prefix to another cluster and then replicates its changes.
 //!
 //! Invariants:
-//! - the changes of one revision arrive together, unless they are more than one transaction takes;
-//! - a broken watch goes on behind the last revision that arrived; a write to the destination that
-//!   may have been lost is sent again, as it changes nothing the second time.
+//! - the changes of one revision are applied atomically, unless they exceed the transaction limit;
+//! - an interrupted watch resumes after the last received revision;
+//! - destination writes are idempotent, so they are retried if their outcome is unknown.
 //!
-//! Leases are not mirrored. Source: etcdctl 3.5.1 and 3.6, observed.
+//! Leases are not mirrored. Source: observed behavior of etcdctl 3.5.1 and 3.6.
 
 use std::{cell::Cell, time::Duration};
 
@@ -29,16 +29,16 @@ use super::{
     kv::{FROM_KEY, prefix_end},
 };
 
-/// Pairs read from the source at once.
+/// Page size of the initial copy.
 const PAGE_KEYS: i64 = 256;
-/// Bytes of pairs copied in one transaction, well below what a server takes.
+/// Maximum payload per transaction in the initial copy, well below the server's request limit.
 const TXN_BYTES: usize = 512 << 10;
-/// Time between lines that tell the number of pairs mirrored.
+/// Interval between progress lines.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// Pause before a broken stream is opened again.
+/// Delay before reopening a failed stream.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
-/// What is copied, and where to.
+/// The source, destination and progress of a mirror.
 struct Mirror<'a> {
     source: &'a Client,
     target: Client,
@@ -46,7 +46,7 @@ struct Mirror<'a> {
     /// Replaces the prefix.
     target_prefix: Bytes,
     ops_max: usize,
-    /// Pairs put so far.
+    /// Number of puts so far.
     total: Cell<u64>,
 }
 
@@ -106,7 +106,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// One line with the number of pairs, now and then.
+    /// Periodically prints the number of mirrored keys.
     async fn report(&self) -> Result<(), Exit> {
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -114,7 +114,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// First key and end of what is mirrored.
+    /// Returns the start and end of the mirrored range.
     fn range(&self) -> (Bytes, Bytes) {
         if self.prefix.is_empty() {
             (Bytes::from_static(FROM_KEY), Bytes::from_static(FROM_KEY))
@@ -123,7 +123,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// Copies what is there now; the revision of it.
+    /// Copies the current keys and returns the revision at which they were read.
     async fn copy(&self) -> Result<i64, Exit> {
         let (mut key, range_end) = self.range();
         let mut revision = 0;
@@ -160,7 +160,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// Follows changes from `next` on; returns why the stream broke.
+    /// Mirrors changes starting at `next_revision` until the stream fails, and returns the reason.
     async fn watch_changes(&self, next_revision: &mut i64) -> Result<String, Exit> {
         let connection = match self.source.dial().await {
             Err(exit) if exit == Exit::deadline() => return Ok(exit.message),
@@ -174,7 +174,7 @@ impl Mirror<'_> {
             ..WatchCreateRequest::default()
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // One request, and then a stream that stays open.
+        // Send one request, then keep the stream open.
         let requests = futures::stream::iter([request]).chain(futures::stream::pending());
         let mut client = WatchClient::new(connection).max_decoding_message_size(usize::MAX);
         let opened = client.watch(requests).await;
@@ -195,8 +195,8 @@ impl Mirror<'_> {
 
     async fn apply(&self, response: WatchResponse, next_revision: &mut i64) -> Result<(), Exit> {
         if response.compact_revision != 0 {
-            let text = "etcdserver: mvcc: required revision has been compacted; begin anew \
-                        without --rev";
+            let text =
+                "etcdserver: mvcc: required revision has been compacted; restart without --rev";
             return Err(Exit::new(INTERRUPTED, text));
         }
         if response.canceled {
@@ -239,7 +239,7 @@ impl Mirror<'_> {
 
     async fn commit(&self, success: Vec<RequestOp>) -> Result<(), Exit> {
         let request = TxnRequest { success, ..TxnRequest::default() };
-        // Only this writes there, so a second time does nothing that the first did not.
+        // The mirror is the only writer, so the transaction is safe to retry.
         let committed = self.target.call(Effect::Reads, &request);
         committed.await.map(drop).map_err(|exit| {
             Exit::new(FAILED, format!("cannot write to the destination: {}", exit.message))
@@ -247,7 +247,7 @@ impl Mirror<'_> {
     }
 }
 
-/// `key` with another prefix.
+/// Replaces `prefix` in `key` with `target`.
 fn replace_prefix(key: &[u8], prefix: &[u8], target: &[u8]) -> Bytes {
     let rest = key.strip_prefix(prefix).unwrap_or(key);
     [target, rest].concat().into()

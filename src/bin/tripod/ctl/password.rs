@@ -1,4 +1,4 @@
-//! Passwords from a terminal, which then shows nothing, or from standard input.
+//! Reads passwords from the terminal (without echo) or from stdin.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
@@ -6,7 +6,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 
 use super::exit::{Exit, FAILED};
 
-/// A terminal without echo; dropping it brings the echo back.
+/// Disables terminal echo until dropped.
 struct NoEchoGuard(Option<Termios>);
 
 impl NoEchoGuard {
@@ -37,10 +37,10 @@ fn read_line() -> io::Result<String> {
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
 }
 
-/// Asks at the terminal.
+/// Prompts for a password.
 ///
 /// # Errors
-/// There is nothing to read.
+/// Fails on terminal I/O errors.
 pub(super) fn prompt(text: &str) -> Result<String, Exit> {
     let read = || {
         let mut out = io::stdout();
@@ -55,10 +55,11 @@ pub(super) fn prompt(text: &str) -> Result<String, Exit> {
     read().map_err(|error| Exit::bad_args(format!("failed to ask password: {error}")))
 }
 
-/// The password of `name`: asked for twice, or the first word of standard input.
+/// Reads a new password for `name`: with confirmation if `interactive`, otherwise as the first word
+/// of stdin.
 ///
 /// # Errors
-/// It is empty, or the two differ.
+/// Fails if a prompted password is empty or does not match its confirmation.
 pub(super) fn read_new(name: &str, interactive: bool) -> Result<String, Exit> {
     if !interactive {
         let line = read_line().map_err(|error| Exit::new(FAILED, error.to_string()))?;

@@ -1,6 +1,6 @@
-//! Answers in etcdctl's output forms, byte for byte where etcdctl has no accident to copy.
+//! Formats responses in etcdctl's output formats, byte for byte except for etcdctl bugs.
 //!
-//! One enum of answers, one file per form. Everything here is pure: bytes in, bytes out.
+//! Each format has its own submodule. Nothing here performs I/O.
 
 mod fields;
 mod json;
@@ -18,7 +18,7 @@ use super::{
     exit::{BAD_FEATURE, Exit},
 };
 
-/// State of one endpoint.
+/// Status of one endpoint.
 #[derive(Debug)]
 pub(super) struct EndpointStatus {
     pub(super) endpoint: String,
@@ -41,7 +41,7 @@ pub(super) struct EndpointHash {
     pub(super) hash: pb::HashKvResponse,
 }
 
-/// Something to print.
+/// A command result to print.
 #[derive(Debug)]
 pub(super) enum Output<'a> {
     Put(&'a pb::PutResponse),
@@ -62,7 +62,7 @@ pub(super) enum Output<'a> {
     MemberRemove(u64, &'a pb::MemberRemoveResponse),
     MemberUpdate(u64, &'a pb::MemberUpdateResponse),
     MemberPromote(u64, &'a pb::MemberPromoteResponse),
-    /// A change of users or roles: what to say, its header, its message.
+    /// A user or role change: the confirmation text, response header and encoded response.
     Changed {
         text: &'a str,
         header: &'a Option<pb::ResponseHeader>,
@@ -85,21 +85,21 @@ pub(super) enum Output<'a> {
     File(&'a FileStatus),
 }
 
-/// How to print.
+/// Output settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Style {
     pub(super) format: Format,
-    /// Bytes as `\x..`.
+    /// Print bytes as `\x..` escapes.
     pub(super) hex: bool,
-    /// Values without keys.
+    /// Print values without keys.
     pub(super) value_only: bool,
 }
 
 impl Style {
-    /// The bytes for standard output.
+    /// Formats `output` for stdout.
     ///
     /// # Errors
-    /// The form does not have this answer.
+    /// Fails if the format does not support this kind of output.
     pub(super) fn print(self, output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         match self.format {
             Format::Simple => Ok(simple::print(self, output)),
@@ -111,7 +111,7 @@ impl Style {
     }
 }
 
-/// A range as people read it.
+/// Formats a key range for display.
 pub(super) fn range_text(key: &[u8], range_end: &[u8]) -> String {
     String::from_utf8_lossy(&simple::range(key, range_end)).into_owned()
 }
@@ -120,8 +120,8 @@ fn unsupported(format: Format) -> Exit {
     Exit::new(BAD_FEATURE, format!("{} not supported as output format", format.name()))
 }
 
-/// The answer's message. Of leases etcdctl writes the header only, and a watch has no id, since
-/// its client keeps ids to itself; so do we.
+/// Encodes the response. Matches etcdctl, which writes only the header of lease responses and omits
+/// the watch ID because its client library hides it.
 fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     let header = |header: &Option<pb::ResponseHeader>| {
         header.as_ref().map(prost::Message::encode_to_vec).unwrap_or_default()
@@ -156,19 +156,20 @@ fn protobuf(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     })
 }
 
-/// Some member says where it stands. Only Tripod's do, so etcd's answers keep their form.
+/// Returns whether any member reports a center or site. Only Tripod does, so output for etcd is
+/// unchanged.
 fn has_locations(members: &[pb::Member]) -> bool {
     members.iter().any(|member| !member.center.is_empty() || !member.site.is_empty())
 }
 
-/// Name of a permission's kind.
+/// Returns the name of a permission type.
 fn permission_name(kind: i32) -> String {
     use tripod::etcd::proto::authpb::permission::Type;
 
     Type::try_from(kind).map_or_else(|_| kind.to_string(), |kind| kind.as_str_name().to_owned())
 }
 
-/// Name of an alarm.
+/// Returns the name of an alarm type.
 fn alarm_name(alarm: i32) -> String {
     pb::AlarmType::try_from(alarm)
         .map_or_else(|_| alarm.to_string(), |a| a.as_str_name().to_owned())

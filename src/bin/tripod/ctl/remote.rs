@@ -1,4 +1,4 @@
-//! The client of `tripod ctl` for other commands of this program.
+//! Exposes the `tripod ctl` client to other subcommands.
 
 use std::ffi::OsString;
 
@@ -12,17 +12,17 @@ use super::{
     exit::Exit,
 };
 
-/// Endpoints and who asks them, as `ETCDCTL_*` variables say it.
+/// A client configured by `ETCDCTL_*` variables.
 pub(crate) struct Remote {
     client: Client,
     global: args::Global,
 }
 
 impl Remote {
-    /// Connects when it is first used.
+    /// Creates a client that connects lazily.
     ///
     /// # Errors
-    /// Endpoints or certificates that cannot be used.
+    /// Fails if the endpoints or certificates are invalid.
     pub(crate) fn new(env: &[(String, String)]) -> anyhow::Result<Self> {
         let env = env.iter().map(|(name, value)| (OsString::from(name), value.into()));
         let argv = ["endpoint", "status"].map(OsString::from);
@@ -31,22 +31,22 @@ impl Remote {
         Ok(Self { client: Client::new(&global).map_err(into_error)?, global })
     }
 
-    /// The same for one endpoint alone.
+    /// Returns a client with the same settings for a single endpoint.
     ///
     /// # Errors
-    /// As [`Remote::new`].
+    /// Same as [`Remote::new`].
     pub(crate) fn for_endpoint(&self, endpoint: &str) -> anyhow::Result<Self> {
         let client = self.client.for_endpoint(&self.global, endpoint).map_err(into_error)?;
         Ok(Self { client, global: self.global.clone() })
     }
 
-    /// What a member says of itself.
+    /// Returns the member's status.
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let call = self.client.call(Effect::Reads, &StatusRequest {});
         call.await.map_err(into_error)
     }
 
-    /// Writes once: whoever gets an error does not know whether it took effect.
+    /// Puts a key without retrying. After an error, the write may or may not have been applied.
     pub(crate) async fn put(&self, key: &str, value: &str) -> anyhow::Result<()> {
         let request = PutRequest {
             key: key.to_owned().into(),
@@ -57,7 +57,7 @@ impl Remote {
         put.await.map(drop).map_err(into_error)
     }
 
-    /// Has this member, which leads, hand over to another one.
+    /// Transfers leadership from this member, which must be the leader, to `target_id`.
     pub(crate) async fn move_leader(&self, target_id: u64) -> anyhow::Result<()> {
         self.client
             .call(Effect::Writes, &MoveLeaderRequest { target_id })
@@ -66,7 +66,7 @@ impl Remote {
             .map_err(into_error)
     }
 
-    /// The value of a key, if it is there.
+    /// Returns the value of a key, if it exists.
     pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let read = self.client.call(Effect::Reads, &request);

@@ -1,4 +1,4 @@
-//! snapshot: save from a server, status of a file, restore into a data directory.
+//! The `snapshot save`, `status` and `restore` commands.
 
 use std::{
     fs::{self, File},
@@ -25,10 +25,10 @@ use super::{
     print::{Output, Style},
 };
 
-/// Bytes of the checksum that ends the stream.
+/// Size of the checksum at the end of the stream.
 const CHECKSUM_BYTES: usize = 32;
 
-/// Saves a snapshot of the one endpoint that is given.
+/// Saves a snapshot. Exactly one endpoint must be configured.
 pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> Result<(), Exit> {
     let [path] = args else {
         return Err(Exit::bad_args("snapshot save expects one argument"));
@@ -42,7 +42,7 @@ pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> R
     let temp_path = PathBuf::from(format!("{}.part", path.display()));
     let started = Instant::now();
     eprintln!("fetching snapshot from {endpoint}");
-    // Large ones take long: only a limit that somebody gave counts.
+    // Large snapshots take a long time, so apply only a non-default timeout.
     let limit = global.command_timeout;
     let limit = if duration::parse(COMMAND_TIMEOUT) == Ok(limit) { Duration::MAX } else { limit };
     let fetched = timeout(limit, fetch(client, &temp_path)).await;
@@ -50,7 +50,7 @@ pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> R
     let (bytes, version) = match fetched {
         Ok(fetched) => fetched,
         Err(exit) => {
-            // The reason matters more than what is left behind.
+            // Report the fetch error even if cleanup fails.
             let _ = fs::remove_file(&temp_path);
             return Err(Exit { code: INTERRUPTED, ..exit });
         }
@@ -68,7 +68,7 @@ pub(super) async fn save(client: &Client, global: &Global, args: &[String]) -> R
     super::write(format!("Server version {version}\n").as_bytes())
 }
 
-/// Receives a snapshot into a file, which is whole and on disk then; its bytes and version.
+/// Downloads, verifies and syncs a snapshot. Returns its size and the server version.
 async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit> {
     let io_error = |action: &'static str| {
         move |error: std::io::Error| {
@@ -77,7 +77,7 @@ async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit>
     };
     let connection = client.dial().await?;
     let mut stream = MaintenanceClient::new(connection).snapshot(SnapshotRequest {}).await?;
-    // Whoever reads a snapshot reads every secret in it.
+    // A snapshot contains every secret in the store.
     let mut file = create_private_file(temp_path).map_err(io_error("create"))?;
     let stream = stream.get_mut();
     let (mut hash, mut tail) = (Sha256::new(), Vec::new());
@@ -87,7 +87,7 @@ async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit>
         received += message.blob.len() as u64;
         version = message.version;
         file.write_all(&message.blob).map_err(io_error("write"))?;
-        // The last bytes are the checksum, however the stream was cut.
+        // Hold back the trailing checksum, which may span messages.
         tail.extend_from_slice(&message.blob);
         let body = tail.len().saturating_sub(CHECKSUM_BYTES);
         hash.update(&tail[..body]);
@@ -102,7 +102,7 @@ async fn fetch(client: &Client, temp_path: &Path) -> Result<(u64, String), Exit>
         return Err(Exit::new(INTERRUPTED, text));
     }
     if hash.finalize().as_slice() != tail.as_slice() {
-        let text = "the checksum of what was received does not match; save it again";
+        let text = "snapshot checksum mismatch; save it again";
         return Err(Exit::new(INTERRUPTED, text));
     }
     file.sync_all().map_err(io_error("sync"))?;
@@ -114,7 +114,7 @@ fn sync_parent(path: &Path) -> std::io::Result<()> {
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Runs a command that needs no server; `None` for one that does.
+/// Runs a subcommand that needs no server. Returns `None` for any other.
 pub(super) fn run_offline(style: Style, command: &SnapshotCommand) -> Option<Result<(), Exit>> {
     match command {
         SnapshotCommand::Save(_) => None,
@@ -169,15 +169,18 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         config.data_dir.display()
     );
     if restored.auth_enabled {
-        eprintln!("authentication is on, with the {} users of the file", restored.users);
+        eprintln!("authentication is enabled; restored {} users", restored.users);
     }
     if restored.orphans > 0 {
-        eprintln!("warning: {} keys named leases that are not in the file", restored.orphans);
+        eprintln!(
+            "warning: {} keys referenced leases that are missing from the snapshot",
+            restored.orphans
+        );
     }
     Ok(())
 }
 
-/// An error with its causes.
+/// Converts an error, including its causes, to an exit.
 fn to_exit(error: impl Into<anyhow::Error>) -> Exit {
     let error = error.into();
     Exit::new(FAILED, format!("{error:#}"))

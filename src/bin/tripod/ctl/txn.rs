@@ -1,4 +1,5 @@
-//! txn: compares and requests read from standard input, three blocks ended by empty lines.
+//! `txn`: reads comparisons and requests from stdin, in three blocks that each end with a blank
+//! line.
 //!
 //! A compare is `TARGET("key") OP "value"`; a request is a put, get or del line as on the command
 //! line. Source: etcdctl 3.5 `txn --help`.
@@ -25,7 +26,7 @@ use super::{
     print::Output,
 };
 
-/// Lines of one block; a transaction that large is refused by any server.
+/// Maximum number of lines per block. Any server would reject a transaction this large.
 const BLOCK_LINES_MAX: usize = 100_000;
 
 /// One request line.
@@ -62,7 +63,7 @@ fn invalid(message: impl Into<String>) -> Exit {
     Exit::new(INVALID_INPUT, message)
 }
 
-/// The parsed lines up to an empty one. The end of input in between is an error, as in etcdctl.
+/// Parses lines up to the next blank line. As in etcdctl, reaching EOF first is an error.
 fn read_block<T>(
     input: &mut impl BufRead,
     parse: impl Fn(&str) -> Result<T, Exit>,
@@ -85,7 +86,7 @@ fn read_block<T>(
     }
 }
 
-/// Reads `mod("key") > "0"` and its like.
+/// Parses a comparison such as `mod("key") > "0"`.
 fn parse_compare(line: &str) -> Result<Compare, Exit> {
     let malformed = || invalid(format!("malformed comparison: {line}"));
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
@@ -131,7 +132,7 @@ fn parse_compare(line: &str) -> Result<Compare, Exit> {
     })
 }
 
-/// Reads a put, get or del line.
+/// Parses a put, get or del line.
 fn parse_operation(line: &str) -> Result<RequestOp, Exit> {
     let words = go::split_words(line).map_err(invalid)?;
     if words.len() < 2 {
@@ -140,7 +141,7 @@ fn parse_operation(line: &str) -> Result<RequestOp, Exit> {
     let operation = parse_line::<Operation>(words.into_iter().map(OsString::from_vec))
         .map_err(|_| invalid(format!("invalid txn request: {line}")))?;
     let request = match operation {
-        // Standard input is the transaction itself, so it has no value to give.
+        // Stdin carries the transaction, so the value cannot be read from it.
         Operation::Put(args) => Request::RequestPut(kv::put_request(args, || None)?),
         Operation::Get(args) => Request::RequestRange(kv::range_request(args)?),
         Operation::Del(args) => Request::RequestDeleteRange(kv::delete_request(args)?),
@@ -173,7 +174,7 @@ mod tests {
         }
     }
 
-    /// Texts of etcdctl 3.5.1, but for the unknown operator, where it panics.
+    /// The messages match etcdctl 3.5.1, except for the unknown operator, on which etcdctl panics.
     #[test]
     fn rejects_invalid_lines_like_etcdctl() {
         let compares = [
@@ -212,12 +213,12 @@ mod tests {
         let Some(Request::RequestRange(range)) =
             parse_operation("get k --prefix=true --limit 3").unwrap().request
         else {
-            panic!("no range")
+            panic!("expected a range request")
         };
         assert_eq!((&range.key[..], &range.range_end[..], range.limit), (&b"k"[..], &b"l"[..], 3));
         let Some(Request::RequestPut(put)) = parse_operation("put 'a b' \"c\\n\"").unwrap().request
         else {
-            panic!("no put")
+            panic!("expected a put request")
         };
         assert_eq!((&put.key[..], &put.value[..]), (&b"a b"[..], &b"c\n"[..]));
     }

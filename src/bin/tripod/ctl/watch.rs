@@ -1,7 +1,7 @@
-//! watch: prints events as they come, over one stream that survives the loss of a server.
+//! `watch`: prints events as they arrive, over a single stream that fails over between servers.
 //!
-//! Each watch remembers the next revision it needs. When the stream breaks, a new one is opened
-//! on the next endpoint and every watch continues there, so nothing is printed twice or missed.
+//! Each watch tracks the next revision it needs. If the stream fails, all watches resume on the
+//! next endpoint, so no event is duplicated or missed.
 
 use std::{
     collections::VecDeque,
@@ -33,12 +33,12 @@ use super::{
     print::Output,
 };
 
-/// Requests that may wait to be sent on a stream, and lines of input that may wait.
+/// Capacity of the request and input channels.
 const CHANNEL_CAPACITY: usize = 16;
-/// Pause before a broken stream is opened again.
+/// Delay before reopening a failed stream.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Environment that may hold the key instead of the command line.
+/// A key range given by environment variables instead of arguments.
 #[derive(Clone, Debug, Default)]
 struct EnvRange {
     key: OsString,
@@ -48,11 +48,11 @@ struct EnvRange {
 /// One watch.
 #[derive(Debug)]
 struct Watch {
-    /// How to create it; `start_revision` follows the events seen.
+    /// The create request. `start_revision` advances as events arrive.
     create: WatchCreateRequest,
     /// Command to run for each event; empty for none.
     exec: Vec<OsString>,
-    /// The server has ended it.
+    /// Whether the server canceled the watch.
     canceled: bool,
 }
 
@@ -63,7 +63,7 @@ enum Input {
     End(Exit),
 }
 
-/// Runs `watch`. `separator_last` says that the arguments end in `--`.
+/// Runs `watch`. `trailing_separator` is set if the last argument is `--`.
 pub(super) async fn run(
     session: &Session,
     args: WatchArgs,
@@ -91,7 +91,7 @@ pub(super) async fn run(
     stream.run(inputs).await
 }
 
-/// What a command line asks to watch.
+/// Builds a watch from the arguments and environment.
 fn build_watch(args: WatchArgs, env: &EnvRange, trailing_separator: bool) -> Result<Watch, Exit> {
     if trailing_separator && args.exec.is_empty() {
         return Err(Exit::bad_args(
@@ -136,7 +136,7 @@ struct WatchLine {
     watch: WatchArgs,
 }
 
-/// Reads lines until the end of input, on a thread of its own since reading blocks.
+/// Reads lines until EOF. Blocks, so it runs on a dedicated thread.
 fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
     let end = |reason: String| {
         let text = format!("error reading watch request line: {reason}");
@@ -162,7 +162,7 @@ fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
     }
 }
 
-/// Reads one line, or says what is wrong with it and lets the next one come.
+/// Parses one line. Errors are not fatal; the caller prints them and continues.
 fn parse_line(line: &str, env: &EnvRange) -> Result<Input, String> {
     let words = go::split_words(line)?;
     let Some((command, rest)) = words.split_first() else {
@@ -193,18 +193,18 @@ fn parse_line(line: &str, env: &EnvRange) -> Result<Input, String> {
 /// The watches and the stream they share.
 struct Stream<'a> {
     session: &'a Session,
-    /// A watch's id on the wire is its index plus one, so that ids survive a new stream.
+    /// A watch's ID is its index plus one, so IDs are stable across reconnects.
     watches: Vec<Watch>,
-    /// Watches whose creation the server has not answered yet, in order.
+    /// Watches awaiting a create response, in request order.
     pending: VecDeque<usize>,
     interactive: bool,
 }
 
 /// Why one stream ended.
 enum StreamEnd {
-    /// Open another.
+    /// The stream failed and should be reopened.
     Reconnect(String),
-    /// Stop.
+    /// The command should exit.
     Exit(Exit),
 }
 
@@ -215,7 +215,7 @@ impl From<Exit> for StreamEnd {
 }
 
 impl Stream<'_> {
-    /// Watches until something ends it; there is no good end.
+    /// Runs until a fatal error occurs. Never returns `Ok`.
     async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> Result<(), Exit> {
         loop {
             match self.run_stream(&mut inputs).await {
@@ -232,7 +232,7 @@ impl Stream<'_> {
     async fn run_stream(&mut self, inputs: &mut mpsc::Receiver<Input>) -> StreamEnd {
         let connection = match self.session.client.dial().await {
             Ok(connection) => connection,
-            // It waits for a server for as long as it takes.
+            // Keep retrying until a server is reachable.
             Err(exit) if exit == Exit::deadline() => return StreamEnd::Reconnect(exit.message),
             Err(exit) => return StreamEnd::Exit(Exit { code: BAD_CONNECTION, ..exit }),
         };
@@ -250,7 +250,8 @@ impl Stream<'_> {
             }
         }
         let mut client = WatchClient::new(connection).max_decoding_message_size(usize::MAX);
-        // A server says nothing before its first message, so input has to be taken meanwhile.
+        // The server sends no headers until its first message, so keep processing input while the
+        // call opens.
         let opening = client.watch(request);
         tokio::pin!(opening);
         let mut responses = loop {
@@ -284,7 +285,7 @@ impl Stream<'_> {
         }
     }
 
-    /// Whether a failed stream is worth another.
+    /// Decides whether to reconnect or exit after a stream error.
     fn classify_error(status: &Status) -> StreamEnd {
         let text = status_text(status);
         if is_unavailable(status) && text != "etcdserver: no leader" {
@@ -323,7 +324,7 @@ impl Stream<'_> {
         }
     }
 
-    /// Prints one message of the server and remembers how far it got.
+    /// Prints a response and advances the watch's resume revision.
     async fn handle_response(&mut self, response: &WatchResponse) -> Result<(), StreamEnd> {
         let created = if response.created { self.pending.pop_front() } else { None };
         let index = usize::try_from(response.watch_id).ok().and_then(|id| id.checked_sub(1));
@@ -341,7 +342,7 @@ impl Stream<'_> {
             return Ok(());
         }
         if response.events.is_empty() {
-            // Without an id it is progress of every watch on the stream.
+            // A progress notification without a watch ID applies to every watch on the stream.
             let active = self.watches.iter().filter(|watch| !watch.canceled).count();
             for _ in 0..if index.is_some() { 1 } else { active } {
                 super::write(format!("progress notify: {revision}\n").as_bytes())?;
@@ -382,10 +383,10 @@ async fn send(requests: &mpsc::Sender<WatchRequest>, union: RequestUnion) -> Res
     requests
         .send(WatchRequest { request_union: Some(union) })
         .await
-        .map_err(|_| StreamEnd::Reconnect("the stream takes no more requests".to_owned()))
+        .map_err(|_| StreamEnd::Reconnect("the request stream is closed".to_owned()))
 }
 
-/// Why the server ended a watch.
+/// Returns the reason the server canceled a watch.
 fn cancel_text(response: &WatchResponse) -> &str {
     if response.compact_revision != 0 {
         return "etcdserver: mvcc: required revision has been compacted";
@@ -409,7 +410,7 @@ async fn run_command(exec: &[OsString], revision: i64, event: &Event) -> Result<
         .env("ETCD_WATCH_EVENT_TYPE", go::quote(event.r#type().as_str_name().as_bytes()))
         .env("ETCD_WATCH_KEY", go::quote(&key))
         .env("ETCD_WATCH_VALUE", go::quote(&value));
-    // Elsewhere, so that the connection's pings are answered while it runs.
+    // Run on a blocking thread so that the connection keeps responding to pings.
     let status = tokio::task::spawn_blocking(move || command.status()).await;
     let reason = match status {
         Ok(Ok(status)) if status.success() => return Ok(()),
@@ -463,7 +464,7 @@ mod tests {
         let no_env = EnvRange::default();
         assert!(matches!(parse_line("progress", &no_env), Ok(Input::Progress)));
         let Ok(Input::Watch(watch)) = parse_line("watch 'a b' --prefix=true", &no_env) else {
-            panic!("no watch")
+            panic!("expected a watch")
         };
         assert_eq!(
             (&watch.create.key[..], &watch.create.range_end[..]),

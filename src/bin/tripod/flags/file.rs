@@ -1,4 +1,4 @@
-//! etcd's YAML configuration file as a layer.
+//! Reads etcd's YAML configuration file into a layer.
 
 use serde_json::{Map, Value};
 
@@ -7,15 +7,15 @@ use super::{
     hint, insert,
 };
 
-/// Bytes of a configuration file; a real one has a few thousand.
+/// Maximum file size. A typical file is a few kilobytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Keys that only files have, with what they mean here.
+/// File-only keys that are accepted but ignored.
 const REMOVED_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-server-options"];
-/// A key that files spell in another way than its flag.
+/// The file key and flag name of a setting that etcd spells inconsistently.
 const CATCH_UP_ALIASES: [&str; 2] =
     ["experimental-snapshot-catch-up-entries", "experimental-snapshot-catchup-entries"];
-/// Sections of files that the configuration has in the same shape.
+/// Sections that map directly to nested configuration structs.
 const SECTIONS: [&str; 4] =
     ["client-transport-security", "peer-transport-security", "socket-options", "orchestrator"];
 
@@ -24,14 +24,15 @@ pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagE
     let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
     let bytes = std::fs::metadata(path).map_err(io)?.len();
     if bytes > FILE_BYTES_MAX {
-        let reason = format!("it has {bytes} bytes, more than {FILE_BYTES_MAX}");
+        let reason =
+            format!("the file is {bytes} bytes, which exceeds the limit of {FILE_BYTES_MAX}");
         return Err(FlagError::File { path: path.to_owned(), reason });
     }
     let text = std::fs::read_to_string(path).map_err(io)?;
     parse_layer(&text, path, notices)
 }
 
-/// Turns the text of a file into a layer.
+/// Parses the contents of a configuration file.
 pub(super) fn parse_layer(
     text: &str,
     path: &str,
@@ -52,7 +53,7 @@ pub(super) fn parse_layer(
             Some(Action::Set("feature-gates")) => {
                 gates::parse(&to_flag_value(&value), &mut layer, notices).map_err(invalid)?;
             }
-            // Older names of a setting mean the same as in a flag.
+            // Deprecated aliases work in files as they do for flags.
             Some(Action::Set(target)) => {
                 let value = coerce(&key, value);
                 let mut single = Layer::new();
@@ -99,16 +100,16 @@ fn merge(layer: &mut Layer, target: &str, value: Value) -> Result<(), String> {
     }
 }
 
-/// What happens to a top-level key.
+/// Returns how a top-level key is handled, or `None` if it is unknown.
 fn action_for_key(key: &str) -> Option<Action> {
     if let Some(section) = SECTIONS.iter().find(|section| **section == key) {
         return Some(Action::Set(section));
     }
     if REMOVED_KEYS.contains(&key) {
-        return Some(Action::Ignored("this setting is gone since etcd 3.5"));
+        return Some(Action::Ignored("this setting was removed in etcd 3.5"));
     }
     if key == "discovery-config" {
-        let reason = "discovery services are not asked: name all members in initial-cluster";
+        let reason = "discovery services are not supported; list all members in initial-cluster";
         return Some(Action::Ignored(reason));
     }
     let key = if key == CATCH_UP_ALIASES[0] { CATCH_UP_ALIASES[1] } else { key };
@@ -116,7 +117,7 @@ fn action_for_key(key: &str) -> Option<Action> {
     Some(flag.action)
 }
 
-/// Drops nulls and empty texts: in etcd's file both leave the default.
+/// Drops nulls and empty strings, which both select the default in etcd.
 fn without_unset(value: Value) -> Option<Value> {
     match value {
         Value::Null => None,
@@ -128,7 +129,7 @@ fn without_unset(value: Value) -> Option<Value> {
     }
 }
 
-/// A list may be written as one text with commas, a number where a text is meant.
+/// Converts comma-separated strings to lists, and numbers to strings, for keys that expect them.
 fn coerce(key: &str, value: Value) -> Value {
     const LIST_KEYS: [&str; 2] = ["allowed-cn", "allowed-hostname"];
     let kind = find(key).map(|(flag, _)| flag.kind);
@@ -144,7 +145,7 @@ fn coerce(key: &str, value: Value) -> Value {
     }
 }
 
-/// A scalar as a flag would write it.
+/// Formats a scalar as a flag value.
 fn to_flag_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

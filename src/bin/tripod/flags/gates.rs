@@ -1,14 +1,14 @@
-//! `--feature-gates`: etcd 3.6's switches, as the settings they stand for.
+//! Maps etcd 3.6's `--feature-gates` to configuration keys.
 
 use serde_json::Value;
 
 use super::{Layer, Notice, insert, value};
 
-/// What a gate stands for.
+/// The effect of a feature gate.
 enum Gate {
-    /// This setting.
+    /// Sets this configuration key.
     Key(&'static str),
-    /// Nothing here, for this reason.
+    /// Has no effect, for the given reason.
     Ignored(&'static str),
 }
 
@@ -27,7 +27,7 @@ const GATES: [(&str, &str, Gate); 10] = [
     ("TxnModeWriteWithSharedBuffer", "experimental-txn-mode-write-with-shared-buffer", Gate::Ignored("Tripod does not use bbolt")),
 ];
 
-/// Whether `gates` names the one that took the place of `flag`.
+/// Returns whether `gates` contains the gate that replaced `flag`.
 pub(super) fn supersedes(gates: &str, flag: &str) -> bool {
     let gate = GATES.iter().find(|(_, old, _)| *old == flag).map(|(gate, ..)| *gate);
     gates.split([',', '=']).any(|name| Some(name.trim()) == gate)

@@ -1,10 +1,10 @@
-//! The help text of `serve`, from the table.
+//! Generates the help text of `serve` from the flag table.
 
 use std::fmt::Write as _;
 
 use super::{Action, table};
 
-/// The whole help text. `program` is how the reader calls it.
+/// Returns the help text. `bin_name` is the command name to display.
 pub(crate) fn usage(bin_name: &str) -> String {
     let mut text = format!(
         "Usage:\n\n  {bin_name} [flags]\n    Start a member.\n\n  {bin_name} --version\n    \

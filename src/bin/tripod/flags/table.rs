@@ -1,14 +1,15 @@
-//! Every flag of etcd 3.5 and 3.6: where its value goes, or why it goes nowhere.
+//! The flag table: every etcd 3.5 and 3.6 flag, with its configuration key or the reason it has
+//! none.
 //!
-//! One row per flag is the whole knowledge about it: parsing, environment, file keys, help and
-//! notices all read this table. The first name of a row is the one of 3.6; the others are older
-//! spellings. Source: etcd `--help` of 3.5 and 3.6.
+//! The table is the single source for parsing, environment variables, file keys, help and warnings.
+//! The first name of each entry is the etcd 3.6 name, and the rest are older aliases. Source: `etcd
+//! --help` in 3.5 and 3.6.
 
 use super::{Action, Flag, Kind};
 
 use Kind::{Bool, Dur, Int, List, Str, Uint, Uint32, Url};
 
-/// A flag whose value the configuration holds under `key`.
+/// Defines a flag that sets the configuration key `key`.
 const fn set(
     names: &'static [&'static str],
     key: &'static str,
@@ -19,12 +20,12 @@ const fn set(
     Flag { names, kind, default, help, action: Action::Set(key) }
 }
 
-/// A flag that is read and then dropped.
+/// Defines a flag that is parsed but ignored.
 const fn ignored(names: &'static [&'static str], kind: Kind, reason: &'static str) -> Flag {
     Flag { names, kind, default: "", help: reason, action: Action::Ignored(reason) }
 }
 
-/// A flag that stops the start unless its value asks for nothing.
+/// Defines a flag that fails startup unless its value is in `allowed`.
 const fn unsupported(
     names: &'static [&'static str],
     kind: Kind,
@@ -34,11 +35,11 @@ const fn unsupported(
     Flag { names, kind, default: "", help: reason, action: Action::Unsupported { allowed, reason } }
 }
 
-/// A headed part of the help text.
+/// A section of the help text.
 pub(super) struct Group {
     /// Heading.
     pub(super) title: &'static str,
-    /// Rows.
+    /// The flags in this section.
     pub(super) flags: &'static [Flag],
 }
 
@@ -52,7 +53,7 @@ pub(super) static GROUPS: [Group; 9] = [
     Group { title: "Logging", flags: &LOGGING },
     Group { title: "Watch, compaction, integrity", flags: &STORE },
     Group { title: "Recovery", flags: &RECOVERY },
-    Group { title: "Accepted for compatibility, or refused", flags: &COMPAT },
+    Group { title: "Ignored or unsupported etcd flags", flags: &COMPAT },
 ];
 
 #[rustfmt::skip]
@@ -181,18 +182,17 @@ static RECOVERY: [Flag; 1] = [
     set(&["force-new-cluster"], "force-new-cluster", Bool, "false", "Start a new single-member cluster from this member's data."),
 ];
 
-const DISCOVERY: &str = "the v2 discovery service is not asked (etcd 3.6 dropped it too): name all members in --initial-cluster";
-const TICKS: &str =
-    "a member that starts waits for no earlier leader: it asks for votes at its first tick";
-const V3_DISCOVERY: &str =
-    "discovery through another cluster is not built: name all members in --initial-cluster";
-const PROXY: &str = "the v2 proxy is gone since etcd 3.6: give clients the members' own URLs";
-const PROXY_TIMING: &str = "there is no v2 proxy to time";
-const BBOLT: &str = "there is no bbolt file here; the store chooses its own batches";
+const DISCOVERY: &str =
+    "v2 discovery is unavailable (also removed in etcd 3.6); list all members in --initial-cluster";
+const TICKS: &str = "a starting member always campaigns on its first tick";
+const V3_DISCOVERY: &str = "v3 discovery is not implemented; list all members in --initial-cluster";
+const PROXY: &str = "the v2 proxy was removed in etcd 3.6; point clients at the member URLs";
+const PROXY_TIMING: &str = "the v2 proxy is not implemented";
+const BBOLT: &str = "Tripod does not use bbolt and sizes its batches automatically";
 const FILE_RETENTION: &str =
     "log segments and snapshots are removed as soon as no member needs them";
 const TRACING: &str = "spans are not exported";
-const ROTATION: &str = "log files are not rotated here; use logrotate with copytruncate";
+const ROTATION: &str = "log rotation is not built in; use logrotate with copytruncate";
 const DEFRAG: &str = "the store needs no defragmentation";
 
 #[rustfmt::skip]

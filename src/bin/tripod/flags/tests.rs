@@ -1,4 +1,4 @@
-//! Precedence, Go's flag forms, every error text, and all of etcd's flags.
+//! Tests for precedence, Go flag syntax, error messages and coverage of etcd's flags.
 
 use std::{io::Write as _, time::Duration};
 
@@ -64,7 +64,7 @@ fn wildcard_listener_advertises_host_address() {
             args.push(format!("--initial-advertise-peer-urls={advertise}"));
         }
         let Parsed::Run(config, _) = parse_with_host(&args, [], host).unwrap() else {
-            panic!("a start")
+            panic!("expected a configuration")
         };
         assert_eq!(config.initial_advertise_peer_urls.to_string(), want, "{listen}");
         assert_eq!(config.initial_cluster.to_string(), format!("default={want}"), "{listen}");
@@ -111,7 +111,7 @@ fn file(text: &str) -> (tempfile::NamedTempFile, String) {
     (file, flag)
 }
 
-/// The keys of etcd's sample file that a plain member uses.
+/// The keys from etcd's sample configuration that a typical member uses.
 const SAMPLE: &str = "
 name: 's1'
 data-dir: /var/lib/s1
@@ -178,7 +178,7 @@ fn config_file_overrides_flags_and_environment() {
     assert_eq!(config.log_outputs.0[1], LogOutput::File("/tmp/a.log".into()));
     assert!(config.initial_corrupt_check && !config.enable_v2 && !config.strict_reconfig_check);
     assert!(config.auto_compaction().unwrap().is_some());
-    // The environment may name the file too.
+    // The file can also be set in the environment.
     let path = flag.trim_start_matches("--config-file=");
     let (config, _) = parse_with(&[], &[("ETCD_CONFIG_FILE", path)]).unwrap();
     assert_eq!(config.name, "s1");
@@ -192,7 +192,7 @@ fn rejects_invalid_config_files() {
         ("sim-nodes: 1\norchestrator: {sim-nodes: 2}", "orchestrator.sim-nodes", "set twice"),
         ("peer-transport-security: {cert: x}", "peer-transport-security:", "unknown field `cert`"),
         ("election-timeout: 200", "--election-timeout[200ms]", ""),
-        ("- a\n- b", "is no configuration", ""),
+        ("- a\n- b", "invalid configuration", ""),
         ("name: a\nname: b", "invalid configuration", ""),
         ("max-learners: 2\nexperimental-max-learners: 3", "are the same setting", ""),
     ];
@@ -205,7 +205,7 @@ fn rejects_invalid_config_files() {
     assert_eq!(error, "cannot read the configuration file /does/not/exist");
 }
 
-/// Where etcd has the error, its text.
+/// Messages match etcd's wherever etcd reports the same error.
 #[test]
 fn rejects_invalid_command_lines() {
     let cases: &[(&[&str], &str)] = &[
@@ -308,7 +308,7 @@ fn rejects_invalid_command_lines() {
         ),
         (
             &["--logger=capnslog"],
-            "--logger is refused: only zap's line format is written; choose with --log-format",
+            "--logger is not supported: only the zap logger is available; see --log-format",
         ),
     ];
     for (args, want) in cases {
@@ -416,7 +416,7 @@ fn flags_set_typed_fields() {
     assert_eq!(config.listen_client_urls.len(), 1);
 }
 
-/// What etcd's end-to-end framework passes to every member.
+/// The flags that etcd's e2e framework passes to every member.
 #[test]
 fn accepts_etcd_e2e_flags() {
     let config = config(&[
@@ -440,7 +440,7 @@ fn names_are_unique_and_help_defaults_are_correct() {
     let default = serde_json::to_value(Config::default()).unwrap();
     for flag in all_flags() {
         for name in flag.names {
-            assert!(seen.insert(*name), "{name} stands twice");
+            assert!(seen.insert(*name), "duplicate flag {name}");
         }
         let Action::Set(key) = flag.action else { continue };
         if key == "feature-gates" || flag.default.contains('$') || flag.default.is_empty() {
@@ -457,8 +457,8 @@ fn names_are_unique_and_help_defaults_are_correct() {
     }
 }
 
-/// Every flag `etcd --help` of 3.5.1 lists, those that 3.5.x and 3.6 added, and our own have a row that
-/// says what becomes of them, and no flag is without one.
+/// `etcd_flags.txt` lists the expected handling of every flag from etcd 3.5.1, later 3.5.x
+/// releases, 3.6 and Tripod. It must match the flag table exactly.
 #[test]
 fn flag_table_matches_expected_list() {
     let mut rows = std::collections::BTreeMap::new();
@@ -493,7 +493,7 @@ fn help_and_version_take_precedence() {
     assert!(matches!(parse(&strings(&["--name=x", "--version"]), []), Ok(Parsed::Version)));
 }
 
-/// Texts that are no sensible number, count or time.
+/// Malformed and out-of-range numbers and durations.
 const MALFORMED: [&str; 16] = [
     "",
     " ",
@@ -513,8 +513,8 @@ const MALFORMED: [&str; 16] = [
     "--1",
 ];
 
-/// GHSA-pm3m and GHSA-9gp7: negative numbers in the configuration made etcd loop or crash. Of all
-/// flags one may be below zero, the quota, where it says that there is none.
+/// GHSA-pm3m and GHSA-9gp7: negative configuration values made etcd loop or crash. Only the quota
+/// may be negative, which disables it.
 #[test]
 fn rejects_negative_numbers_and_durations() {
     for flag in all_flags() {
@@ -535,7 +535,7 @@ fn rejects_negative_numbers_and_durations() {
             }
         }
     }
-    // A text for etcd's sake.
+    // The retention is a string flag, for etcd compatibility.
     for mode in ["periodic", "revision"] {
         let retention = |text: &str| {
             let flags = [
@@ -552,8 +552,8 @@ fn rejects_negative_numbers_and_durations() {
     }
 }
 
-/// Whatever a flag, a variable or a file says is refused with a sentence or makes a configuration
-/// that passes its checks; nothing of it panics.
+/// Any value from a flag, variable or file must produce either an error message or a valid
+/// configuration, and never a panic.
 #[test]
 fn malformed_values_never_panic() {
     for flag in all_flags() {
@@ -578,7 +578,7 @@ fn malformed_values_never_panic() {
     }
 }
 
-/// GHSA-5x4g: etcd takes any cipher suite that its library knows, weak ones too.
+/// GHSA-5x4g: etcd accepts every cipher suite that its TLS library supports, including weak ones.
 #[test]
 fn rejects_weak_tls_settings() {
     for (setting, want) in [
@@ -594,7 +594,7 @@ fn rejects_weak_tls_settings() {
         let error = parse_with(&[setting], &[]).unwrap_err();
         assert!(error.contains(want), "{setting}: {error}");
     }
-    // Among others a weak one is passed over: see the test of suites.rs.
+    // A weak suite listed together with strong ones is skipped.
     let mixed = "--cipher-suites=TLS_RSA_WITH_RC4_128_SHA,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
     parse_with(&[mixed], &[]).unwrap();
     let (_file, flag) = file("cipher-suites: [TLS_RSA_WITH_RC4_128_SHA]");

@@ -1,16 +1,16 @@
-//! Texts of flags as values, by the rules of Go's `strconv` and `flag`.
+//! Parses flag values following the rules of Go's `strconv` and `flag` packages.
 
 use serde_json::Value;
 use tripod::config::{Urls, duration};
 
 use super::Kind;
 
-/// What Go says to a number that is none.
+/// Go's message for a malformed value.
 const PARSE_ERROR: &str = "parse error";
-/// What Go says to a number too large for its type.
+/// Go's message for a number that overflows its type.
 const RANGE_ERROR: &str = "value out of range";
 
-/// Reads `text` as `kind`. Durations and URLs stay texts, but well-formed ones.
+/// Parses `text` as `kind`. Durations and URLs are validated but remain strings.
 pub(super) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
     let uint = |max: u64| -> Result<Value, String> {
         match parse_uint(text) {
@@ -51,7 +51,7 @@ pub(super) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
     }
 }
 
-/// Go's truth values.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
@@ -60,7 +60,8 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// An unsigned number in base 10, or 16, 8, 2 by prefix; underscores between digits.
+/// Parses an unsigned integer with an optional base prefix (16, 8 or 2) and underscores between
+/// digits.
 fn parse_uint(text: &str) -> Option<u128> {
     let lower = text.to_ascii_lowercase();
     let (radix, digits) = match lower.as_bytes() {
@@ -74,7 +75,7 @@ fn parse_uint(text: &str) -> Option<u128> {
     if outer_underscore || digits.contains("__") || digits.starts_with(['+', '-']) {
         return None;
     }
-    // Larger than any flag's type is still "out of range", not "no number".
+    // Saturate on overflow, so that the caller reports a range error instead of a parse error.
     let digits = digits.replace('_', "");
     if digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
         return None;

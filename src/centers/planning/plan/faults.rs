@@ -1,4 +1,4 @@
-//! Faults, and what is left of a cluster after them.
+//! The fault model: failures and their effect on the cluster topology.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use crate::centers::planning::manifest::Manifest;
 
-/// Most members whose failure is looked for beyond a fault.
+/// Maximum number of additional member failures considered.
 const EXTRA_FAILURES_MAX: usize = 3;
 
-/// Something that can be lost as a whole.
+/// A group of machines that can fail together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum FailureDomain {
@@ -21,16 +21,16 @@ pub enum FailureDomain {
     Site(String),
 }
 
-/// One thing that goes wrong.
+/// A single failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fault {
-    /// Its machines are gone.
+    /// All machines in the failure domain are down.
     Lost(FailureDomain),
-    /// Nothing passes between two centers.
+    /// A network partition between two centers.
     #[serde(rename = "cut")]
     Partition(String, String),
-    /// Nothing arrives at the second center from the first; the other way it does.
+    /// A one-way partition that drops traffic from the first center to the second.
     #[serde(rename = "deaf")]
     OneWayPartition(String, String),
 }
@@ -48,13 +48,13 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// Nothing passes between the centers `a` and `b`.
+    /// Returns a partition between centers `a` and `b`.
     #[must_use]
     pub fn partition(a: &str, b: &str) -> Self {
         Self::Partition(a.to_owned(), b.to_owned())
     }
 
-    /// Whether `other` changes nothing where this has happened.
+    /// Returns whether this fault subsumes `other`.
     pub(super) fn subsumes(&self, other: &Self, manifest: &Manifest) -> bool {
         let Self::Lost(domain) = self else {
             return match (self, other) {
@@ -89,7 +89,8 @@ impl FailureDomain {
     }
 }
 
-/// Every single fault: members, centers, sites of several centers, links and their two directions.
+/// Returns every single fault: each member, center and site, and each link in both or one
+/// direction.
 pub(super) fn all(manifest: &Manifest) -> Vec<Fault> {
     let members = manifest.members().map(|(_, member)| FailureDomain::Member(member.name.clone()));
     let centers = manifest.centers().map(|center| FailureDomain::Center(center.name.clone()));
@@ -106,15 +107,15 @@ pub(super) fn all(manifest: &Manifest) -> Vec<Fault> {
     faults
 }
 
-/// Members by their place in the manifest.
+/// The members, in manifest order, and the network between them.
 #[derive(Clone, Debug)]
 pub(super) struct Topology {
     members: Vec<MemberState>,
-    /// Round trips in milliseconds, by member and member.
+    /// Pairwise round-trip times in milliseconds.
     rtts: Vec<Vec<f64>>,
-    /// Whether what the first sends arrives at the second.
+    /// `reachable[a][b]` is whether messages from `a` reach `b`.
     reachable: Vec<Vec<bool>>,
-    /// Voters that must agree.
+    /// The quorum size.
     majority: usize,
 }
 
@@ -125,7 +126,7 @@ struct MemberState {
     site: String,
     is_voter: bool,
     is_up: bool,
-    /// Who should lead comes first.
+    /// Leader preference; lower is better.
     rank: usize,
 }
 
@@ -180,7 +181,7 @@ impl Topology {
         }
     }
 
-    /// Voters that hear `leader` and that it hears, itself included.
+    /// Returns the voters with two-way connectivity to `leader`, including itself.
     fn followers(&self, leader: usize) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(move |&index| {
             let (member, connected) = (
@@ -191,7 +192,7 @@ impl Topology {
         })
     }
 
-    /// Whether the member `name` has what `leader` writes, and says so.
+    /// Returns whether member `name` is up and has two-way connectivity to `leader`.
     pub(super) fn reaches(&self, leader: usize, name: &str) -> bool {
         let index = self.members.iter().position(|member| member.name == name);
         index.is_some_and(|index| {
@@ -207,13 +208,13 @@ impl Topology {
             && self.followers(index).count() >= self.majority
     }
 
-    /// Whom the preference of centers makes the leader, in the end.
+    /// Returns the member that leader preference eventually selects.
     pub(super) fn best_leader(&self) -> Option<usize> {
         let eligible = (0..self.members.len()).filter(|&index| self.can_lead(index));
         eligible.min_by_key(|&index| (self.members[index].rank, index))
     }
 
-    /// Until the last voter that a write needs has answered.
+    /// Returns the time for a quorum to acknowledge a write.
     pub(super) fn write_ms(&self, leader: usize) -> Option<f64> {
         let others = self.followers(leader).filter(|&index| index != leader);
         let mut rtts: Vec<f64> = others.map(|index| self.rtts[leader][index]).collect();
@@ -222,7 +223,7 @@ impl Topology {
         if needed == 0 { Some(0.0) } else { rtts.get(needed - 1).copied() }
     }
 
-    /// Until the most distant voter has answered.
+    /// Returns the round-trip time to the most distant reachable voter.
     pub(super) fn farthest_ms(&self, leader: usize) -> f64 {
         self.followers(leader).map(|index| self.rtts[leader][index]).fold(0.0, f64::max)
     }
@@ -232,15 +233,15 @@ impl Topology {
             >= self.majority
     }
 
-    /// How old the last write of `leader` is when it arrives at the nearest member that is `left`.
+    /// Returns the one-way delay from `leader` to the nearest member that survives in `degraded`.
     pub(super) fn lag_ms(&self, leader: usize, degraded: &Self) -> Option<f64> {
         let running = (0..self.members.len()).filter(|&index| degraded.members[index].is_up);
         running.map(|index| self.rtts[leader][index] / 2.0).min_by(f64::total_cmp)
     }
 
-    /// The most further members that may fail, whichever they are, while somebody can lead.
+    /// Returns how many more arbitrary members can fail without losing quorum.
     pub(super) fn fault_tolerance(&self) -> usize {
-        // As sets of bits: this is asked for hundreds of combinations of faults.
+        // Uses bit sets because this runs for hundreds of fault combinations.
         let bit = |index: usize| 1_u32 << index;
         let voters = (0..self.members.len())
             .filter(|&index| self.members[index].is_up && self.members[index].is_voter);
@@ -263,7 +264,7 @@ impl Topology {
     }
 }
 
-/// Whether `survives` holds for every choice of `count` of `members` beside those that have `failed`.
+/// Returns whether `survives` holds for `failed` plus every combination of `count` of `members`.
 fn survives_all(
     members: &[u32],
     count: usize,

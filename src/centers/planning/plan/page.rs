@@ -1,4 +1,4 @@
-//! The plan as a page: a map of the centers on which one clicks what is lost. One file, nothing from outside.
+//! Renders the plan as a self-contained HTML page with an interactive map of the centers.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use crate::centers::planning::manifest::{Center, Manifest};
 const PAGE: &str = include_str!("page.html");
 
 impl Plan {
-    /// The page, as HTML.
+    /// Renders the plan as an HTML page.
     #[must_use]
     pub fn to_html(&self, manifest: &Manifest) -> String {
         let centers: Vec<&Center> = manifest.centers().collect();
@@ -37,7 +37,7 @@ impl Plan {
             "rows": rows,
             "siteWrites": self.site_writes,
         });
-        // Names are plain, so nothing in them ends the script.
+        // Names are validated, so they cannot close the script element.
         PAGE.replace("PLAN", &plan.to_string())
     }
 }
@@ -50,7 +50,7 @@ fn center_json(center: &Center) -> Value {
     json!({ "name": center.name, "members": members.collect::<Vec<_>>() })
 }
 
-/// The words of the table, so that both say the same.
+/// Reuses the table's cells, so that both outputs agree.
 fn outcome_json(name: &str, outcome: &Outcome) -> Value {
     let cells = text::cells(name, outcome);
     let named: Vec<(String, String)> = text::HEADINGS
@@ -62,7 +62,7 @@ fn outcome_json(name: &str, outcome: &Outcome) -> Value {
     json!({ "name": name, "member": outcome.leader.as_ref().map(|leader| &leader.member), "cells": named })
 }
 
-/// `NO WRITES FOR` as `No writes for`.
+/// Converts `WRITE LATENCY` to `Write latency`, leaving acronyms unchanged.
 fn sentence_case(heading: &str) -> String {
     if matches!(heading, "RTO" | "RPO") {
         return heading.to_owned();

@@ -1,26 +1,20 @@
-//! The plan as a table for people.
+//! Renders the plan as a text table.
 
 use std::fmt::{self, Write as _};
 
 use super::{DataLoss, Outcome, Plan, Row};
 
 /// Columns of the table.
-pub(super) const HEADINGS: [&str; 6] = [
-    "LOST",
-    "LEADER",
-    "WRITE",
-    "NO WRITES FOR",
-    "ACKNOWLEDGED WRITES LOST",
-    "MORE MEMBERS MAY FAIL",
-];
+pub(super) const HEADINGS: [&str; 6] =
+    ["FAILURE", "LEADER", "WRITE LATENCY", "RTO", "RPO", "FAULT TOLERANCE"];
 
 impl fmt::Display for Plan {
-    /// Single faults; links only where they change something.
+    /// Prints the single faults, omitting link faults that have no effect.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let baseline = cells("nothing", &self.baseline);
+        let baseline = cells("none", &self.baseline);
         let is_relevant = |row: &&Row| {
             let is_lost = matches!(row.faults.first(), Some(super::Fault::Lost(_)));
-            is_lost || cells("nothing", &row.outcome) != baseline
+            is_lost || cells("none", &row.outcome) != baseline
         };
         let rows =
             self.single_faults().filter(is_relevant).map(|row| cells(&row.name(), &row.outcome));
@@ -47,7 +41,7 @@ impl fmt::Display for Plan {
 }
 
 impl Row {
-    /// Its faults by name.
+    /// Returns the names of the row's faults.
     #[must_use]
     pub fn name(&self) -> String {
         let names: Vec<String> = self.faults.iter().map(ToString::to_string).collect();
@@ -63,15 +57,15 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
         None => ("none".to_owned(), "-".to_owned()),
     };
     let rto = match (outcome.pause_ms, outcome.lost) {
-        (Some((_, 0.0)), _) => "no time".to_owned(),
+        (Some((_, 0.0)), _) => "0".to_owned(),
         (Some((min, max)), _) => format!("{:.1} to {:.1} s", min / 1_000.0, max / 1_000.0),
-        (None, DataLoss::Unavailable) => "until it is back".to_owned(),
-        (None, _) => "until it is back, or for good".to_owned(),
+        (None, DataLoss::Unavailable) => "until recovery".to_owned(),
+        (None, _) => "until recovery or restore".to_owned(),
     };
     let rpo = match outcome.lost {
-        DataLoss::Nothing | DataLoss::Unavailable => "none".to_owned(),
-        DataLoss::LastMs(ms) => format!("none if it is back, else the last {}", format_ms(ms)),
-        DataLoss::Everything => "none if it is back, else all".to_owned(),
+        DataLoss::Nothing | DataLoss::Unavailable => "0".to_owned(),
+        DataLoss::LastMs(ms) => format!("0 if recovered, otherwise {}", format_ms(ms)),
+        DataLoss::Everything => "0 if recovered, otherwise all data".to_owned(),
     };
     let tolerance = match &outcome.leader {
         Some(_) => outcome.tolerates.to_string(),
@@ -80,7 +74,7 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
     [name.to_owned(), leader, write, rto, rpo, tolerance]
 }
 
-/// Milliseconds without needless digits.
+/// Formats milliseconds, with one decimal only for small fractional values.
 pub(super) fn format_ms(ms: f64) -> String {
     if ms < 10.0 && ms.fract() != 0.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
 }

@@ -1,4 +1,4 @@
-//! What probes and people ask first: health, readiness, version.
+//! Tests of the health, readiness and version endpoints.
 
 use super::*;
 

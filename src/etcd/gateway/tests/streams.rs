@@ -1,4 +1,4 @@
-//! Calls with many messages: one message, one piece of the answer.
+//! Tests of streaming calls.
 
 use super::*;
 
@@ -24,11 +24,11 @@ fn watch_responds_on_first_message_and_stays_open() {
         sender.send("_request\":{\"key\":\"YQ==\"}}x".into()).unwrap();
         let line = "{\"result\":{\"watch_id\":\"5\"}}\n";
         assert_eq!(read_chunk(&mut body).await.as_deref(), Some(line));
-        // Rubbish closes only the request side, as the end of the body does.
+        // Malformed input closes only the request side, like the end of the body.
         drop(sender);
         for _ in 0..20 {
             tokio::task::yield_now().await;
-            assert!(futures::poll!(body.frame()).is_pending(), "the watch stays");
+            assert!(futures::poll!(body.frame()).is_pending(), "the watch stays open");
         }
         assert_eq!(Rc::weak_count(&fixture.fake.in_flight), 1);
         drop(body);
@@ -72,12 +72,12 @@ fn keep_alive_ends_after_last_request() {
         }
         let many: String = (0..200).map(|_| "{\"ID\":5}").collect();
         let (_, body) = fixture.call("POST", "/v3/lease/keepalive", &many).await;
-        assert_eq!(body, lines(&[5; 200]), "more than the channels hold");
+        assert_eq!(body, lines(&[5; 200]), "more requests than the channel capacity");
         fixture.wait_until_idle().await;
     });
 }
 
-/// Clients that read chunk by chunk take each for one document: etcd3gw, lua-resty-etcd.
+/// etcd3gw and lua-resty-etcd parse every chunk as one document.
 #[test]
 fn sends_each_message_in_its_own_chunk() {
     run(async {
@@ -89,7 +89,7 @@ fn sends_each_message_in_its_own_chunk() {
         {
             let mut body =
                 fixture.send(self::request("POST", path, full(request))).await.into_body();
-            // All that the call has to say is there before the first piece is taken.
+            // Let the call queue all its messages before reading the first chunk.
             fixture.wait_until_idle().await;
             let mut chunks = Vec::new();
             while let Some(chunk) = read_chunk(&mut body).await {
@@ -134,7 +134,7 @@ fn stream_errors_use_stream_format() {
         );
         fixture.fake.fails_later.set(true);
         let (status, body) = fixture.call("POST", "/v3/lease/keepalive", r#"{"ID":1}"#).await;
-        assert_eq!(status, 200, "the first message decided");
+        assert_eq!(status, 200, "the status was sent with the first message");
         assert_eq!(
             body,
             "{\"result\":{\"ID\":\"1\"}}\n{\"error\":{\"grpc_code\":14,\"http_code\":503,\"message\":\"etcdserver: no leader\",\"http_status\":\"Service Unavailable\"}}"

@@ -1,9 +1,9 @@
-//! Which requests become websockets, and what a websocket's body is to a call.
+//! Tests of WebSocket upgrades and of calls over a WebSocket.
 
 use super::*;
 use crate::net::transport::service::{CertificateIdentity, Websocket};
 
-/// A request for a websocket on a connection that can become one.
+/// Sends a WebSocket upgrade request.
 async fn handshake(
     fixture: &Fixture,
     method: &str,
@@ -21,7 +21,7 @@ async fn handshake(
         request.headers_mut().insert(name, value.parse().unwrap());
     }
     let response = fixture.gateway.handle(request, context);
-    tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer in time")
+    tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out waiting for the response")
 }
 
 #[test]
@@ -48,13 +48,13 @@ fn upgrades_only_allowed_gateway_requests() {
         assert_eq!(header(&rejection, "sec-websocket-version"), Some("13"));
         let accepted = handshake(&fixture, "GET", "/v3/watch", upgradable()).await;
         assert_eq!(header(&accepted, "sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
-        // HTTP/2 and other connections that cannot.
+        // Connections that cannot be upgraded, such as HTTP/2.
         let response = handshake(&fixture, "GET", "/v3/watch", CallContext::default()).await;
         assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED);
         let response =
             handshake(&Fixture::without_gateway(), "GET", "/v3/watch", upgradable()).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
-        // CVE-2018-16886: a certificate's name is nobody here.
+        // CVE-2018-16886: the gateway must not authenticate by common name.
         let fixture = Fixture::with_health(FakeHealth { auth: true, ..FakeHealth::default() });
         let with_cert = CallContext {
             certificate: CertificateIdentity::with_common_name("root"),
@@ -74,14 +74,15 @@ fn unary_call_uses_first_document() {
         let response = fixture.gateway.handle(request("POST", "/v3/kv/put", body), open());
         sender.send(Bytes::from_static(b"{\"lease\"")).unwrap();
         sender.send(Bytes::from_static(b":\"7\"}\n{\"lease\":\"8\"}")).unwrap();
-        let response =
-            tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer in time");
+        let response = tokio::time::timeout(TEST_TIMEOUT, response)
+            .await
+            .expect("timed out waiting for the response");
         assert_eq!(text(response).await, r#"{"header":{"revision":"7"}}"#);
-        assert!(sender.is_closed(), "nobody waits for more");
+        assert!(sender.is_closed(), "the body was dropped");
     });
 }
 
-/// Silence is allowed before a document, and not within one: its bytes are held.
+/// A client may idle between documents but not within one, because its bytes are buffered.
 #[test]
 fn partial_document_times_out() {
     run(async {
@@ -97,22 +98,22 @@ fn partial_document_times_out() {
             let response = fixture.gateway.handle(request("POST", path, body), open());
             let response = tokio::task::spawn_local(response);
             tokio::time::sleep(3 * timeout).await;
-            assert!(!response.is_finished(), "{path}: a silent client may begin when it likes");
+            assert!(!response.is_finished(), "{path}: an idle client must not time out");
             sender.send(Bytes::from_static(b"{\"lease\"")).unwrap();
             let response =
-                tokio::time::timeout(TEST_TIMEOUT, response).await.expect("in time").unwrap();
+                tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out").unwrap();
             assert_eq!(text(response).await, want, "{path}");
         }
-        // The second document of a call that goes on.
+        // The timeout also applies to later documents of a stream.
         let (sender, body) = open_body();
         let response = fixture.gateway.handle(request("POST", "/v3/watch", body), open());
         sender.send(Bytes::from_static(b"{}{\"create_request\"")).unwrap();
-        let mut response = tokio::time::timeout(TEST_TIMEOUT, response).await.expect("in time");
+        let mut response = tokio::time::timeout(TEST_TIMEOUT, response).await.expect("timed out");
         assert!(read_chunk(response.body_mut()).await.is_some());
         tokio::time::sleep(3 * timeout).await;
         let rest = Bytes::from_static(b":{\"key\":\"YQ==\"}}");
         assert!(sender.send(rest).is_ok(), "the body stays open, as after any bad request");
         let more = tokio::time::timeout(3 * timeout, response.body_mut().frame()).await;
-        assert!(more.is_err(), "and what comes too late is not looked at: {more:?}");
+        assert!(more.is_err(), "late data must be ignored: {more:?}");
     });
 }

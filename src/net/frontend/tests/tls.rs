@@ -1,4 +1,4 @@
-//! Listeners with TLS: who speaks through them, and what each is for.
+//! Tests client authentication and protocol selection on TLS listeners.
 
 use std::{path::PathBuf, time::SystemTime};
 
@@ -11,7 +11,7 @@ use crate::net::tls::{
     Trust,
 };
 
-/// Answers with the user that the connection speaks for.
+/// Responds with the authenticated user name.
 struct UserName;
 
 impl HttpHandler for UserName {
@@ -33,7 +33,8 @@ impl TestCerts {
         self.0.path().join(name)
     }
 
-    /// An authority, a server, and users whose certificates list their use, or no use at all.
+    /// Generates a CA, a server certificate, and client certificates with and without extended key
+    /// usage.
     fn generate() -> Self {
         let certs = Self(tempfile::tempdir().unwrap());
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
@@ -84,7 +85,7 @@ impl TestCerts {
 
 fn serve(listen: Vec<ListenerConfig>) -> FrontendHandle {
     let factory: HandlersFactory = Arc::new(|| Handlers {
-        services: Rc::new(NoServices("HTTP alone")),
+        services: Rc::new(NoServices("HTTP only")),
         http: Rc::new(UserName),
         connections: Arc::default(),
     });
@@ -92,7 +93,7 @@ fn serve(listen: Vec<ListenerConfig>) -> FrontendHandle {
     Frontend { listen, distribution, ..loopback() }.bind().unwrap().run(factory).unwrap()
 }
 
-/// Status and body of a request over HTTP/1.1; none if the connection is refused.
+/// Sends an HTTP/1.1 request. Returns the status and body, or `None` if the connection is rejected.
 fn get(connector: &Connector, address: SocketAddr) -> Option<(u16, String)> {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -108,9 +109,9 @@ fn get(connector: &Connector, address: SocketAddr) -> Option<(u16, String)> {
     })
 }
 
-/// Identity comes only from a verified certificate that may be a client's, and only where the
-/// configuration says that certificates name users (CVE-2018-16886). One without a list of uses may be
-/// anything, as in Go.
+/// The user comes only from a verified certificate that is valid for client auth, and only if
+/// certificate authentication is enabled (CVE-2018-16886). As in Go, a certificate without extended
+/// key usage is valid for any purpose.
 #[test]
 fn user_requires_client_certificate_and_cert_auth() {
     let certs = TestCerts::generate();
@@ -148,7 +149,7 @@ fn serves_tls_and_cleartext_on_one_port() {
     assert_eq!(tls_response, Some((200, "alice".to_owned())));
     let mut plain = Client::connect(address);
     assert_eq!(plain.get("/"), "-");
-    // Neither says anything: the shutdown waits for nobody.
+    // Shutdown must not wait for a client that has sent nothing.
     let silent = Client::connect(address);
     handle.join().unwrap();
     drop(silent);
@@ -160,12 +161,12 @@ fn accepts_clients_with_and_without_alpn() {
     let handle = serve(vec![certs.listen(true, Protocols::Both)]);
     let lists: [&'static [&'static [u8]]; 3] = [&[], &[b"http/1.1"], &[b"h2", b"http/1.1"]];
     for protocols in lists {
-        // What is said counts, whatever was negotiated.
+        // The protocol is detected from the request bytes, regardless of ALPN.
         let response = get(&certs.connector("alice", protocols), handle.addresses()[0]);
         assert_eq!(response, Some((200, "alice".to_owned())), "{protocols:?}");
     }
     let unsupported = get(&certs.connector("alice", &[b"spdy/3"]), handle.addresses()[0]);
-    assert_eq!(unsupported, None, "nothing in common");
+    assert_eq!(unsupported, None, "no common ALPN protocol");
     handle.join().unwrap();
 }
 

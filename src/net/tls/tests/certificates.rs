@@ -1,4 +1,4 @@
-//! Which certificates open a connection.
+//! Certificate verification tests.
 
 use super::*;
 
@@ -17,28 +17,28 @@ async fn accepts_only_valid_client_certificates_from_ca() {
             key_pem: fs::read_to_string(key).unwrap(),
         }
     };
-    // A good leaf with so many certificates behind it that no server should swallow them.
+    // A valid leaf followed by an oversized chain.
     let huge = {
         let leaf = pki.ca.issue(&base).unwrap();
         let filler = other.ca.key_pair().cert_pem.repeat(400);
         CertKeyPair { cert_pem: format!("{}{filler}", leaf.cert_pem), key_pem: leaf.key_pem }
     };
     let cases: [(&str, Option<CertKeyPair>, bool); 11] = [
-        ("a certificate as it should be", issued(&base), true),
-        ("for clients alone", issued(&Subject { server_auth: false, ..base.clone() }), true),
+        ("valid", issued(&base), true),
+        ("client auth only", issued(&Subject { server_auth: false, ..base.clone() }), true),
         ("expired", issued(&Subject { not_after: now() - 60, ..base.clone() }), false),
         ("not yet valid", issued(&Subject { not_before: now() + 3600, ..base.clone() }), false),
-        ("of another authority", Some(other.ca.issue(&base).unwrap()), false),
+        ("issued by another CA", Some(other.ca.issue(&base).unwrap()), false),
         ("self-signed", Some(self_signed_pair), false),
         (
             "a server's certificate used by a client (CVE-2018-16886)",
             issued(&Subject { client_auth: false, ..base.clone() }),
             false,
         ),
-        ("another authority's own", Some(other.ca.key_pair().clone()), false),
+        ("another CA's root certificate", Some(other.ca.key_pair().clone()), false),
         ("no certificate", None, false),
-        ("a chain that never ends", Some(huge), false),
-        ("no names at all", issued(&Subject { hosts: Vec::new(), ..base.clone() }), true),
+        ("oversized chain", Some(huge), false),
+        ("no SANs", issued(&Subject { hosts: Vec::new(), ..base.clone() }), true),
     ];
     let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
     for (case, issued, accepted) in cases {
@@ -55,7 +55,7 @@ async fn accepts_only_valid_client_certificates_from_ca() {
     }
 }
 
-/// As `openssl req -x509` makes it, and as Go takes it.
+/// `openssl req -x509` generates such certificates, and Go accepts them.
 #[tokio::test]
 async fn accepts_self_signed_ca_as_server_and_client() {
     for (not_after, is_valid) in [(now() + DAY_S, true), (now() - 60, false)] {
@@ -76,11 +76,10 @@ async fn accepts_self_signed_ca_as_server_and_client() {
     }
 }
 
-/// Who is trusted may not make others trusted.
 #[tokio::test]
 async fn trusted_leaf_cannot_act_as_ca() {
     let pki = Pki::new();
-    // Alice's own certificate, self-signed and no authority, is the whole list.
+    // The trust file contains only Alice's self-signed leaf certificate.
     let dir = pki.dir.path().join("alice");
     let (cert, key) = self_signed(&dir, &["alice".to_owned()], 1, now()).unwrap();
     let alice = CertKeyPair {
@@ -96,8 +95,8 @@ async fn trusted_leaf_cannot_act_as_ca() {
     assert!(server.handshake(&pki.connector(Some("root"))).await.is_err());
 }
 
-/// Made by `openssl x509 -req -CA v1-ca.pem` without a file of extensions, which OpenSSL 3.0 writes as
-/// version 1.
+/// Generated with `openssl x509 -req -CA v1-ca.pem` without extensions, which OpenSSL 3.0 writes as
+/// X.509 v1.
 #[tokio::test]
 async fn accepts_x509_v1_client_certificate() {
     let (pki, other) = (Pki::new(), Pki::new());
@@ -114,13 +113,16 @@ async fn accepts_x509_v1_client_certificate() {
         let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
         let info = server.handshake(&pki.connector(Some("old"))).await.unwrap().unwrap();
         assert_eq!((info.common_name.as_deref(), info.client_auth), (Some("old client"), false));
-        // The certificate with another one's key.
+        // The same certificate with the wrong key.
         let stolen = other.ca.issue(&subject("x")).unwrap();
         write(&pki, "stolen", &CertKeyPair { cert_pem: v1.cert_pem.clone(), ..stolen });
         assert!(server.handshake(&pki.connector(Some("stolen"))).await.is_err());
     }
     let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
-    assert!(server.handshake(&pki.connector(Some("old"))).await.is_err(), "nobody here signed it");
+    assert!(
+        server.handshake(&pki.connector(Some("old"))).await.is_err(),
+        "the issuer is not trusted"
+    );
 }
 
 #[tokio::test]
@@ -129,10 +131,10 @@ async fn checks_extended_key_usage_only_if_present() {
     let no_usage = Subject { server_auth: false, client_auth: false, ..subject("root") };
     pki.issue("bare", &no_usage);
     let mut server = Server::start(test_acceptor(pki.settings(), TEST_TIMEOUT, 8).unwrap()).await;
-    // As in Go, a certificate without a list of uses may connect.
+    // As in Go, a certificate without extended key usage is accepted.
     let info = server.handshake(&pki.connector(Some("bare"))).await.unwrap().unwrap();
     assert_eq!(info.common_name.as_deref(), Some("root"));
-    // etcd's gateway once took its own server certificate for a user (CVE-2018-16886).
+    // etcd's gateway once authenticated as its own server certificate (CVE-2018-16886).
     pki.issue("of-server", &Subject { server_auth: true, client_auth: false, ..subject("root") });
     assert!(server.handshake(&pki.connector(Some("of-server"))).await.is_err());
 }
@@ -181,7 +183,7 @@ async fn client_verifies_server_name_and_issuer() {
     }
     let other = Pki::new();
     let untrusted = other.connector(None).connect(server.socket().await, "m1.example").await;
-    assert!(untrusted.is_err(), "signed by an authority the client does not know");
+    assert!(untrusted.is_err(), "signed by an untrusted CA");
     let insecure = Connector::new(Settings::default(), Trust::Insecure).unwrap();
     let settings = Settings { trusted_ca_file: PathBuf::new(), ..pki.settings() };
     let open = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
@@ -209,7 +211,7 @@ fn errors_name_the_file_and_omit_keys() {
             "no certificate",
         ),
         (
-            "cut key",
+            "truncated key",
             Settings { key_file: pki.path("half"), ..pki.settings() },
             "no unencrypted private key",
         ),
@@ -228,7 +230,7 @@ fn errors_name_the_file_and_omit_keys() {
     for (case, settings, want) in cases {
         let text = error_message(settings);
         assert!(text.contains(want) && text.contains(".pem"), "{case}: {text}");
-        assert!(!text.contains(secret), "{case}: a key in a message");
+        assert!(!text.contains(secret), "{case}: the message leaks the key");
     }
 }
 
@@ -274,7 +276,7 @@ async fn negotiates_configured_versions_and_suites() {
     }
 }
 
-/// A hello of TLS 1.1 with a suite of its time gets a fatal alert and the end.
+/// A TLS 1.1 ClientHello gets a fatal alert, and the connection is closed.
 #[tokio::test]
 async fn rejects_tls_1_1() {
     let pki = Pki::new();

@@ -6,10 +6,10 @@ use rustls::{ClientConfig, ClientConnection, pki_types::ServerName};
 
 use super::*;
 
-/// Deadline of these tests.
+/// The handshake timeout in these tests.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// A client by hand, whose bytes can be cut anywhere.
+/// Returns a manually driven client whose output can be truncated anywhere.
 fn client(pki: &Pki) -> ClientConnection {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = rustls::RootCertStore::empty();
@@ -34,7 +34,7 @@ fn output(client: &mut ClientConnection) -> Vec<u8> {
 
 /// Reads until the server closes.
 async fn wait_closed(socket: &mut TcpStream) {
-    // An error is an end as well.
+    // An error also means that the connection is closed.
     let _ = socket.read_to_end(&mut Vec::new()).await;
 }
 
@@ -55,7 +55,7 @@ async fn truncated_client_hello_times_out() {
     for socket in &mut sockets {
         tokio::time::timeout(TEST_TIMEOUT, wait_closed(socket)).await.expect("closed in time");
     }
-    eprintln!("{} cut hellos ended after {:?}", sockets.len(), start.elapsed());
+    eprintln!("{} truncated hellos timed out after {:?}", sockets.len(), start.elapsed());
     for _ in 0..hello.len() {
         let outcome = server.outcomes.recv().await.unwrap();
         assert!(matches!(outcome, Err(HandshakeError::Timeout(_))), "{outcome:?}");
@@ -82,12 +82,12 @@ async fn stalled_second_flight_times_out() {
             if !client.is_handshaking() {
                 flight = output(&mut client);
             } else {
-                // Nothing is sent before the server's flight is whole, but a dummy record may be.
+                // Before the server's flight is complete, the client sends at most a dummy record.
                 let early = output(&mut client);
                 socket.write_all(&early).await.unwrap();
             }
         }
-        // All but the last byte at most: the whole of it would be a finished handshake.
+        // Withhold at least the last byte, or the handshake would complete.
         let length = (flight.len() - 1) * part / 7;
         socket.write_all(&flight[..length]).await.unwrap();
         tokio::time::timeout(TEST_TIMEOUT, wait_closed(&mut socket)).await.expect("closed in time");

@@ -1,12 +1,12 @@
-//! Files that change under a running listener.
+//! Tests of reloading certificates and CRLs on a running listener.
 
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
 use super::*;
 
-/// Revocation must hold on each connection, not only from the next start on (GHSA-3wh4 and
-/// GHSA-h8g9 are about checks that some connections escaped).
+/// Revocation must apply to every new connection without a restart (in GHSA-3wh4 and GHSA-h8g9,
+/// some connections bypassed the check).
 #[tokio::test]
 async fn revocation_applies_to_new_connections() {
     let pki = Pki::new();
@@ -21,8 +21,11 @@ async fn revocation_applies_to_new_connections() {
     pki.revoke(&["client"], now() + DAY_S);
     let error = server.handshake(&connector).await.unwrap_err();
     assert!(error.contains("Revoked"), "{error}");
-    assert!(server.handshake(&pki.connector(Some("other"))).await.is_ok(), "the others get in");
-    assert!(echo(&mut open).await, "what was open stays open, as in etcd");
+    assert!(
+        server.handshake(&pki.connector(Some("other"))).await.is_ok(),
+        "other clients are accepted"
+    );
+    assert!(echo(&mut open).await, "existing connections stay open, as in etcd");
 }
 
 #[tokio::test]
@@ -42,9 +45,9 @@ async fn keeps_last_valid_crl_when_reload_fails() {
         assert!(server.handshake(&revoked).await.is_err(), "{state}");
         assert!(server.handshake(&good).await.is_ok(), "{state}");
         let starts = test_acceptor(settings.clone(), TEST_TIMEOUT, 8).is_ok();
-        assert_eq!(starts, state == "good", "a start with a {state} CRL");
+        assert_eq!(starts, state == "good", "startup with a {state} CRL");
     }
-    // An expired list still revokes: etcd does not look at its time either.
+    // As in etcd, an expired CRL still applies.
     pki.revoke(&["client"], now() - 60);
     let mut server = Server::start(test_acceptor(settings, TEST_TIMEOUT, 8).unwrap()).await;
     assert!(server.handshake(&revoked).await.is_err());
@@ -74,7 +77,7 @@ async fn certificates_are_rotated_without_a_dropped_request() {
     let mut existing = connector.connect(server.socket().await, "localhost").await.unwrap();
     let mut serials = std::collections::BTreeSet::new();
     for round in 0..10 {
-        // The certificate first and its key a moment later, so that for a while they differ.
+        // Replace the certificate before the key, so that they are briefly mismatched.
         let issued = pki.ca.issue(&subject("server")).unwrap();
         replace(&pki.path("server"), issued.cert_pem.as_bytes());
         let mut between = connector.connect(server.socket().await, "localhost").await.unwrap();
@@ -95,7 +98,7 @@ async fn certificates_are_rotated_without_a_dropped_request() {
     assert_eq!(serials.len(), 10);
 }
 
-/// A client of its own kind, one that resumes sessions.
+/// Returns a plain rustls connector with session resumption enabled.
 fn resuming_connector(pki: &Pki) -> TlsConnector {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
@@ -133,5 +136,5 @@ async fn resumed_session_keeps_identity_until_revoked() {
     if let Ok(mut stream) = connector.connect(name, socket).await {
         assert!(!echo(&mut stream).await);
     }
-    assert!(server.outcomes.recv().await.unwrap().is_err(), "a resumption is judged as well");
+    assert!(server.outcomes.recv().await.unwrap().is_err(), "resumed sessions are verified too");
 }

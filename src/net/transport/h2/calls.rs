@@ -1,12 +1,13 @@
-//! The calls of one connection: from request events to services and back to the core.
+//! Runs the calls of one connection: dispatches request events to services and sends their
+//! responses.
 //!
 //! Invariants:
-//! - a call whose stream is gone is dropped at once, with its future;
-//! - no call is continued while whole answers above the limits wait for the client, so a client
-//!   that does not listen holds at most that much plus one answer. Short answers have a limit of their
-//!   own: small calls go on beside long answers;
-//! - bytes of requests stay below the connection's limit: those no service has taken, and all of a plain request until its
-//!   answer begins.
+//! - a call and its future are dropped as soon as its stream is reset;
+//! - no call is polled while buffered responses exceed the limits, so a client that does not read
+//!   holds at most the limit plus one response. Small responses have a separate limit, so large
+//!   ones do not block them;
+//! - buffered request bytes stay below the connection's limit. They include all bytes that no
+//!   service has consumed, and a whole plain HTTP request until its response starts.
 
 use std::{
     collections::VecDeque, rc::Rc, sync::Arc, task::Context, task::Poll, task::Waker, time::Instant,
@@ -30,24 +31,25 @@ use super::{
     wake::{ReadyQueue, SlotWaker},
 };
 
-/// Calls run before the connection's output is looked at again.
+/// Maximum number of calls polled before the output is flushed.
 const POLL_BUDGET: usize = 512;
-/// Bytes of answers made before the connection's output is looked at again: short ones leave before more
-/// long ones are made.
+/// Maximum response bytes produced before the output is flushed, so that small responses do not
+/// wait for large ones.
 const POLL_BUDGET_BYTES: usize = 1 << 20;
-/// Slots kept when all calls are done.
+/// Number of slots retained when the connection becomes idle.
 const IDLE_SLOTS_MAX: usize = 64;
-/// Times the limit of unread request bytes above which every call that gets more fails, not only those that hold most.
+/// Above this multiple of the request buffer limit, any call that receives data fails, not only the
+/// largest ones.
 const HARD_LIMIT_FACTOR: usize = 2;
 
-/// What a slot is doing.
+/// The state of a slot.
 enum Call {
     Vacant,
-    /// A unary call whose message has not begun.
+    /// A unary call that has received no data yet.
     AwaitingData(Rc<RequestHead>),
-    /// A unary call whose message is on the way.
+    /// A unary call whose message is partially received.
     Receiving(Box<Receiving>),
-    /// A unary call whose service has not been asked yet.
+    /// A fully received unary call that has not been dispatched yet.
     Complete(Rc<RequestHead>, Bytes),
     Unary(LocalBoxFuture<'static, Result<Bytes, Status>>),
     Stream(Box<StreamCall>),
@@ -70,14 +72,14 @@ struct Slot {
     call: Call,
     /// Bytes of a streaming or plain call counted in [`Calls::buffered_bytes`].
     buffered: usize,
-    /// It has a turn because of what came.
+    /// Whether incoming data has already put the slot in the run queue.
     is_queued: bool,
 }
 
-/// What running a call led to.
+/// The result of polling a call.
 pub(super) enum CallPoll {
     Pending,
-    /// The call is over and its stream was told.
+    /// The call has finished and its stream is closed.
     Finished,
 }
 
@@ -91,13 +93,13 @@ pub(super) struct Calls {
     outlet: Arc<Outbox>,
     run_queue: VecDeque<u32>,
     writable: Vec<u32>,
-    /// No more calls that may go on for ever.
+    /// Set during shutdown, when new streaming calls are rejected.
     is_draining: bool,
-    /// No deadline is before this.
+    /// A lower bound on the earliest call deadline.
     next_deadline: Option<Instant>,
-    /// Bytes of requests that are held, see above.
+    /// Total buffered request bytes, as defined in the module documentation.
     buffered_bytes: usize,
-    /// What this connection has added to the thread's account.
+    /// This connection's contribution to the thread's buffer usage.
     accounted: BufferedBytes,
 }
 
@@ -119,25 +121,25 @@ impl Calls {
         }
     }
 
-    /// The task to wake when a call may go on.
+    /// Registers the task to wake when a call becomes ready.
     pub(super) fn register(&self, task: &Waker) {
         self.ready.register(task);
         self.outlet.register(task);
     }
 
-    /// Drops all calls: the connection is over.
+    /// Drops all calls when the connection closes.
     pub(super) fn clear(&mut self) {
         (self.slots, self.free) = (Vec::new(), Vec::new());
         self.run_queue.clear();
         (self.next_deadline, self.buffered_bytes) = (None, 0);
     }
 
-    /// The earliest time at which [`Calls::expire`] may have something to do.
+    /// Returns the earliest time at which [`Calls::expire`] may have work to do.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.next_deadline
     }
 
-    /// Acts on something the client did.
+    /// Handles an event from the client.
     pub(super) fn handle(&mut self, event: Event<'_>, core: &mut Core, now: Instant) {
         match event {
             Event::Request { stream, head, end } => self.on_request(stream, head, end, core, now),
@@ -257,7 +259,8 @@ impl Calls {
         }
     }
 
-    /// Bytes of a unary call. They are asked of the service once the client's side has ended.
+    /// Handles the data of a unary call, which is dispatched once the client half-closes the
+    /// stream.
     fn on_unary_data(&mut self, tag: u32, mut bytes: &[u8], end: bool) -> Result<(), Status> {
         let message_bytes_max = self.environment.limits.message_bytes_max;
         let Some(slot) = self.slots.get_mut(tag as usize) else { return Ok(()) };
@@ -298,7 +301,8 @@ impl Calls {
         outcome
     }
 
-    /// Sends what services left in the outlet. Must come before a call goes on.
+    /// Sends the messages that services queued directly on the connection. Must run before a call
+    /// is polled.
     fn flush_direct_messages(&mut self, core: &mut Core) {
         let Some(messages) = self.outlet.take() else { return };
         for (stream, message) in messages.iter() {
@@ -310,7 +314,7 @@ impl Calls {
         }
     }
 
-    /// Runs calls that may go on; `true` when some did.
+    /// Polls the ready calls. Returns whether there were any.
     pub(super) fn run(&mut self, core: &mut Core) -> bool {
         let limits = &self.environment.limits;
         core.set_memory_pressure(
@@ -336,7 +340,7 @@ impl Calls {
         polled > 0
     }
 
-    /// Brings the thread's account up to date with this connection.
+    /// Updates the thread's buffer usage with this connection's.
     fn update_usage(&mut self, responses: usize) {
         let usage = BufferedBytes { requests: self.buffered_bytes, responses };
         if usage != self.accounted {
@@ -345,7 +349,8 @@ impl Calls {
         }
     }
 
-    /// The connection is above its limit, and this call is one of those that hold much of it: others go on.
+    /// Returns whether the connection exceeds its request buffer limit and this call holds at least
+    /// an average share.
     fn exceeds_buffer_share(&self, index: u32) -> bool {
         if self.buffered_bytes <= self.request_bytes_max() {
             return false;
@@ -362,8 +367,8 @@ impl Calls {
         buffered >= self.buffered_bytes / slots.max(1)
     }
 
-    /// Limit of unread request bytes; little once the connections of the thread together have
-    /// too much, so that those who hold most are refused and small requests are not.
+    /// Returns the request buffer limit. It shrinks when the thread is under memory pressure, so
+    /// that large requests are rejected while small ones still succeed.
     fn request_bytes_max(&self) -> usize {
         let limits = &self.environment.limits;
         let under_pressure =
@@ -371,7 +376,7 @@ impl Calls {
         if under_pressure { limits.pressure_bytes_max } else { limits.request_bytes_max }
     }
 
-    /// Whether the client listens well enough for calls to go on.
+    /// Returns whether buffered responses are low enough to poll more calls.
     fn may_run(&self, core: &Core) -> bool {
         let limits = &self.environment.limits;
         let under_pressure =
@@ -384,7 +389,7 @@ impl Calls {
         short < short_max && short + long < total_max && core.output().len() < OUTPUT_BYTES_HARD
     }
 
-    /// Whether [`Calls::run`] would run something.
+    /// Returns whether [`Calls::run`] has a call to poll.
     pub(super) fn has_runnable(&self, core: &Core) -> bool {
         !self.run_queue.is_empty() && self.may_run(core)
     }
@@ -419,7 +424,8 @@ impl Calls {
         }
     }
 
-    /// Asks the service for the answer to a complete unary call, which often is there at once.
+    /// Dispatches a complete unary call and polls it once, since the response is often ready
+    /// immediately.
     fn dispatch_unary(&mut self, index: u32, core: &mut Core) -> CallPoll {
         let Some(slot) = self.slots.get_mut(index as usize) else { return CallPoll::Pending };
         let Call::Complete(head, message) = std::mem::replace(&mut slot.call, Call::Vacant) else {
@@ -438,7 +444,7 @@ impl Calls {
         result
     }
 
-    /// Ends calls whose answers the client takes too slowly.
+    /// Aborts calls whose responses the client reads too slowly.
     pub(super) fn abort_slow(&mut self, now: Instant, core: &mut Core) {
         let mut tags = Vec::new();
         core.abort_slow_readers(now, &mut tags);
@@ -450,7 +456,7 @@ impl Calls {
         }
     }
 
-    /// Ends calls whose deadline has passed.
+    /// Fails calls whose deadline has passed.
     pub(super) fn expire(&mut self, now: Instant, core: &mut Core) {
         if self.next_deadline.is_none_or(|deadline| deadline > now) {
             return;
@@ -467,13 +473,13 @@ impl Calls {
                 next = Some(deadline);
             }
         }
-        // Looking costs time in proportion to the slots, so do it the less often the more there
-        // are: a client with many deadlines gets them a few milliseconds late.
+        // The scan is linear in the number of slots, so throttle it proportionally. With many
+        // calls, deadlines fire a few milliseconds late.
         let min_delay = std::time::Duration::from_micros(self.slots.len() as u64);
         self.next_deadline = next.map(|next| next.max(now + min_delay));
     }
 
-    /// Ends the calls that would go on for ever: watches, renewals.
+    /// Stops long-lived calls, such as watches and lease keepalives.
     pub(super) fn stop_streams(&mut self, core: &mut Core) {
         self.is_draining = true;
         for index in 0..self.slots.len() {
@@ -482,7 +488,7 @@ impl Calls {
                 Some(Slot { call: Call::Stream(call), .. }) if call.is_long_running() => {
                     self.fail(index, core, grpc::stopping());
                 }
-                // Ends when it has nothing to say.
+                // It is closed the next time it has no data to send.
                 Some(Slot { call: Call::Plain(call), .. }) if call.is_long_running() => {
                     self.run_queue.push_back(index);
                 }
@@ -491,7 +497,7 @@ impl Calls {
         }
     }
 
-    /// Ends a call with a failure.
+    /// Fails a call with `status`.
     fn fail(&mut self, index: u32, core: &mut Core, status: Status) {
         let Some(slot) = self.slots.get(index as usize) else { return };
         match &slot.call {
@@ -514,7 +520,7 @@ impl Calls {
             (slot.stream, slot.deadline, slot.call) = (stream, deadline, call);
             return index;
         }
-        // At most `streams_max` slots, a u32.
+        // Cannot overflow, because `streams_max` is a `u32`.
         let index = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
         let signal = SlotWaker::new(Arc::clone(&self.ready), index);
         let waker = Waker::from(Arc::clone(&signal));
@@ -546,7 +552,7 @@ impl Calls {
 }
 
 impl Slot {
-    /// Brings the connection's account up to date with a streaming or plain call.
+    /// Updates the connection's total with the buffered bytes of a streaming or plain call.
     fn update_total(&mut self, total: &mut usize) {
         let buffered = match &mut self.call {
             Call::Stream(call) => call.buffered_bytes(),

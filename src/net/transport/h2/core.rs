@@ -1,16 +1,16 @@
-//! The HTTP/2 server protocol without I/O: bytes in, events and bytes out.
+//! A sans-I/O HTTP/2 server state machine.
 //!
-//! The owner feeds received bytes to [`Core::next`] and takes events one by one, answers with
-//! the `send_*` and `finish` methods, and writes what [`Core::output`] holds. Time comes in as an
-//! argument, so everything here can be tested and fuzzed without a clock or a socket.
+//! The caller feeds received bytes to [`Core::next`], handles the events one at a time, responds
+//! with the `send_*` and `finish` methods, and writes [`Core::output`] to the socket. Time is
+//! passed as an argument, so the core can be tested and fuzzed without a clock or a socket.
 //!
 //! Invariants:
-//! - no byte sequence panics, and each costs work in proportion to its length;
-//! - nothing is sent beyond the client's windows;
-//! - a client that takes what waits for it below the least rate loses it (`held`);
-//! - output grows past [`OUTPUT_BYTES_SOFT`] only by heads, trailers and control frames; the owner
-//!   stops reading at [`OUTPUT_BYTES_HARD`];
-//! - after a connection error the only output left is a GOAWAY.
+//! - no input causes a panic, and the work done is proportional to the input length;
+//! - the client's flow-control windows are never exceeded;
+//! - a client that reads below the minimum rate is reset or disconnected (`slow_reader`);
+//! - only headers, trailers and control frames grow the output beyond [`OUTPUT_BYTES_SOFT`], and
+//!   the caller stops reading at [`OUTPUT_BYTES_HARD`];
+//! - after a connection error, the only further output is a GOAWAY.
 //!
 //! Source: RFC 9113.
 
@@ -41,42 +41,42 @@ use super::{
     limits::Limits,
 };
 
-/// Bodies are not moved to the output above this size.
+/// Output size above which no more body data is added.
 pub(super) const OUTPUT_BYTES_SOFT: usize = 128 << 10;
-/// The owner does not read above this size: the client makes us answer and does not listen.
+/// Output size above which the caller stops reading, because the client is not reading responses.
 pub(super) const OUTPUT_BYTES_HARD: usize = 1 << 20;
-/// Streams we closed lately, whose frames may still be on the way.
+/// Number of locally closed streams to remember, since their frames may still be in flight.
 const RECENTLY_CLOSED_MAX: usize = 128;
-/// Content of the ping between the two GOAWAYs of a drain.
+/// Payload of the ping between the two GOAWAYs of a graceful shutdown.
 const DRAIN_PING: [u8; 8] = *b"drain\0\0\0";
-/// Content of keepalive pings.
+/// Payload of keepalive pings.
 const KEEPALIVE_PING: [u8; 8] = *b"alive\0\0\0";
-/// The largest stream number, in a GOAWAY that refuses nothing yet.
+/// The highest stream ID, sent in the initial GOAWAY so that no stream is rejected yet.
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
 
-/// Something the client did that the owner must act on.
+/// A client action that the caller must handle.
 #[derive(Debug)]
 pub(super) enum Event<'i> {
-    /// A new stream; the owner attaches its number with [`Core::attach`].
+    /// A new stream. The caller assigns it a tag with [`Core::attach`].
     Request { stream: u32, head: Rc<RequestHead>, end: bool },
-    /// Body bytes, perhaps none, and perhaps the end of the client's side. The owner gives the
-    /// bytes back with [`Core::release`] once they are taken.
+    /// Request body data, possibly empty or final. The caller returns flow-control capacity with
+    /// [`Core::release`] after consuming it.
     Data { stream: u32, tag: u32, bytes: &'i [u8], end: bool },
-    /// The stream is gone; nothing more can be sent on it.
+    /// The stream was reset, and nothing more can be sent on it.
     Reset { tag: u32 },
 }
 
-/// What [`Core::next`] found.
+/// The result of [`Core::next`].
 #[derive(Debug)]
 pub(super) enum Step<'i> {
     Event(Event<'i>),
-    /// More bytes are needed; the rest of the input must come again with them.
+    /// More bytes are needed. The unconsumed input must be passed again with them.
     Incomplete,
-    /// The connection is over: write the output and close.
+    /// The connection has ended. Write the remaining output and close it.
     Closed,
 }
 
-/// A connection error: the code and text of the GOAWAY.
+/// The error code and debug data of a GOAWAY.
 #[derive(Debug, PartialEq, Eq)]
 struct ConnectionError(ErrorCode, &'static str);
 
@@ -86,13 +86,13 @@ impl From<Flood> for ConnectionError {
     }
 }
 
-/// How far a graceful end has come.
+/// Progress of a graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
     NotStarted,
-    /// A GOAWAY that refuses nothing is out, followed by a ping.
+    /// The initial GOAWAY and a ping have been sent.
     Announced,
-    /// Streams above the last one are refused.
+    /// The final GOAWAY has been sent, and new streams are ignored.
     Final,
 }
 
@@ -118,28 +118,28 @@ pub(super) struct Core {
     receive_window: i64,
     pending_credit: u32,
     send_window: i64,
-    /// Window of new streams, by the client's settings.
+    /// Initial send window of new streams, from the client's settings.
     stream_send_window: i64,
     frame_bytes_max: usize,
     send_queue: VecDeque<u32>,
-    /// Whole answers not yet moved to the output.
+    /// Bytes of fully buffered responses not yet moved to the output.
     backlog: Backlog,
     /// Bytes of all streams not yet moved to the output.
     queued_bytes: usize,
     /// See [`Core::set_memory_pressure`].
     under_pressure: bool,
-    /// Tags of streams with room again.
+    /// Tags of streams that have regained send capacity.
     writable: Vec<u32>,
     out: Vec<u8>,
     out_sent: usize,
-    /// The frame that further messages may join.
+    /// The last DATA frame, to which further messages may be appended.
     open_data_frame: Option<send::OpenDataFrame>,
     pongs: u32,
     slow_reader: SlowReaderDetector,
 }
 
 impl Core {
-    /// A connection whose client has yet to send its preface.
+    /// Creates a connection that is waiting for the client preface.
     pub(super) fn new(limits: Rc<Limits>, now: Instant) -> Self {
         let mut out = Vec::new();
         let settings = [
@@ -190,7 +190,7 @@ impl Core {
         }
     }
 
-    /// Reads frames from the front of `input` until one is an event for the owner.
+    /// Consumes frames from `input` until one produces an event.
     pub(super) fn next<'i>(&mut self, input: &mut &'i [u8], now: Instant) -> Step<'i> {
         while !self.closed {
             if !self.preface_remaining.is_empty() {
@@ -235,7 +235,7 @@ impl Core {
         Ok(())
     }
 
-    /// Ends the connection with a GOAWAY; all streams are lost.
+    /// Closes the connection with a GOAWAY and drops all streams.
     fn fail(&mut self, ConnectionError(code, text): ConnectionError) {
         if self.closed {
             return;
@@ -249,22 +249,22 @@ impl Core {
         self.partial_headers = None;
     }
 
-    /// Whether the connection is over but for its output.
+    /// Returns whether the connection is closed, apart from unwritten output.
     pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// Whether the client's preface and first settings arrived.
+    /// Returns whether the client's preface and initial SETTINGS have been received.
     pub(super) fn is_ready(&self) -> bool {
         self.settings_seen
     }
 
-    /// Closes from our side, for example because the client is silent.
+    /// Closes the connection from the server side, for example after a keepalive timeout.
     pub(super) fn close(&mut self, text: &'static str) {
         self.fail(ConnectionError(ErrorCode::NoError, text));
     }
 
-    /// Begins a graceful end: the client is told, and what it has sent meanwhile still counts.
+    /// Starts a graceful shutdown. Requests already in flight are still accepted.
     pub(super) fn start_drain(&mut self) {
         if self.drain == Drain::NotStarted && !self.closed {
             self.drain = Drain::Announced;
@@ -273,7 +273,7 @@ impl Core {
         }
     }
 
-    /// Refuses further streams: the client answered our ping, or had its time.
+    /// Sends the final GOAWAY, after the ping was acknowledged or timed out.
     pub(super) fn finish_drain(&mut self) {
         if self.drain == Drain::Announced && !self.closed {
             self.drain = Drain::Final;
@@ -281,22 +281,22 @@ impl Core {
         }
     }
 
-    /// Whether a drain was announced and nothing is refused yet.
+    /// Returns whether only the initial GOAWAY has been sent.
     pub(super) fn is_drain_announced(&self) -> bool {
         self.drain == Drain::Announced
     }
 
-    /// Whether a drain is over: nothing runs and nothing can come.
+    /// Returns whether the final GOAWAY has been sent and all streams have finished.
     pub(super) fn is_drained(&self) -> bool {
         self.drain == Drain::Final && self.streams.is_empty()
     }
 
-    /// Asks the client whether it is there; [`Core::pongs`] counts the answers.
+    /// Sends a keepalive ping. [`Core::pongs`] counts the acknowledgments.
     pub(super) fn ping(&mut self) {
         frame::put_ping(&mut self.out, KEEPALIVE_PING, false);
     }
 
-    /// Answers to our keepalive pings so far.
+    /// Returns the number of acknowledged keepalive pings.
     pub(super) fn pongs(&self) -> u32 {
         self.pongs
     }

@@ -1,8 +1,8 @@
-//! The I/O shell of one HTTP/2 connection: one task that reads, runs calls and writes.
+//! The I/O loop of an HTTP/2 connection: a single task that reads, polls calls and writes.
 //!
-//! Each turn reads what is there, handles all complete frames, runs the calls that may go on,
-//! and writes all answers at once. Buffers are lent by the thread while a connection is busy,
-//! so that an idle one holds almost nothing.
+//! Each iteration reads the available data, handles all complete frames, polls the ready calls and
+//! writes all responses at once. Buffers are thread-local and borrowed only while the connection is
+//! busy, so an idle connection uses almost no memory.
 
 use std::{
     cell::Cell,
@@ -30,19 +30,19 @@ use super::{
     limits::Limits,
 };
 
-/// Bytes read at once.
+/// Size of the read buffer.
 const READ_BYTES: usize = 128 << 10;
-/// Turns before other tasks of the thread get theirs.
+/// Maximum number of iterations before yielding to other tasks.
 const ITERATIONS_MAX: usize = 8;
-/// Memory a connection keeps for the start of an incomplete frame.
+/// Capacity retained for a partial frame.
 const PARTIAL_FRAME_CAPACITY: usize = 1024;
-/// An output buffer above this size is freed rather than lent on.
+/// An output buffer above this size is freed instead of being reused.
 const SPARE_BYTES_MAX: usize = 2 * OUTPUT_BYTES_SOFT;
-/// Wait for the client's answer between the two GOAWAYs of a drain.
+/// How long to wait for the client between the two GOAWAY frames of a graceful shutdown.
 const DRAIN_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Wait for the client to close after our last byte, so that the kernel delivers it.
+/// How long to wait for the client to close, so that the kernel delivers the last bytes.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that is as good as never.
+/// An effectively infinite timeout.
 const FAR_FUTURE: Duration = Duration::from_secs(24 * 60 * 60);
 
 thread_local! {
@@ -50,7 +50,7 @@ thread_local! {
     static SPARE_OUTPUT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Serves one HTTP/2 connection until it ends. `received` was read already.
+/// Serves one HTTP/2 connection until it closes. `received` holds the bytes that were already read.
 pub(crate) async fn serve(
     io: Box<dyn Duplex>,
     received: Vec<u8>,
@@ -61,11 +61,11 @@ pub(crate) async fn serve(
     std::future::poll_fn(|context| driver.poll(context)).await;
 }
 
-/// How far the connection's end has come.
+/// The shutdown phase of the connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Only output is left.
+    /// Writing the remaining output.
     Flushing,
     /// Waiting for the client to close.
     Lingering(Instant),
@@ -78,23 +78,23 @@ struct Driver {
     limits: Rc<Limits>,
     drain: DrainTicket,
     phase: Phase,
-    /// The start of a frame whose rest has not arrived.
+    /// A partially received frame.
     partial_frame: Vec<u8>,
     started: Instant,
     last_read: Instant,
-    /// Our keepalive ping, and the answers counted when it was sent.
+    /// When the pending keepalive ping was sent, and the ping ack count at that time.
     ping_sent: Option<(Instant, u32)>,
     stalled_since: Option<Instant>,
-    /// How fast the client takes what the stream below does not.
+    /// The client's read rate while the transport is applying backpressure.
     read_rate: Pace,
-    /// The stream below took bytes that it may not have sent, as TLS does.
+    /// Whether the transport may have buffered bytes, as TLS does.
     unflushed: bool,
     drain_since: Option<Instant>,
     timer: Pin<Box<Sleep>>,
     timer_at: Instant,
 }
 
-/// The connection is finished, for good or ill.
+/// The connection has closed, cleanly or not.
 struct Finished;
 
 impl Driver {
@@ -120,7 +120,7 @@ impl Driver {
             read_rate: Pace::default(),
             unflushed: false,
             drain_since: None,
-            // Not polled yet: the first turn arms it.
+            // Armed by the first poll.
             timer: Box::pin(tokio::time::sleep(FAR_FUTURE)),
             timer_at: now + 2 * FAR_FUTURE,
             limits,
@@ -149,7 +149,7 @@ impl Driver {
             self.handle_timeouts(now)?;
         }
         for _ in 0..ITERATIONS_MAX {
-            // Not read for now, so nothing would wake us once the output is gone.
+            // Reading is skipped, so no read waker fires once the output has drained.
             let skipped =
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
             let read = self.read(context, now)?;
@@ -166,7 +166,7 @@ impl Driver {
                 return Ok(());
             }
         }
-        context.waker().wake_by_ref(); // others first
+        context.waker().wake_by_ref(); // Yield to other tasks.
         self.arm_timer(context, now);
         Ok(())
     }
@@ -175,7 +175,7 @@ impl Driver {
         self.core.has_queued() || self.core.has_writable() || self.calls.has_runnable(&self.core)
     }
 
-    /// Reads once and handles every complete frame; `true` when bytes came.
+    /// Reads once and handles every complete frame. Returns whether any bytes were read.
     fn read(&mut self, context: &mut Context<'_>, now: Instant) -> Result<bool, Finished> {
         if self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD {
             return Ok(false);
@@ -207,7 +207,7 @@ impl Driver {
             Poll::Ready(Ok(())) => read.filled().len(),
             Poll::Ready(Err(_)) => return Err(Finished),
         };
-        // What was received with the preface has not been looked at yet.
+        // Bytes received along with the preface have not been processed yet.
         let fresh = received > 0 || (buffered > 0 && !self.core.is_ready());
         if !fresh || self.phase != Phase::Open {
             return Ok(received > 0);
@@ -239,7 +239,7 @@ impl Driver {
         }
     }
 
-    /// Writes the output; `true` when bytes went out.
+    /// Writes the output. Returns whether any bytes were written.
     fn write(&mut self, context: &mut Context<'_>, now: Instant) -> Result<bool, Finished> {
         let (mut wrote, mut written) = (false, 0);
         while !self.core.output().is_empty() {
@@ -277,7 +277,7 @@ impl Driver {
         Ok(wrote)
     }
 
-    /// The client takes nothing more for now, after `taken` bytes.
+    /// Records that the write blocked after `written` bytes.
     fn record_stall(&mut self, written: usize, now: Instant) {
         self.read_rate.record(now, written, true);
         if written > 0 || self.stalled_since.is_none() {
@@ -285,7 +285,7 @@ impl Driver {
         }
     }
 
-    /// Does what is due: deadlines of calls and of the connection itself.
+    /// Handles expired call and connection deadlines.
     fn handle_timeouts(&mut self, now: Instant) -> Result<(), Finished> {
         let limits = &self.limits;
         let has_elapsed =
@@ -326,7 +326,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Goes on with a graceful end: announce it, refuse new streams, then wait for the running.
+    /// Advances a graceful shutdown: sends GOAWAY, rejects new streams, then waits for running
+    /// calls.
     fn drain(&mut self, now: Instant) {
         let since = *self.drain_since.get_or_insert_with(|| {
             self.core.start_drain();
@@ -343,7 +344,7 @@ impl Driver {
         }
     }
 
-    /// Sets the timer to the earliest time at which [`Driver::handle_timeouts`] has something to do.
+    /// Sets the timer to the next deadline for [`Driver::handle_timeouts`].
     fn arm_timer(&mut self, context: &mut Context<'_>, now: Instant) {
         let mut due = now + FAR_FUTURE;
         let mut consider = |since: Option<Instant>, timeout: Duration| {

@@ -1,16 +1,16 @@
-//! HTTP/2 frames as bytes: the nine-byte head, padding, settings.
+//! HTTP/2 frame encoding: the nine-byte header, padding and settings.
 //!
 //! Source: RFC 9113 sections 4 and 6.
 
-/// What a client sends first.
+/// The client connection preface.
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Bytes of a frame head.
+/// Size of a frame header.
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
-/// Largest frame payload we accept, and the least any peer must: RFC 9113 section 4.2.
+/// Largest frame payload we accept, which is the minimum that RFC 9113 section 4.2 requires.
 pub(super) const FRAME_BYTES_DEFAULT: usize = 16_384;
 /// Largest frame payload a peer may allow.
 const FRAME_BYTES_MAX: u32 = (1 << 24) - 1;
-/// Window of streams and connection before settings and updates.
+/// Initial flow control window of streams and the connection.
 pub(super) const WINDOW_DEFAULT: i64 = 65_535;
 /// Largest legal window.
 pub(super) const WINDOW_MAX: i64 = (1 << 31) - 1;
@@ -62,7 +62,7 @@ pub(super) enum ErrorCode {
     EnhanceYourCalm = 11,
 }
 
-/// A frame's first nine bytes.
+/// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     /// Payload bytes.
@@ -73,7 +73,7 @@ pub(super) struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Reads a head; `None` when fewer than nine bytes are there.
+    /// Parses a header, or returns `None` if there are fewer than nine bytes.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let header: &[u8; FRAME_HEADER_BYTES] = bytes.first_chunk()?;
         let [l0, l1, l2, kind, flags, s0, s1, s2, s3] = *header;
@@ -89,7 +89,7 @@ impl FrameHeader {
         self.flags & flag != 0
     }
 
-    /// Appends the head. `length` is below 2^24 by construction of every caller.
+    /// Appends the header. Callers guarantee that `length` is below 2^24.
     #[expect(clippy::cast_possible_truncation, reason = "takes the low bytes one by one")]
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let [s0, s1, s2, s3] = self.stream.to_be_bytes();
@@ -99,7 +99,7 @@ impl FrameHeader {
     }
 }
 
-/// Appends a head whose length is filled in by [`close_frame`]; returns where it starts.
+/// Appends a header whose length [`close_frame`] fills in, and returns its offset.
 pub(super) fn open_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32) -> usize {
     let start = out.len();
     FrameHeader { length: 0, kind, flags, stream }.put(out);
@@ -115,7 +115,7 @@ pub(super) fn close_frame(out: &mut [u8], start: usize) {
     }
 }
 
-/// Appends a frame of four payload bytes.
+/// Appends a frame with a four-byte payload.
 fn put_word(out: &mut Vec<u8>, kind: u8, stream: u32, word: u32) {
     FrameHeader { length: 4, kind, flags: 0, stream }.put(out);
     out.extend_from_slice(&word.to_be_bytes());
@@ -156,12 +156,12 @@ pub(super) fn put_settings_ack(out: &mut Vec<u8>) {
     FrameHeader { length: 0, kind: kind::SETTINGS, flags: flag::ACK, stream: 0 }.put(out);
 }
 
-/// A big-endian word at the front of `payload`, when there is one.
+/// Reads a big-endian `u32` from the start of `payload`.
 pub(super) fn read_u32(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-/// The payload without its padding, or `None` when the padding is longer than the payload.
+/// Strips the padding, or returns `None` if it is longer than the payload.
 pub(super) fn without_padding(header: FrameHeader, payload: &[u8]) -> Option<&[u8]> {
     if !header.has(flag::PADDED) {
         return Some(payload);
@@ -170,8 +170,8 @@ pub(super) fn without_padding(header: FrameHeader, payload: &[u8]) -> Option<&[u
     rest.get(..rest.len().checked_sub(usize::from(padding))?)
 }
 
-/// What one SETTINGS frame asks for. Of a repeated setting the last value counts, so a frame
-/// full of window changes costs no more than one.
+/// The values in one SETTINGS frame. The last value of a repeated setting wins, so many window
+/// changes cost no more than one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PeerSettings {
     pub header_table_bytes: Option<u32>,
@@ -201,7 +201,7 @@ impl PeerSettings {
                     return Err(ErrorCode::Protocol);
                 }
                 setting::MAX_FRAME_SIZE => settings.frame_bytes = Some(value),
-                // The rest limits what a server does not do (push) or is advice.
+                // The other settings are advisory or apply only to server push.
                 _ => {}
             }
         }

@@ -1,4 +1,4 @@
-//! The door for fuzzing: arbitrary bytes against the protocol core.
+//! Fuzzing entry point for the HTTP/2 protocol core.
 
 use std::{rc::Rc, time::Instant};
 
@@ -11,8 +11,8 @@ use super::{
     limits::Limits,
 };
 
-/// Feeds `bytes` to a fresh connection whose owner answers everything, in pieces whose sizes
-/// come from `bytes` too. Must return, whatever the bytes are; returns the output's length.
+/// Feeds `bytes` to a new connection, in chunks whose sizes also come from `bytes`, and responds to
+/// every request. Must terminate for any input. Returns the output length.
 #[must_use]
 pub fn fuzz_connection(bytes: &[u8]) -> usize {
     let now = Instant::now();
@@ -39,7 +39,7 @@ pub fn fuzz_connection(bytes: &[u8]) -> usize {
     output
 }
 
-/// Answers in a way that depends on the stream, so that every kind of answer comes.
+/// Responds according to the stream ID, to cover every kind of response.
 fn respond(core: &mut Core, event: &Event<'_>) {
     match event {
         Event::Request { stream, .. } => core.attach(*stream, *stream, stream % 3 == 0),

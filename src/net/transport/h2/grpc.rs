@@ -1,7 +1,7 @@
-//! gRPC over HTTP/2: message framing, timeouts, status texts.
+//! gRPC over HTTP/2: message framing, timeouts and status messages.
 //!
-//! Source: gRPC over HTTP2, <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>;
-//! texts are those a Go server sends, since clients compare them.
+//! Source: gRPC over HTTP2, <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+//! Status messages match grpc-go's because clients compare them.
 
 use std::{io::Read as _, time::Duration};
 
@@ -12,13 +12,13 @@ use super::super::service::{Code, Status};
 
 /// Bytes before each message: a compression flag and the length.
 pub(super) const PREFIX_BYTES: usize = 5;
-/// The one `grpc-encoding` accepted besides none, as by etcd.
+/// The only supported compression, as in etcd.
 pub(super) const GZIP: &[u8] = b"gzip";
-/// A long message's buffer starts with this many bytes and grows only as data arrives, so that
-/// a length alone costs nothing.
+/// Initial buffer size for a large message. The buffer grows only as data arrives, so a forged
+/// length cannot force an allocation.
 const FIRST_RESERVE_BYTES: usize = 64 << 10;
 
-/// Names of all services, to tell an unknown method from an unknown service.
+/// Names of all services, used to distinguish an unknown method from an unknown service.
 const SERVICES: [&str; 11] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
@@ -33,21 +33,21 @@ const SERVICES: [&str; 11] = [
     "grpc.reflection.v1alpha.ServerReflection",
 ];
 
-/// Whether a content type is gRPC's: `application/grpc` alone or with a suffix or parameters.
+/// Returns whether the content type is `application/grpc`, with an optional suffix or parameters.
 pub(super) fn is_grpc(content_type: &[u8]) -> bool {
     content_type
         .strip_prefix(b"application/grpc")
         .is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Bytes of what a client sent that an answer repeats: small requests must not make large answers.
+/// Maximum bytes of client input echoed in an error, to prevent amplification.
 const ECHO_BYTES_MAX: usize = 200;
 
 /// The value of `grpc-timeout` is not 1 to 8 digits and a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BadTimeout;
 
-/// Reads a `grpc-timeout` value.
+/// Parses a `grpc-timeout` value.
 pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, BadTimeout> {
     let (unit, digits) = value.split_last().ok_or(BadTimeout)?;
     if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
@@ -65,14 +65,14 @@ pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, BadTimeout> {
     }
 }
 
-/// What a client sent, as far as an answer repeats it.
+/// Truncates client input for use in an error message.
 fn truncate(text: &str) -> &str {
     let end =
         (0..=ECHO_BYTES_MAX.min(text.len())).rev().find(|index| text.is_char_boundary(*index));
     &text[..end.unwrap_or(0)]
 }
 
-/// The answer to a path no service has.
+/// Returns the status for a path that matches no method.
 pub(super) fn unknown_method(path: &str) -> Status {
     let path = truncate(path);
     let text = match path.strip_prefix('/').unwrap_or(path).rsplit_once('/') {
@@ -123,14 +123,14 @@ pub(super) fn too_much_buffered() -> Status {
     Status::new(Code::ResourceExhausted, text)
 }
 
-/// The prefix of an uncompressed message. Messages stay below 4 GiB.
+/// Returns the prefix for an uncompressed message, which must be smaller than 4 GiB.
 pub(super) fn prefix(message: &[u8]) -> [u8; PREFIX_BYTES] {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     let [a, b, c, d] = length.to_be_bytes();
     [0, a, b, c, d]
 }
 
-/// Percent-encodes a status text for `grpc-message`.
+/// Percent-encodes a status message for `grpc-message`.
 pub(super) fn percent_encode(text: &str) -> Vec<u8> {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = Vec::with_capacity(text.len());
@@ -142,7 +142,7 @@ pub(super) fn percent_encode(text: &str) -> Vec<u8> {
             out.extend_from_slice(&[b'%', digit(byte >> 4), digit(byte & 15)]);
         }
     }
-    // Edge spaces would be stripped as header whitespace; keep the text as it is.
+    // Encode leading and trailing spaces, which would be stripped as header whitespace.
     if let Some(last) = out.last().filter(|last| **last == b' ') {
         debug_assert_eq!(*last, b' ');
         out.pop();
@@ -154,16 +154,16 @@ pub(super) fn percent_encode(text: &str) -> Vec<u8> {
     out
 }
 
-/// Cuts a stream's bytes into messages.
+/// Splits a stream's bytes into gRPC messages.
 #[derive(Debug)]
 pub(super) struct Deframer {
     message_bytes_max: usize,
-    /// The call's messages may be packed with gzip.
+    /// Whether the call declared gzip encoding.
     allows_compression: bool,
-    /// The current message is.
+    /// Whether the current message is compressed.
     is_compressed: bool,
     prefix: [u8; PREFIX_BYTES],
-    /// How much of the prefix is there.
+    /// Number of prefix bytes received.
     prefix_length: usize,
     /// Length of the current message, once the prefix is complete.
     message_length: usize,
@@ -183,21 +183,22 @@ impl Deframer {
         }
     }
 
-    /// Whether the bytes so far end with a whole message.
+    /// Returns whether the input so far ends at a message boundary.
     pub(super) fn is_at_boundary(&self) -> bool {
         self.prefix_length == 0
     }
 
-    /// Memory of the message that is on the way.
+    /// Returns the memory used by the partial message.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.message.capacity()
     }
 
-    /// Takes bytes from `input` up to the end of one message and returns that message, in
-    /// memory of its own: a service may keep it without keeping the buffer it arrived in.
+    /// Consumes `input` up to the end of one message and returns it. The message is copied, so a
+    /// service can keep it without pinning the read buffer.
     ///
     /// # Errors
-    /// ResourceExhausted above the size limit, packed or not; Internal for an unknown format.
+    /// Returns `ResourceExhausted` if the compressed or decompressed size exceeds the limit, and
+    /// `Internal` for an unknown format.
     pub(super) fn next(&mut self, input: &mut &[u8]) -> Result<Option<Bytes>, Status> {
         if self.prefix_length == 0
             && let Some((prefix, rest)) = input.split_first_chunk()
@@ -252,7 +253,7 @@ impl Deframer {
         }
     }
 
-    /// What a packed message holds. No more than the limit is unpacked, however much there is.
+    /// Decompresses a message, stopping at the size limit.
     fn decompress(&self, compressed: &[u8]) -> Result<Bytes, Status> {
         let max = self.message_bytes_max;
         let mut message = Vec::new();
@@ -383,7 +384,11 @@ mod tests {
             };
             let plain = [&prefix(b"ab"), &b"ab"[..]].concat();
             assert_eq!(next(&compressed(1000)), Some(Ok(vec![7; 1000].into())));
-            assert_eq!(next(&plain), Some(Ok(Bytes::from_static(b"ab"))), "each says for itself");
+            assert_eq!(
+                next(&plain),
+                Some(Ok(Bytes::from_static(b"ab"))),
+                "compression is per message"
+            );
             let error = next(&compressed(100_000)).unwrap().unwrap_err();
             assert_eq!(error.code, Code::ResourceExhausted);
         }

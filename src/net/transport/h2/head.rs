@@ -1,4 +1,4 @@
-//! What a request's header fields say: its target, and for gRPC its call metadata.
+//! Parses request headers into the request target and gRPC call metadata.
 
 use std::{rc::Rc, time::Duration};
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::durability::Durability;
 
-/// A well-formed request head. Shared: equal header blocks give one head.
+/// A well-formed request head. Identical header blocks share one instance.
 #[derive(Debug)]
 pub(super) struct RequestHead {
     pub method: Rc<Field>,
@@ -18,14 +18,14 @@ pub(super) struct RequestHead {
     pub content_length: Option<u64>,
     /// Metadata of a gRPC call; `None` for any other request.
     pub call: Option<CallHead>,
-    /// Regular fields; empty for gRPC calls, which have nothing else to tell.
+    /// The regular header fields. Empty for gRPC calls, whose metadata is in `call`.
     pub fields: Vec<Rc<Field>>,
 }
 
 /// Metadata of a gRPC call.
 #[derive(Debug, Default)]
 pub(super) struct CallHead {
-    /// `grpc-timeout`; the error is a value that is none.
+    /// `grpc-timeout`, or an error if its value is malformed.
     pub timeout: Option<Result<Duration, grpc::BadTimeout>>,
     /// `grpc-encoding`, unless it is `identity`.
     pub encoding: Option<Rc<Field>>,
@@ -39,17 +39,17 @@ pub(super) struct CallHead {
 }
 
 impl CallHead {
-    /// Its messages may be packed, in the one way that is accepted.
+    /// Returns whether the call's messages may be compressed.
     pub(super) fn is_compressed(&self) -> bool {
         self.encoding.is_some()
     }
 }
 
-/// The fields do not make a request: RFC 9113 section 8.1.1.
+/// The fields do not form a valid request (RFC 9113 section 8.1.1).
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Malformed;
 
-/// Sets a pseudo field that may come once and only before regular fields.
+/// Sets a pseudo-header, which must be unique and precede all regular fields.
 fn set_pseudo(
     slot: &mut Option<Rc<Field>>,
     field: &Rc<Field>,
@@ -85,7 +85,7 @@ impl RequestHead {
                 FieldKind::GrpcEncoding if field.value() != b"identity" => {
                     call.encoding = Some(Rc::clone(field));
                 }
-                // The first one counts, as in etcd.
+                // The first value wins, as in etcd.
                 FieldKind::Token => {
                     token.get_or_insert_with(|| Rc::clone(field));
                 }

@@ -1,4 +1,5 @@
-//! Header compression: decoding of blocks, encoding of answers and of our clients' requests.
+//! HPACK header compression: a decoder, a response encoder and a request encoder for our own
+//! clients.
 //!
 //! Source: RFC 7541.
 

@@ -1,7 +1,7 @@
-//! The way of a stream's request bytes to whoever reads them, under back-pressure.
+//! Delivers a stream's request bytes to their reader, with backpressure.
 //!
-//! Bytes a reader has no room for stay in `backlog`, uncounted towards the client's window, so
-//! the client stops after one window. A reader that went away has its bytes thrown away.
+//! While the channel is full, bytes stay in `backlog` and their flow control window is not
+//! released, so the client blocks after one window. If the reader is dropped, bytes are discarded.
 
 use std::{
     collections::VecDeque,
@@ -19,15 +19,15 @@ use super::{
 
 type Permit = Result<mpsc::OwnedPermit<Bytes>, mpsc::error::SendError<()>>;
 
-/// Cuts a stream's bytes into pieces and hands them to a bounded channel.
+/// Splits a stream's bytes into chunks and sends them to a bounded channel.
 pub(super) struct Inbox {
     sender: Option<mpsc::Sender<Bytes>>,
-    /// Cuts messages; `None` hands bytes on as they come.
+    /// Splits the bytes into gRPC messages. If `None`, they are forwarded as they arrive.
     deframer: Option<Deframer>,
-    /// A piece that waits for room, and the wait.
+    /// A chunk that is waiting for channel capacity, and the future for its permit.
     pending: Option<(Bytes, LocalBoxFuture<'static, Permit>)>,
     backlog: Vec<u8>,
-    /// Lengths of the latest pieces in the channel.
+    /// Lengths of the chunks that may still be in the channel.
     sent: VecDeque<usize>,
     ended: bool,
     traffic: Option<SharedMessageCounter>,
@@ -40,14 +40,15 @@ impl Inbox {
         Self { sender, deframer, pending: None, backlog, sent, ended: false, traffic }
     }
 
-    /// The same, counting what it hands on.
+    /// Records the forwarded bytes in `traffic`.
     pub(super) fn with_traffic(self, traffic: Option<SharedMessageCounter>) -> Self {
         Self { traffic, ..self }
     }
 
-    /// Bytes that the reader has not taken, unpacked where they came packed.
+    /// Returns the number of bytes that the reader has not consumed, after decompression.
     pub(super) fn buffered_bytes(&mut self) -> usize {
-        // Once the client has ended nobody says what is read of the last pieces: they count until the call is over.
+        // Once the sender is dropped, consumption cannot be observed, so the last chunks count
+        // until the call finishes.
         if let Some(sender) = &self.sender {
             let queued = sender.max_capacity() - sender.capacity();
             self.sent.drain(..self.sent.len().saturating_sub(queued));
@@ -57,10 +58,10 @@ impl Inbox {
         self.backlog.len() + pending + deframer + self.sent.iter().sum::<usize>()
     }
 
-    /// Takes bytes from the client; returns how many of them are used up.
+    /// Accepts bytes from the client and returns how many were consumed.
     ///
     /// # Errors
-    /// The status to end the call with.
+    /// Returns the status with which to fail the call.
     pub(super) fn feed(&mut self, mut bytes: &[u8], end: bool) -> Result<usize, Status> {
         self.ended |= end;
         let length = bytes.len();
@@ -72,10 +73,10 @@ impl Inbox {
         Ok(length - bytes.len())
     }
 
-    /// Goes on with what waited for room; returns how many bytes were used up.
+    /// Forwards the backlog as capacity becomes available and returns how many bytes were consumed.
     ///
     /// # Errors
-    /// The status to end the call with.
+    /// Returns the status with which to fail the call.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Result<usize, Status> {
         let before = self.backlog.len();
         while let Some((chunk, mut reserve)) = self.pending.take() {
@@ -125,13 +126,13 @@ impl Inbox {
         Ok(())
     }
 
-    /// The reader went away, and what it had with it.
+    /// Handles a dropped reader, whose queued chunks were dropped with it.
     fn disconnect(&mut self) {
         self.sender = None;
         self.sent.clear();
     }
 
-    /// Closes the channel once everything the client sent went through it.
+    /// Closes the channel once the whole request has been forwarded.
     fn close_if_done(&mut self) -> Result<(), Status> {
         if self.ended && self.pending.is_none() && self.backlog.is_empty() && self.sender.is_some()
         {
@@ -160,7 +161,7 @@ mod tests {
         let (sender, mut reader) = mpsc::channel(1);
         let mut inbox = Inbox::new(sender, Some(Deframer::new(100, false)));
         let bytes = wire(&[b"one", b"two", b"three"]);
-        // "one" is in the channel, "two" waits for room, "three" is in the backlog.
+        // "one" is in the channel, "two" waits for capacity, and "three" is in the backlog.
         assert_eq!(inbox.feed(&bytes, true), Ok(16));
         assert_eq!(inbox.buffered_bytes(), 10 + "two".len() + "one".len());
         let waker = noop_waker();

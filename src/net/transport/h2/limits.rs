@@ -1,94 +1,95 @@
-//! Every limit of a client connection, by name.
+//! Limits and timeouts of client connections.
 
 use std::time::Duration;
 
 use super::super::pace::Rate;
 
-/// Largest request a service sees by default, in bytes: etcd's `--max-request-bytes`.
+/// Default maximum request size: etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 1_572_864;
-/// What the wire message may have on top of it, in bytes: etcd's receive limit.
+/// Overhead allowed on top of the request size for the wire message, as in etcd.
 pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Streams of one connection, whatever the configuration allows: etcd's default of 2^32 - 1 would
-/// let one client fill the memory with streams.
+/// Hard cap on concurrent streams per connection. etcd's default of 2^32 - 1 would let one client
+/// exhaust memory.
 pub const STREAMS_MAX: u32 = 1 << 16;
 
-/// Limits of one HTTP/2 connection. Units end the names.
+/// Limits of one HTTP/2 connection.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Largest gRPC message received, in bytes; above it ResourceExhausted.
+    /// Maximum size of a received gRPC message. Larger ones fail with `ResourceExhausted`.
     pub message_bytes_max: usize,
-    /// Streams open at once. etcd has no limit by default; this one bounds the tables, and the
-    /// byte limits below bound what streams hold.
+    /// Maximum number of concurrent streams (unlimited by default in etcd). This bounds the stream
+    /// tables; the byte limits bound buffered data.
     pub streams_max: u32,
-    /// Bytes of requests that no service has taken yet, over all streams of the connection; a plain request counts until
-    /// its answer begins.
+    /// Maximum unconsumed request bytes across all streams. A plain HTTP request counts until its
+    /// response starts.
     pub request_bytes_max: usize,
-    /// Bytes of short answers waiting for the client; above it no call is continued.
+    /// Maximum buffered bytes of small responses. Above it, no calls are polled.
     pub small_response_bytes_max: usize,
-    /// Size from which an answer is long. Services bound what those of all connections hold together, so
-    /// that calls with short ones may go on beside them.
+    /// Size at which a response counts as large. Services bound the total of large responses across
+    /// connections, so calls with small responses can proceed alongside them.
     pub large_response_bytes: usize,
-    /// Bytes of answers of any size waiting for the client; above it no call is continued.
+    /// Maximum buffered bytes of all responses. Above it, no calls are polled.
     pub total_response_bytes_max: usize,
-    /// Bytes of unread requests over all connections of a thread; above it each may hold
-    /// `pressed_bytes_max`.
+    /// Unconsumed request bytes across a thread's connections above which each is limited to
+    /// `pressure_bytes_max`.
     pub thread_request_bytes_max: usize,
-    /// Bytes of answers waiting over all connections of a thread; above it each may have
-    /// `pressed_bytes_max` waiting before its calls stop.
+    /// Buffered response bytes across a thread's connections above which each is limited to
+    /// `pressure_bytes_max`.
     pub thread_response_bytes_max: usize,
-    /// What one connection may hold, of requests or of answers, while its thread has too much.
+    /// Per-connection request or response buffer limit while the thread is under memory pressure.
     pub pressure_bytes_max: usize,
-    /// Bytes of one stream's messages waiting for the client; above it the service waits.
+    /// Maximum buffered response bytes per stream. Above it, the service blocks.
     pub stream_response_bytes_max: usize,
-    /// Window announced for each stream, in bytes.
+    /// Advertised flow control window of each stream.
     pub stream_window_bytes: u32,
-    /// Window announced for the connection, in bytes.
+    /// Advertised flow control window of the connection.
     pub connection_window_bytes: u32,
-    /// Header list of a request, counted as RFC 9113 section 6.5.2 does.
+    /// Maximum size of a request's header list, as defined in RFC 9113 section 6.5.2.
     pub header_list_bytes_max: usize,
-    /// Compressed header block over HEADERS and CONTINUATION, in bytes.
+    /// Maximum size of a compressed header block, including CONTINUATION frames.
     pub header_block_bytes_max: usize,
-    /// CONTINUATION frames of one block.
+    /// Maximum number of CONTINUATION frames per block.
     pub continuations_max: u32,
-    /// Streams a client may cancel at once; each finished call gives one back.
+    /// Burst size of the token bucket for stream resets. Each completed call refunds one token.
     pub resets_burst: u32,
-    /// Cancellations given back per second.
+    /// Refill rate of the stream reset bucket, per second.
     pub resets_per_s: u32,
-    /// Frames that cost us and bring nothing (settings, pings without traffic, empty data,
-    /// unknown types, tiny window updates) a client may send at once.
+    /// Burst size of the token bucket for unproductive frames: settings, idle pings, empty data,
+    /// unknown types and tiny window updates.
     pub idle_frames_burst: u32,
-    /// Such frames given back per second.
+    /// Refill rate of the unproductive frame bucket, per second.
     pub idle_frames_per_s: u32,
-    /// Least time between pings of a client that sends nothing else: etcd's
+    /// Minimum interval between pings from an otherwise idle client: etcd's
     /// `--grpc-keepalive-min-time`.
     pub ping_interval_min: Duration,
-    /// Silence after which the server pings: etcd's `--grpc-keepalive-interval`.
+    /// Idle time after which the server sends a ping: etcd's `--grpc-keepalive-interval`.
     pub keepalive_interval: Duration,
-    /// Wait for the answer to that ping: etcd's `--grpc-keepalive-timeout`.
+    /// Timeout for the ping's ack: etcd's `--grpc-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// Time a client has for its preface and first settings.
+    /// Timeout for the client's preface and initial settings.
     pub preface_timeout: Duration,
-    /// Time without a byte accepted by a client that has answers waiting.
+    /// How long a write may block without progress.
     pub write_stall_timeout: Duration,
-    /// Time of waiting over which a client must take `pace_bytes_min` of what waits for it: of the
-    /// connection's answers, and of each whole answer whose stream it opens by crumbs.
+    /// The period of backpressure within which a client must read `read_rate_bytes_min`. Applies to
+    /// the connection, and to each complete response that the client throttles with tiny window
+    /// updates.
     pub read_rate_window: Duration,
-    /// Bytes that a client takes at least in each `pace_window`: a quarter of what a line of
-    /// 64 kbit/s brings.
+    /// Minimum bytes that a client must read per `read_rate_window`. The default is a quarter of 64
+    /// kbit/s.
     pub read_rate_bytes_min: usize,
-    /// Time running calls have after a drain began.
+    /// Time allowed for running calls to finish during a graceful shutdown.
     pub drain_timeout: Duration,
 }
 
 impl Limits {
-    /// The least rate at which answers are taken.
+    /// Returns the minimum rate at which clients must read responses.
     pub(crate) fn min_read_rate(&self) -> Rate {
         Rate { window: self.read_rate_window, bytes_min: self.read_rate_bytes_min }
     }
 }
 
-/// Pings above the rate before the connection is closed, as grpc-go.
+/// Number of excessive pings tolerated before the connection is closed, as in grpc-go.
 pub const PING_STRIKES_MAX: u32 = 2;
 
 impl Default for Limits {

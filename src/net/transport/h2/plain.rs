@@ -1,4 +1,4 @@
-//! A request over HTTP/2 that is not gRPC: the same handler as over HTTP/1.1.
+//! Non-gRPC requests over HTTP/2, which use the same handler as HTTP/1.1.
 
 use std::{
     pin::Pin,
@@ -29,29 +29,29 @@ use super::{
     inbox::Inbox,
 };
 
-/// Fields of HTTP/1.1 that have no place in HTTP/2: RFC 9113 section 8.2.2.
+/// Connection-specific headers, which HTTP/2 forbids (RFC 9113 section 8.2.2).
 const HOP_FIELDS: [&str; 5] =
     ["connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade"];
 
-/// JSON text of a request, as a multiple of the largest message.
+/// Maximum size of a JSON request body, as a multiple of the message size limit.
 const BODY_EXPANSION: usize = 4;
 
-/// Where an answer is.
+/// The progress of a response.
 enum ResponseState {
     Pending(LocalBoxFuture<'static, Response<HttpBody>>),
     Body(HttpBody),
 }
 
-/// One plain request and its answer.
+/// A plain HTTP request and its response.
 pub(super) struct PlainCall {
     inbox: Inbox,
     response: ResponseState,
-    /// The client asked for the head alone; HTTP/2 allows no body then.
+    /// Set for HEAD requests, whose responses must not have a body.
     head_only: bool,
     is_long_running: bool,
-    /// What the handler has of the head, each field by itself.
+    /// Size of the header fields copied for the handler.
     head_bytes: usize,
-    /// What came of the body, and how much of that a handler may collect.
+    /// Body bytes received so far, and the most that a handler may buffer.
     body_bytes: usize,
     body_bytes_max: usize,
 }
@@ -66,7 +66,7 @@ impl PlainCall {
         let (sender, receiver) = mpsc::channel(STREAM_REQUESTS_MAX);
         let mut inbox = Inbox::new(sender, None);
         let body = if ended {
-            let _ = inbox.feed(&[], true); // without messages nothing can be cut short
+            let _ = inbox.feed(&[], true); // Cannot fail without a deframer.
             Empty::new().map_err(|never| match never {}).boxed_unsync()
         } else {
             request_body(receiver)
@@ -95,12 +95,13 @@ impl PlainCall {
         }
     }
 
-    /// Its answer has begun and does not end by itself.
+    /// Returns whether the response has started and streams indefinitely.
     pub(super) fn is_long_running(&self) -> bool {
         self.is_long_running
     }
 
-    /// Bytes of the request that are held: nobody knows what a handler has thrown away before it answers.
+    /// Returns the buffered request bytes. Until it responds, the handler is assumed to retain
+    /// everything it has read.
     pub(super) fn buffered_bytes(&mut self) -> usize {
         let unread = self.inbox.buffered_bytes();
         match self.response {
@@ -109,13 +110,13 @@ impl PlainCall {
         }
     }
 
-    /// Takes body bytes; returns how many are used up.
+    /// Accepts body bytes and returns how many were consumed.
     pub(super) fn feed(&mut self, bytes: &[u8], end: bool) -> Result<usize, Status> {
         self.body_bytes += bytes.len();
         self.inbox.feed(bytes, end)
     }
 
-    /// Goes on as far as the handler, the client and the limits allow.
+    /// Makes as much progress as the handler, flow control and the limits allow.
     pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> CallPoll {
         let context = &mut Context::from_waker(waker);
         if let Ok(consumed) = self.inbox.poll(context) {
@@ -171,7 +172,7 @@ impl PlainCall {
     }
 }
 
-/// The answer to a path that is none.
+/// Returns the response for an invalid path.
 fn bad_request() -> Response<HttpBody> {
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::BAD_REQUEST;
@@ -185,8 +186,8 @@ fn request_body(mut receiver: mpsc::Receiver<Bytes>) -> HttpBody {
     StreamBody::new(chunks).boxed_unsync()
 }
 
-/// The request as the handler knows it. Names and values were checked when they were decoded,
-/// so that what the `http` types refuse is left out rather than answered.
+/// Builds the handler's request. The fields were validated during decoding, so any that the `http`
+/// types still reject are skipped.
 fn build_request(head: &RequestHead, path: PathAndQuery, body: HttpBody) -> Request<HttpBody> {
     let mut request = Request::new(body);
     *request.version_mut() = hyper::Version::HTTP_2;
@@ -202,7 +203,7 @@ fn build_request(head: &RequestHead, path: PathAndQuery, body: HttpBody) -> Requ
             headers.append(name, value);
         }
     }
-    // What HTTP/1.1 handlers look for.
+    // HTTP/1.1 handlers expect a `Host` header.
     if let Some(authority) = &head.authority
         && !headers.contains_key(header::HOST)
         && let Ok(value) = HeaderValue::from_bytes(authority.value())

@@ -23,15 +23,15 @@ use super::{
     inbox::Inbox,
 };
 
-/// One streaming call, its two channels and its way around them.
+/// A streaming call, with its request and response channels and a direct path that bypasses them.
 pub(super) struct StreamCall {
     inbox: Inbox,
     responses: mpsc::Receiver<Bytes>,
     tap: Arc<OutboxWriter>,
-    /// The service, until it ends.
+    /// The service future, until it completes.
     service: Option<LocalBoxFuture<'static, Result<(), Status>>>,
     traffic: Option<SharedMessageCounter>,
-    /// How it ended.
+    /// The service's final result.
     result: Result<(), Status>,
     is_long_running: bool,
 }
@@ -51,7 +51,7 @@ impl StreamCall {
         context.direct_writer = Some(Arc::clone(&tap));
         let mut inbox = Inbox::new(request_sender, Some(deframer)).with_traffic(traffic.clone());
         if ended {
-            // Nothing came, so nothing can be cut short.
+            // Cannot fail, because no partial message has been received.
             let _ = inbox.feed(&[], true);
         }
         let service = environment.services.streaming(path, requests, response_sender, context);
@@ -66,22 +66,22 @@ impl StreamCall {
         }
     }
 
-    /// It does not end by itself.
+    /// Returns whether the call streams indefinitely.
     pub(super) fn is_long_running(&self) -> bool {
         self.is_long_running
     }
 
-    /// Request bytes that the service has not taken.
+    /// Returns the request bytes that the service has not consumed.
     pub(super) fn buffered_bytes(&mut self) -> usize {
         self.inbox.buffered_bytes()
     }
 
-    /// Takes request bytes; returns how many are used up.
+    /// Accepts request bytes and returns how many were consumed.
     pub(super) fn feed(&mut self, bytes: &[u8], end: bool) -> Result<usize, Status> {
         self.inbox.feed(bytes, end)
     }
 
-    /// Goes on as far as the service, the client and the limits allow.
+    /// Makes as much progress as the service, flow control and the limits allow.
     pub(super) fn run(&mut self, stream: u32, core: &mut Core, waker: &Waker) -> CallPoll {
         let context = &mut Context::from_waker(waker);
         match self.inbox.poll(context) {
@@ -98,8 +98,8 @@ impl StreamCall {
             self.service = None;
             self.responses.close();
         }
-        // Only the service sends, so there is nothing to wait for here but itself: a waker in the
-        // channel would have the call run once more for each message.
+        // Only the service future sends, and it was just polled. Registering a waker on the channel
+        // would cause an extra poll per message.
         while core.has_capacity(stream) {
             match self.responses.try_recv() {
                 Ok(response) => {
@@ -123,7 +123,7 @@ impl StreamCall {
         CallPoll::Pending
     }
 
-    /// Nothing more for the stream until the client has taken some of it.
+    /// Pauses the stream until the client has read some of its output.
     pub(super) fn wait_for_capacity(&mut self, stream: u32, core: &mut Core) {
         self.tap.set_open(false);
         core.request_capacity(stream);

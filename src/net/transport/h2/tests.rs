@@ -1,4 +1,5 @@
-//! The engine on real sockets: an ordinary gRPC client, plain HTTP, and a raw client.
+//! Tests the HTTP/2 server on real sockets with a standard gRPC client, plain HTTP and a raw frame
+//! client.
 
 mod abuse;
 mod calls;
@@ -17,10 +18,10 @@ use super::{
     Limits,
 };
 
-/// No test takes longer unless it hangs.
+/// A test that exceeds this timeout is considered hung.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A server on a loopback port of the test's own thread.
+/// A server on a loopback port that runs on the test's thread.
 pub(super) struct Server {
     pub address: SocketAddr,
     pub services: Rc<TestServices>,
@@ -52,7 +53,7 @@ impl Server {
         Self { address, services, drain }
     }
 
-    /// A channel of an ordinary gRPC client.
+    /// Connects a standard gRPC channel.
     async fn channel(&self) -> tonic::transport::Channel {
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.address));
         endpoint.unwrap().connect().await.unwrap()
@@ -64,7 +65,7 @@ fn with_server<F: Future<Output = ()>>(limits: Limits, test: impl FnOnce(Server)
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let server = Server::start(limits).await;
-        tokio::time::timeout(TEST_TIMEOUT, test(server)).await.expect("test hangs");
+        tokio::time::timeout(TEST_TIMEOUT, test(server)).await.expect("test timed out");
     });
 }
 

@@ -1,8 +1,7 @@
-//! Wakers of single calls inside one connection task.
+//! Per-call wakers within a connection task.
 //!
-//! A connection runs all its calls itself. To know which of them may go on, each slot has a
-//! waker that notes the slot's number before it wakes the task. Slots are reused, and so are
-//! their wakers: a call allocates none.
+//! One task polls all calls of a connection. Each slot has a waker that queues the slot's index and
+//! then wakes the task. Wakers are reused along with their slots, so a call does not allocate one.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +15,7 @@ use std::{
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// Numbers of slots to run, and the task to wake for them.
+/// The indexes of the woken slots, and the task that polls them.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
     indexes: Mutex<Vec<u32>>,
@@ -25,12 +24,12 @@ pub(super) struct ReadyQueue {
 }
 
 impl ReadyQueue {
-    /// The task to wake from now on.
+    /// Registers the task to wake.
     pub(super) fn register(&self, task: &Waker) {
         self.task.register(task);
     }
 
-    /// Moves the noted numbers to the end of `turn`.
+    /// Moves the queued indexes to the end of `run_queue`.
     pub(super) fn drain_into(&self, run_queue: &mut VecDeque<u32>) {
         if self.has_ready.swap(false, Ordering::AcqRel) {
             run_queue.extend(self.indexes.lock().drain(..));
@@ -43,7 +42,7 @@ impl ReadyQueue {
 pub(super) struct SlotWaker {
     ready: Arc<ReadyQueue>,
     index: u32,
-    /// Noted and not yet run.
+    /// Whether the slot is queued and has not been polled yet.
     queued: AtomicBool,
 }
 
@@ -52,7 +51,7 @@ impl SlotWaker {
         Arc::new(Self { ready, index, queued: AtomicBool::new(false) })
     }
 
-    /// The slot runs now; a wake from here on notes it again.
+    /// Called before the slot is polled, so that a later wake queues it again.
     pub(super) fn reset(&self) {
         self.queued.store(false, Ordering::Release);
     }

@@ -1,15 +1,17 @@
-//! The bytes of an HTTP/1.1 connection, with what hyper does not do for us.
+//! I/O wrapper for an HTTP/1.1 connection that adds behavior hyper lacks.
 //!
 //! Invariants:
-//! - a request's head has a time limit from its first byte on; between requests there is none;
-//! - a client that ends its side right behind a request still has its answer: the end is held back
-//!   until a whole answer is written. While there is none yet, or while it goes on and on, for
-//!   [`HALF_CLOSE_TIMEOUT`] only: a client that waits for a lock or watches must be missed when it is gone;
-//! - a client that takes none of our bytes for too long, or too few, fails the connection.
+//! - The header timeout starts at the first byte of a request. There is no timeout between
+//!   requests.
+//! - A client that half-closes after its request still gets the response: EOF is withheld from
+//!   hyper until a complete response is written. For a pending or streaming response it is withheld
+//!   only for [`HALF_CLOSE_TIMEOUT`], so that a disconnected lock waiter or watcher is detected.
+//! - The connection fails if the client stops reading or reads too slowly.
 //!
-//! Characters of a path or a query that hyper refuses and etcd takes are escaped in the first line of a request.
+//! Path and query characters that etcd accepts but hyper rejects are percent-encoded in the request
+//! line.
 //!
-//! Source: Go's HTTP server, under etcd's.
+//! Source: the behavior of Go's HTTP server, which etcd uses.
 
 use std::{
     cell::Cell,
@@ -29,56 +31,56 @@ use tokio::{
 
 use crate::net::transport::{h2::Limits, pace::Pace, service::Duplex, uri_escape};
 
-/// How long a client may have ended its side before a call of its is given up.
+/// How long a pending request survives after the client half-closes.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whose turn it is.
+/// The connection's position in the request/response cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The client's, if it has another request.
+    /// Waiting for the next request.
     #[default]
     Idle,
-    /// The client's: it has begun a request.
+    /// Part of a request head has been received.
     ReadingHead,
-    /// Ours; there is no whole answer.
+    /// The response is pending or streaming.
     Handling,
-    /// Ours: the answer is whole and on its way.
+    /// A complete response is being sent.
     Sending,
-    /// Ours: hyper has all of the answer, and may not have written it.
+    /// hyper has the entire response but may not have written it yet.
     Flushing,
-    /// Nobody's: the connection is no HTTP any more.
+    /// The connection has switched to another protocol.
     Upgraded,
 }
 
-/// See the module.
+/// A client connection with header, half-close and write timeouts.
 pub(super) struct ClientIo {
     io: Box<dyn Duplex>,
-    /// Read already, and not yet taken from `taken` on.
+    /// Buffered input. Bytes from `consumed` on have not been returned yet.
     received: Vec<u8>,
     consumed: usize,
     phase: Rc<Cell<Phase>>,
     header_timeout: Duration,
-    /// Ends the time for a head that stays incomplete, or for a call whose client has ended its side:
-    /// set in which turn, and when.
+    /// The header or half-close timer, and the phase in which it was started.
     phase_timer: Option<(Phase, Pin<Box<Sleep>>)>,
-    /// The first line of a request is under way.
+    /// Whether the request line is still being read.
     in_request_line: bool,
-    /// Who waits to read behind the client's end.
+    /// The task waiting for the withheld EOF.
     read_waker: Option<Waker>,
     limits: Rc<Limits>,
     rate_monitor: Pace,
-    /// Set while the client takes nothing.
+    /// Set while writes are blocked.
     stalled: Option<WriteStall>,
 }
 
-/// Since when the client takes nothing, and what wakes us to look at it.
+/// When writes became blocked, and the timer for the next check.
 struct WriteStall {
     since: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
 impl ClientIo {
-    /// A connection of which `received` was read already. Whoever answers sets `turn`.
+    /// Wraps a connection from which `received` has already been read. The response path updates
+    /// `phase`.
     pub(super) fn new(
         io: Box<dyn Duplex>,
         received: Vec<u8>,
@@ -103,7 +105,8 @@ impl ClientIo {
         }
     }
 
-    /// From now on bytes are only passed on, those first that were `read` too early.
+    /// Switches to pass-through mode. `read` holds bytes that hyper read ahead, which are replayed
+    /// first.
     pub(super) fn upgrade(&mut self, read: Bytes) {
         self.phase.set(Phase::Upgraded);
         if !read.is_empty() {
@@ -112,7 +115,7 @@ impl ClientIo {
         }
     }
 
-    /// The client has ended its side: passes that on when no answer is under way any more.
+    /// Reports the client's EOF once no response is in progress.
     fn poll_eof(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let phase = self.phase.get();
         if matches!(phase, Phase::Handling | Phase::Sending | Phase::Flushing) {
@@ -125,7 +128,7 @@ impl ClientIo {
         Poll::Ready(Ok(()))
     }
 
-    /// Waits until the time is over that began with the first call in this turn.
+    /// Polls a timer that starts with the first call in the current phase.
     fn poll_phase_timer(&mut self, context: &mut Context<'_>, duration: Duration) -> Poll<()> {
         let phase = self.phase.get();
         self.phase_timer.take_if(|(started_in, _)| *started_in != phase);
@@ -133,7 +136,7 @@ impl ClientIo {
         self.phase_timer.get_or_insert_with(start).1.as_mut().poll(context)
     }
 
-    /// Passes on what a write came to, or a failure once writes have waited too long.
+    /// Returns the result of a write, or an error if writes have been blocked for too long.
     fn on_write(
         &mut self,
         context: &mut Context<'_>,
@@ -150,7 +153,7 @@ impl ClientIo {
         }
     }
 
-    /// Passes on what a flush came to; after one, nothing waits for the client.
+    /// Returns the result of a flush. A completed flush clears the stall.
     fn on_flush(
         &mut self,
         context: &mut Context<'_>,
@@ -163,13 +166,14 @@ impl ClientIo {
         self.rate_monitor.record(now(), 0, false);
         if self.phase.get() == Phase::Flushing {
             self.phase.set(Phase::Idle);
-            // Nobody else would ask again.
+            // Nothing else would wake the reader.
             self.read_waker.take().into_iter().for_each(Waker::wake);
         }
         polled
     }
 
-    /// Waits until the client has had its time; [`AsyncWrite`] is polled again when it takes bytes.
+    /// Resolves to an error once the client is stalled or too slow. The socket wakes the task if it
+    /// becomes writable first.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         let mut now = now();
         let rate = self.limits.min_read_rate();
@@ -245,15 +249,15 @@ impl AsyncRead for ClientIo {
     }
 }
 
-/// Whether a request begins with these bytes: with a method and a space, or a part of a method. hyper
-/// may hold the beginning of a request that came with the one before.
+/// Returns whether `input` starts with a method and a space, or is a partial method. hyper may
+/// already have buffered the start of a pipelined request.
 fn is_request_start(input: &[u8]) -> bool {
     let method = input.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
     method > 0 && input.get(method).is_none_or(|byte| *byte == b' ')
 }
 
-/// What came with the odd characters of a request's first line escaped, while `in_line`; `None` where
-/// there are none.
+/// Percent-encodes unsupported characters while `in_request_line` is set. Returns `None` if there
+/// are none.
 fn escape_request_line(input: &[u8], in_request_line: &mut bool) -> Option<Vec<u8>> {
     if !*in_request_line {
         return None;
@@ -289,7 +293,7 @@ impl AsyncWrite for ClientIo {
         self.io.is_write_vectored()
     }
 
-    // TLS takes bytes into a buffer of its own: what waits there for the client is seen here.
+    // TLS buffers writes, so a stalled client may only become visible on flush.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.io).poll_flush(context);
         self.on_flush(context, polled)
@@ -334,6 +338,6 @@ mod tests {
         let chunks = chunks
             .map(|chunk| escape_request_line(chunk, &mut in_request_line).unwrap_or(chunk.into()));
         let want = b"GET /a%22b%22c HTTP/1.1\r\nX: \"\r\nY: \"\r\n\r\n";
-        assert_eq!(chunks.concat(), want, "in pieces");
+        assert_eq!(chunks.concat(), want, "split across reads");
     }
 }

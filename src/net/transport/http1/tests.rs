@@ -1,4 +1,4 @@
-//! What clients do with a connection, and what they must find.
+//! Tests timeouts, half-close and unread bodies on HTTP/1.1 connections.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::net::transport::{
     service::{HttpHandler, NoServices},
 };
 
-/// More than the pipe between the two ends holds, many times.
+/// Much larger than the buffer of the duplex pipe.
 const LONG_BYTES: usize = 4 << 20;
 const HEADER_TIMEOUT: Duration = Duration::from_millis(100);
-/// No test takes longer unless it hangs.
+/// Only a hung test takes this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Answers with the path: `/late` after a moment, `/never` not at all. Reads no body.
+/// Echoes the path without reading the body. `/late` is delayed and `/never` never responds.
 struct Handler;
 
 impl HttpHandler for Handler {
@@ -48,12 +48,12 @@ impl HttpHandler for Handler {
     }
 }
 
-/// Runs `client` against one connection; returns once the server has let go of it, too.
+/// Runs `client` against one connection and waits for the server side to finish.
 fn with_connection<F: Future<Output = ()>>(client: impl FnOnce(DuplexStream) -> F) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let environment = Environment {
-            services: Rc::new(NoServices("none here")),
+            services: Rc::new(NoServices("no gRPC services")),
             http: Rc::new(Handler),
             limits: Rc::default(),
             http1: Http1Limits { header_timeout: HEADER_TIMEOUT, ..Http1Limits::default() },
@@ -64,11 +64,11 @@ fn with_connection<F: Future<Output = ()>>(client: impl FnOnce(DuplexStream) -> 
         let (info, environment) = (ConnectionInfo::default(), Rc::new(environment));
         let served = crate::net::transport::connection::serve(Box::new(server), info, environment);
         let both = futures::future::join(client(io), served);
-        timeout(TEST_TIMEOUT, both).await.expect("it hangs");
+        timeout(TEST_TIMEOUT, both).await.expect("test timed out");
     });
 }
 
-/// Reads one answer, which ends with the path.
+/// Reads one response, which ends with `path`.
 async fn read_response(client: &mut DuplexStream, path: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(path.as_bytes()) {
@@ -86,7 +86,7 @@ fn header_timeout_excludes_idle_time() {
             tokio::time::sleep(3 * HEADER_TIMEOUT).await;
         }
         client.write_all(b"GET /a HTTP/1.1\r\nHost:").await.unwrap();
-        assert_eq!(client.read(&mut [0; 64]).await.unwrap(), 0, "it ends");
+        assert_eq!(client.read(&mut [0; 64]).await.unwrap(), 0, "connection should be closed");
     });
 }
 
@@ -99,7 +99,10 @@ fn half_closed_client_gets_response() {
         let mut read = String::new();
         client.read_to_string(&mut read).await.unwrap();
         assert!(read.starts_with("HTTP/1.1 200") && read.ends_with("/late"), "{read}");
-        assert!(started.elapsed() < Duration::from_millis(900), "the end is not waited for");
+        assert!(
+            started.elapsed() < Duration::from_millis(900),
+            "must close before the half-close timeout"
+        );
     });
     with_connection(async |mut client| {
         client.write_all(b"GET /long HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -108,7 +111,10 @@ fn half_closed_client_gets_response() {
         let mut read = Vec::new();
         client.read_to_end(&mut read).await.unwrap();
         assert!(read.len() > LONG_BYTES, "{} bytes", read.len());
-        assert!(started.elapsed() < Duration::from_millis(900), "the end is not waited for");
+        assert!(
+            started.elapsed() < Duration::from_millis(900),
+            "must close before the half-close timeout"
+        );
     });
 }
 

@@ -1,9 +1,9 @@
-//! What is left of a request's body when its answer is there, over HTTP/1.1.
+//! Drains the unread part of an HTTP/1.1 request body.
 //!
-//! A handler may answer before it has read a body, or without reading it. Most clients send all of
-//! it before they read: closing the connection on them would reset it, and the answer would be lost
-//! with it. So a short rest is read and dropped before the answer goes out, and the connection lives
-//! on; behind an answer to a longer one it ends, but late enough for the client to read.
+//! A handler may respond without reading the whole body. Most clients send the entire body before
+//! they read, so closing the connection would reset it and lose the response. A short remainder is
+//! therefore discarded before the response is sent, and the connection stays open. With a longer
+//! one, the connection closes after lingering long enough for the client to read.
 //!
 //! Source: Go's HTTP server does both.
 
@@ -23,35 +23,35 @@ use hyper::{
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 
-/// Bytes of a rest that are waited for. Source: Go's `maxPostHandlerReadBytes`.
+/// Maximum number of unread bytes to drain. Source: Go's `maxPostHandlerReadBytes`.
 const DRAIN_BYTES_MAX: u64 = 256 << 10;
-/// How long an answer waits for the rest of its request.
+/// How long a response waits for the request body to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that an ended connection drops while its client reads.
+/// Maximum number of bytes discarded during a lingering close.
 pub(super) const LINGER_BYTES_MAX: u64 = 16 << 20;
 
-/// The body of a request, which leaves behind what nobody has read of it.
+/// A request body that passes its unread remainder to [`UnreadBody`] on drop.
 pub(super) struct TrackedBody {
     body: Option<Incoming>,
     slot: Arc<Mutex<Option<Incoming>>>,
 }
 
-/// The rest of a body, once its handler has given it up.
+/// The remainder of a body that the handler has dropped.
 pub(super) struct UnreadBody {
     slot: Arc<Mutex<Option<Incoming>>>,
     discarding: Option<Discarding>,
-    /// The client waits to be asked for the body: nothing comes.
+    /// The client is waiting for `100 Continue` and will not send the body.
     expects_continue: bool,
 }
 
-/// A rest on its way to nowhere.
+/// A body that is being discarded.
 struct Discarding {
     body: Incoming,
     discarded: u64,
     timer: Pin<Box<Sleep>>,
 }
 
-/// Sets a body up to be read by a handler; nothing is needed for one without bytes.
+/// Wraps a body for the handler. Returns no [`UnreadBody`] if the body is empty.
 pub(super) fn track(body: Incoming, headers: &HeaderMap) -> (TrackedBody, Option<UnreadBody>) {
     let slot = Arc::default();
     let expects_continue = headers.contains_key(header::EXPECT);
@@ -74,7 +74,7 @@ impl Body for TrackedBody {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(context);
         if matches!(polled, Poll::Ready(None)) {
-            // One in chunks does not know itself that it has ended.
+            // A chunked body does not report its end through `is_end_stream`.
             self.body = None;
         }
         polled
@@ -98,8 +98,8 @@ impl Drop for TrackedBody {
 }
 
 impl UnreadBody {
-    /// Waits until there is no rest, or until it is not worth waiting for: whether the connection can
-    /// go on. A body that is still being read, as a streaming call does while it answers, is no rest.
+    /// Drains the remainder, within limits, and returns whether the connection can be reused. A
+    /// body that a streaming handler is still reading is left alone.
     pub(super) fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         if let Some(body) = self.slot.lock().take() {
             if self.expects_continue || body.size_hint().lower() > DRAIN_BYTES_MAX {
@@ -116,7 +116,7 @@ impl UnreadBody {
 }
 
 impl Discarding {
-    /// Whether all of it came.
+    /// Returns whether the body was read to the end.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         while let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             let Some(Ok(frame)) = frame else { return Poll::Ready(frame.is_none()) };

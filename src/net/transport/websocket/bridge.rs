@@ -1,9 +1,9 @@
-//! A connection that has become a websocket: the client's messages go into the body of a POST, the
-//! lines of its answer come out as messages.
+//! Bridges a WebSocket to a POST request: client messages form the request body, and each response
+//! line becomes a message.
 //!
-//! Two directions run side by side. The reading one passes on payload and turns what it has to say
-//! to the client into an order; the writing one alone writes, so that frames never mix. Each
-//! waits for the other through a short queue, and the connection's write deadline ends both.
+//! The reader and writer run concurrently. The reader forwards payload and queues control frames.
+//! Only the writer writes, so frames never interleave. Short queues provide backpressure, and the
+//! connection's write deadline stops both.
 
 use std::{io, time::Duration};
 
@@ -27,23 +27,22 @@ use crate::net::transport::{
     service::{CallContext, Duplex, HttpBody, Websocket},
 };
 
-/// Bytes read at once; also what a silent websocket holds.
+/// Read buffer size, which is also the memory that an idle WebSocket holds.
 const READ_BYTES: usize = 8 * 1024;
-/// Pieces of messages that the call has not taken; then the client is not read from.
+/// Chunks queued for the handler before reading from the client pauses.
 const CHUNK_QUEUE_MAX: usize = 4;
-/// Time a call may leave messages waiting.
+/// How long to wait for the handler to accept a chunk.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Orders from the reading direction that wait to be written.
+/// Maximum number of control frames queued for the writer.
 const CONTROL_QUEUE_MAX: usize = 4;
-/// Longest part of a message that is kept for more, or copied together with others into one write, in
-/// bytes.
+/// Maximum number of bytes buffered for a partial line or coalesced into one write.
 const COPY_BYTES_MAX: usize = 16 * 1024;
-/// Time for the end: ours to be sent, the client's to come.
+/// Timeout for shutting down our side and waiting for the client to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// What separates the messages in the body: JSON documents need not be, but may be, apart.
+/// Separates messages in the request body. Whitespace between JSON documents is optional.
 const SEPARATOR: Bytes = Bytes::from_static(b"\n");
 
-/// A request whose connection becomes a websocket, if the answer says so.
+/// A WebSocket upgrade request awaiting the handler's response.
 pub(crate) struct PendingWebsocket {
     request: Request<()>,
     context: CallContext,
@@ -51,20 +50,20 @@ pub(crate) struct PendingWebsocket {
 }
 
 impl PendingWebsocket {
-    /// What a request that asks for a websocket would open.
+    /// Captures the request that the WebSocket will be bridged to.
     pub(crate) fn new<B>(request: &Request<B>, context: &CallContext) -> Self {
         let context = CallContext { websocket: Websocket::Open, ..context.clone() };
         Self { request: handshake::to_post_request(request), context, message_bytes_max: 0 }
     }
 
-    /// The same once the answer is there; `None` where it keeps the connection as it is.
+    /// Applies the handler's response. Returns `None` if it did not accept the upgrade.
     pub(crate) fn accept(self, response: &Response<HttpBody>) -> Option<Self> {
         let Accepted { message_bytes_max } = *response.extensions().get::<Accepted>()?;
         Some(Self { message_bytes_max, ..self })
     }
 }
 
-/// Serves a websocket until it ends; `received` was read already.
+/// Serves a WebSocket until it closes. `received` has already been read from it.
 pub(crate) async fn serve(
     io: Box<dyn Duplex>,
     received: Bytes,
@@ -104,13 +103,13 @@ async fn relay(
     let drain_watch = environment.drain.ticket();
     let sent = tokio::select! {
         biased;
-        // The client is gone.
+        // The client disconnected.
         () = reader.run(chunks, controls) => return,
         sent = writer.run(ResponseStream::new(response), controls_rx, drain_watch) => sent,
     };
     if sent.is_ok() {
-        // The call is over. A connection closed with bytes unread would take our last ones back, so
-        // the client closes first, if it does soon.
+        // Closing with unread input would reset the connection and discard our last frames, so wait
+        // briefly for the client to close first.
         let close = async {
             writer.io.shutdown().await?;
             reader.discard().await
@@ -119,7 +118,7 @@ async fn relay(
     }
 }
 
-/// A body and where its pieces come from.
+/// Creates a request body and the sender that feeds it.
 fn body_channel() -> (mpsc::Sender<Bytes>, HttpBody) {
     let (sender, mut receiver) = mpsc::channel(CHUNK_QUEUE_MAX);
     let chunks = stream::poll_fn(move |context| {
@@ -128,24 +127,24 @@ fn body_channel() -> (mpsc::Sender<Bytes>, HttpBody) {
     (sender, StreamBody::new(chunks).boxed_unsync())
 }
 
-/// What the reading direction wants said to the client.
+/// A control frame that the reader requests from the writer.
 enum Control {
     Ping,
     Pong(Bytes),
     Close(Option<u16>, &'static str),
 }
 
-/// The client's bytes.
+/// The read half of the bridge.
 struct Reader {
     io: ReadHalf<Box<dyn Duplex>>,
     input: BytesMut,
     decoder: Decoder,
-    /// Silence after which the client is asked, and again after which it is given up.
+    /// Idle time before a ping is sent, and again before the connection is dropped.
     idle_timeout: Duration,
 }
 
 impl Reader {
-    /// Passes on what comes; returns when nobody is there any more, on either side.
+    /// Forwards client messages until the client disconnects or the writer stops.
     async fn run(&mut self, chunks: mpsc::Sender<Bytes>, controls: mpsc::Sender<Control>) {
         let close = self.until_close(chunks, &controls).await;
         if let Some((code, reason)) = close {
@@ -154,7 +153,8 @@ impl Reader {
         }
     }
 
-    /// Passes on what comes until it is time to say why no more is taken; `None`: to nobody.
+    /// Forwards client messages. Returns the close code and reason to send, or `None` if the client
+    /// is gone.
     async fn until_close(
         &mut self,
         chunks: mpsc::Sender<Bytes>,
@@ -171,13 +171,13 @@ impl Reader {
                     controls.send(Control::Pong(payload)).await.ok()?
                 }
                 Ok(Some(Event::Data { bytes, is_final })) => {
-                    // A call that wants no more gets none; what comes is dropped.
+                    // Discard input once the handler has dropped the body.
                     let Some(sender) = &chunks else { continue };
                     match timeout(DELIVERY_TIMEOUT, forward(sender, bytes, is_final)).await {
                         Ok(Ok(())) => {}
                         Ok(Err(BodyDropped)) => chunks = None,
                         Err(_) => {
-                            let reason = "the call takes no more messages: try again later";
+                            let reason = "server is not accepting more messages: try again later";
                             return Some((Some(code::TRY_AGAIN), reason));
                         }
                     }
@@ -186,7 +186,7 @@ impl Reader {
         }
     }
 
-    /// Reads more; `None` when the client has gone or says nothing though asked.
+    /// Reads more input. Returns `None` if the client disconnects or does not respond to a ping.
     async fn fill(&mut self, controls: &mpsc::Sender<Control>) -> Option<()> {
         let mut pinged = false;
         loop {
@@ -202,7 +202,7 @@ impl Reader {
         }
     }
 
-    /// Reads and forgets until the client closes.
+    /// Discards input until the client closes.
     async fn discard(&mut self) -> io::Result<()> {
         loop {
             self.input.clear();
@@ -214,7 +214,7 @@ impl Reader {
     }
 }
 
-/// The call takes nothing more.
+/// The handler has dropped the request body.
 struct BodyDropped;
 
 async fn forward(
@@ -231,7 +231,7 @@ async fn forward(
     Ok(())
 }
 
-/// The answer to the POST: its bytes, whatever its status is.
+/// The body of the handler's response, regardless of its status code.
 struct ResponseStream {
     future: Option<LocalBoxFuture<'static, Response<HttpBody>>>,
     body: Option<HttpBody>,
@@ -242,7 +242,7 @@ impl ResponseStream {
         Self { future: Some(future), body: None }
     }
 
-    /// The next piece; `None` at the end. Loses nothing when dropped.
+    /// Returns the next chunk, or `None` at the end. Cancel safe.
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if let Some(future) = &mut self.future {
             self.body = Some(future.await.into_body());
@@ -255,19 +255,19 @@ impl ResponseStream {
     }
 }
 
-/// Our bytes.
+/// The write half of the bridge.
 struct Writer {
     io: WriteHalf<Box<dyn Duplex>>,
-    /// Frames not written yet.
+    /// Encoded frames not yet written.
     out: Vec<u8>,
-    /// The start, or a later part, of a line whose end is to come; at most [`COPY_BYTES_MAX`].
+    /// The unsent part of an incomplete line, at most [`COPY_BYTES_MAX`].
     partial_line: Vec<u8>,
-    /// A message has begun to go out whose end is to come.
+    /// Whether a fragmented message is in progress.
     in_message: bool,
 }
 
 impl Writer {
-    /// Sends the answer and what is ordered, and last of all the end.
+    /// Sends the response and control frames, followed by a close frame.
     async fn run(
         &mut self,
         mut response: ResponseStream,
@@ -284,14 +284,14 @@ impl Writer {
                     }
                     Control::Close(code, reason) => break (code, reason),
                 },
-                () = drain_watch.wait() => break (Some(code::GOING_AWAY), "the server stops"),
+                () = drain_watch.wait() => break (Some(code::GOING_AWAY), "server is shutting down"),
                 chunk = response.next() => match chunk {
                     Ok(Some(chunk)) => self.write_lines(chunk).await?,
                     Ok(None) => {
                         self.write_fragment(b"", true).await?;
                         break (Some(code::NORMAL), "");
                     }
-                    Err(_) => break (Some(code::INTERNAL), "the answer was cut short"),
+                    Err(_) => break (Some(code::INTERNAL), "response was truncated"),
                 },
             }
             self.flush().await?;
@@ -300,7 +300,7 @@ impl Writer {
         self.flush().await
     }
 
-    /// Sends the lines that are whole, and keeps a short start of the next.
+    /// Sends all complete lines and buffers a short incomplete one.
     async fn write_lines(&mut self, mut chunk: Bytes) -> io::Result<()> {
         while let Some(end) = chunk.iter().position(|byte| *byte == b'\n') {
             self.write_fragment(&chunk[..end], true).await?;
@@ -309,8 +309,8 @@ impl Writer {
         self.write_fragment(&chunk, false).await
     }
 
-    /// Sends a part of a line, the last one if it `ends`. A line is a message; an empty one is none. A
-    /// long one goes out in fragments as it comes, so that no answer is held here.
+    /// Sends part of a line. Each non-empty line is one message. Long lines are fragmented as they
+    /// arrive, so a response is never buffered in full.
     async fn write_fragment(&mut self, bytes: &[u8], is_final: bool) -> io::Result<()> {
         let length = self.partial_line.len() + bytes.len();
         if !is_final && length <= COPY_BYTES_MAX {

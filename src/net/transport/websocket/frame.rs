@@ -1,18 +1,18 @@
-//! Frames of RFC 6455: what a client's bytes mean, and the bytes of a server's frames. Pure.
+//! Sans-I/O codec for RFC 6455 frames: decodes client frames and encodes server frames.
 //!
-//! Payload of messages is handed on as it arrives and never collected; only control frames, of at
-//! most [`CONTROL_BYTES_MAX`], wait until they are whole. After a [`Violation`] a decoder is of no
-//! use.
+//! Message payload is streamed and never accumulated. Only control frames, at most
+//! [`CONTROL_BYTES_MAX`], are buffered until complete. A decoder must not be used after a
+//! [`Violation`].
 
 use std::io::Cursor;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tungstenite::protocol::frame::FrameHeader;
 
-/// Payload of a control frame, in bytes. Source: RFC 6455 section 5.5.
+/// Maximum payload of a control frame. Source: RFC 6455 section 5.5.
 pub(super) const CONTROL_BYTES_MAX: usize = 125;
 
-/// What a frame is. Numbers are the wire's.
+/// Frame opcodes, with their wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Opcode {
@@ -24,7 +24,7 @@ pub(super) enum Opcode {
     Pong = 10,
 }
 
-/// Why a websocket ends. Source: RFC 6455 section 7.4.1.
+/// Close codes. Source: RFC 6455 section 7.4.1.
 pub(super) mod code {
     pub(in super::super) const NORMAL: u16 = 1000;
     pub(in super::super) const GOING_AWAY: u16 = 1001;
@@ -34,48 +34,47 @@ pub(super) mod code {
     pub(in super::super) const TRY_AGAIN: u16 = 1013;
 }
 
-/// What a client has sent.
+/// A decoded unit of client input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// Bytes of a message.
+    /// A chunk of message payload.
     Data {
-        /// They follow those of the event before.
+        /// The next bytes of the message.
         bytes: Bytes,
-        /// The message is whole.
+        /// Whether this chunk completes the message.
         is_final: bool,
     },
-    /// A question, to be answered with the same bytes.
+    /// A ping, whose payload must be echoed.
     Ping(Bytes),
-    /// An answer.
+    /// A pong.
     Pong,
-    /// The end, with the reason's code if the client gives one.
+    /// A close frame with an optional status code.
     Close(Option<u16>),
 }
 
-/// Bytes that are no websocket's. The websocket ends with this code and reason.
+/// A protocol violation, with the code and reason for the close frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation {
     pub(super) code: u16,
     pub(super) reason: &'static str,
 }
 
-/// A breach of the protocol.
 fn protocol_error(reason: &'static str) -> Violation {
     Violation { code: code::PROTOCOL, reason }
 }
 
-/// Turns bytes into events.
+/// Incremental decoder for client frames.
 #[derive(Debug)]
 pub(super) struct Decoder {
-    /// Payload of one message, in bytes.
+    /// Maximum payload of a message.
     message_bytes_max: u64,
-    /// What is announced of the message under way; `None` between messages.
+    /// Declared length of the current message so far, or `None` between messages.
     message_length: Option<u64>,
-    /// The frame of a message under way.
+    /// The data frame being decoded.
     frame: Option<Payload>,
 }
 
-/// What is to come of a frame.
+/// Decoding state of a frame's payload.
 #[derive(Debug)]
 struct Payload {
     remaining: u64,
@@ -83,27 +82,27 @@ struct Payload {
     fin: bool,
 }
 
-/// The start of a frame.
+/// A frame header.
 struct Header {
     fin: bool,
     opcode: Opcode,
     length: u64,
     mask: [u8; 4],
-    /// Bytes of the head itself.
+    /// Encoded size of the header.
     size: usize,
 }
 
 impl Decoder {
-    /// A decoder of messages with at most `message_bytes_max` bytes each.
+    /// Creates a decoder that limits each message to `message_bytes_max`.
     pub(super) fn new(message_bytes_max: usize) -> Self {
         let message_bytes_max = u64::try_from(message_bytes_max).unwrap_or(u64::MAX);
         Self { message_bytes_max, message_length: None, frame: None }
     }
 
-    /// Takes the next event off the front of `input`; `None` when more bytes are needed.
+    /// Decodes the next event from `input`. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// [`Violation`]: the websocket must end.
+    /// [`Violation`], after which the WebSocket must be closed.
     pub(super) fn next(&mut self, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
         if self.frame.is_none() {
             let Some(header) = Header::peek(input)? else { return Ok(None) };
@@ -116,7 +115,7 @@ impl Decoder {
         Ok(self.decode_payload(input))
     }
 
-    /// Starts a frame of a message.
+    /// Starts decoding a data frame.
     fn start_frame(&mut self, header: &Header) -> Result<(), Violation> {
         let before = match (header.opcode, self.message_length) {
             (Opcode::Continuation, None) => {
@@ -135,7 +134,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Takes what is there of the frame under way.
+    /// Consumes the available payload of the current frame.
     fn decode_payload(&mut self, input: &mut BytesMut) -> Option<Event> {
         let frame = self.frame.as_mut()?;
         let available = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(input.len());
@@ -159,7 +158,7 @@ impl Decoder {
 }
 
 impl Header {
-    /// Reads a head without taking it off; `None` when it is not all there.
+    /// Parses a header without consuming it. Returns `None` if it is incomplete.
     fn peek(input: &[u8]) -> Result<Option<Self>, Violation> {
         // `FrameHeader` only parses. Reject violations here, without waiting for the full header.
         let Some(&[first, second]) = input.first_chunk() else {
@@ -202,7 +201,7 @@ impl Header {
     }
 }
 
-/// Takes a whole control frame.
+/// Decodes a control frame once it is complete.
 fn decode_control(header: &Header, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
     let length = usize::try_from(header.length).unwrap_or(usize::MAX);
     if input.len() - header.size < length {
@@ -218,7 +217,7 @@ fn decode_control(header: &Header, input: &mut BytesMut) -> Result<Option<Event>
     }))
 }
 
-/// The code at the start of a close frame's payload. As in etcd, a single byte is none.
+/// Parses the status code of a close frame. As in etcd, a one-byte payload has no code.
 fn close_code(payload: &[u8]) -> Result<Option<u16>, Violation> {
     let Some((number, reason)) = payload.split_first_chunk::<2>() else { return Ok(None) };
     let number = u16::from_be_bytes(*number);
@@ -241,21 +240,20 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
     }
 }
 
-/// Appends the head of a server's frame with `length` bytes of payload; `ends`: of the last or only
-/// frame of its message.
+/// Appends the header of a server frame with `length` payload bytes. `is_final` sets the FIN bit.
 pub(super) fn put_header(out: &mut Vec<u8>, opcode: Opcode, is_final: bool, length: usize) {
     let header = FrameHeader { is_final, opcode: (opcode as u8).into(), ..FrameHeader::default() };
     header.format(length as u64, out).expect("writing to a Vec cannot fail");
 }
 
-/// Appends a control frame. A payload that is too long is cut.
+/// Appends a control frame, truncating an oversized payload.
 pub(super) fn put_control(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
     let payload = payload.get(..CONTROL_BYTES_MAX).unwrap_or(payload);
     put_header(out, opcode, true, payload.len());
     out.extend_from_slice(payload);
 }
 
-/// Appends a close frame, with no payload where there is no code.
+/// Appends a close frame. The payload is empty if there is no code.
 pub(super) fn put_close(out: &mut Vec<u8>, code: Option<u16>, reason: &str) {
     let mut payload = Vec::with_capacity(CONTROL_BYTES_MAX);
     if let Some(code) = code {
@@ -271,7 +269,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A client's frame.
+    /// Encodes a masked client frame.
     pub(in super::super) fn client_frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
         let mut out = Vec::new();
         put_header(&mut out, Opcode::Text, true, payload.len());
@@ -284,7 +282,7 @@ pub(super) mod tests {
         out
     }
 
-    /// All events of some bytes that come in pieces of a size, with messages joined.
+    /// Decodes `bytes` in chunks of `size` and reassembles the messages.
     fn events(bytes: &[u8], size: usize, limit: usize) -> Result<Vec<Event>, Violation> {
         let (mut decoder, mut input) = (Decoder::new(limit), BytesMut::new());
         let (mut events, mut message) = (Vec::new(), Vec::new());
@@ -302,14 +300,14 @@ pub(super) mod tests {
                     other => events.push(other),
                 }
             }
-            assert!(input.len() <= 14 + CONTROL_BYTES_MAX, "payload is held back");
+            assert!(input.len() <= 14 + CONTROL_BYTES_MAX, "decoder must not buffer payload");
         }
         Ok(events)
     }
 
     const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
-    /// RFC 6455 section 5.7 has the frames.
+    /// Frames from RFC 6455 section 5.7.
     #[test]
     fn decodes_rfc_examples() {
         let hello = [0x81, 0x85, 0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58];
@@ -339,7 +337,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Texts are etcd's, which prints the bits and the opcode too.
+    /// The messages match etcd's, except that etcd also prints the bits and the opcode.
     #[test]
     fn rejects_invalid_frames() {
         let unmasked = [0x81, 0x02, b'{', b'}'];
@@ -377,7 +375,7 @@ pub(super) mod tests {
         assert_eq!(events(&parts.concat(), 7, 100), Err(too_large));
         assert!(events(&parts.concat(), 7, 101).is_ok());
         let many: Vec<u8> = (0..50).flat_map(|_| client_frame(0x81, &[0; 60], MASK)).collect();
-        assert_eq!(events(&many, 64, 60).unwrap().len(), 50, "the limit is each message's");
+        assert_eq!(events(&many, 64, 60).unwrap().len(), 50, "the limit is per message");
     }
 
     #[test]
@@ -399,7 +397,7 @@ pub(super) mod tests {
     }
 
     proptest! {
-        /// The pieces that bytes come in change nothing, whatever the bytes are.
+        /// Decoding does not depend on how the input is chunked.
         #[test]
         fn chunking_does_not_affect_decoding(
             bytes in proptest::collection::vec(any::<u8>(), 0..200),

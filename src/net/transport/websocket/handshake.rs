@@ -1,8 +1,8 @@
-//! From a request to a websocket: what the client has to say, and with whose token it speaks.
+//! The WebSocket opening handshake and token extraction.
 //!
-//! Browsers let a page set no header of a websocket but its protocols, so a token may come as
-//! `Sec-WebSocket-Protocol: Bearer, TOKEN`. There is no token from a cookie: a foreign page would
-//! send it without knowing it.
+//! Browsers let a page set only the subprotocol header, so a token may be sent as
+//! `Sec-WebSocket-Protocol: Bearer, TOKEN`. Tokens are never read from cookies, which would allow
+//! cross-site WebSocket hijacking.
 
 use hyper::{
     Method, Request, StatusCode,
@@ -10,35 +10,35 @@ use hyper::{
 };
 use tungstenite::handshake::derive_accept_key;
 
-/// The only version there is.
+/// The only supported protocol version.
 const VERSION: &str = "13";
-/// The protocol that carries a token.
+/// The subprotocol that carries a token.
 const BEARER: &str = "Bearer";
 
-/// An answer that makes its connection a websocket. Extension of a response with status 101.
+/// Extension on a 101 response that upgrades the connection to a WebSocket.
 #[derive(Clone, Copy, Debug)]
 pub struct Accepted {
-    /// Payload of one message, in bytes.
+    /// Maximum payload of a message.
     pub message_bytes_max: usize,
 }
 
-/// Whether a comma-separated header names `token`, in any case.
+/// Returns whether a comma-separated header contains `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|entry| entry.trim().eq_ignore_ascii_case(token))
 }
 
-/// Whether a request asks for a websocket.
+/// Returns whether the headers request a WebSocket upgrade.
 pub fn is_upgrade_request(headers: &HeaderMap) -> bool {
     headers.contains_key(header::UPGRADE)
         && has_token(headers, header::UPGRADE, "websocket")
         && has_token(headers, header::CONNECTION, "upgrade")
 }
 
-/// The headers of the answer to a request that asks.
+/// Validates an upgrade request and returns the response headers.
 ///
 /// # Errors
-/// The status of the refusal.
+/// Returns the status code with which to reject the request.
 pub fn accept(
     method: &Method,
     headers: &HeaderMap,
@@ -64,15 +64,15 @@ pub fn accept(
     Ok(response)
 }
 
-/// The protocols the client offers, as one list.
+/// Returns the offered subprotocols as one comma-separated list.
 fn protocols(headers: &HeaderMap) -> String {
     let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let values: Vec<&str> = values.filter_map(|value| value.to_str().ok()).collect();
     values.join(",")
 }
 
-/// The POST that a websocket stands for, without its body: same path and headers, and the token
-/// from the protocols where there is one.
+/// Builds the equivalent POST request, with the same path and headers. A subprotocol token becomes
+/// the `Authorization` header.
 pub(super) fn to_post_request<B>(request: &Request<B>) -> Request<()> {
     let mut post = Request::new(());
     *post.method_mut() = Method::POST;
@@ -121,7 +121,7 @@ mod tests {
         assert!(is_upgrade_request(request("GET", &mixed).headers()));
     }
 
-    /// RFC 6455 section 1.3 has the pair of key and proof.
+    /// Test vector from RFC 6455 section 1.3.
     #[test]
     fn computes_accept_key() {
         let upgrade = request("GET", &UPGRADE_HEADERS);
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(response.len(), 3);
     }
 
-    /// As etcd 3.5.1 refuses them.
+    /// The status codes match etcd 3.5.1.
     #[test]
     fn rejects_incomplete_handshake() {
         let without = |name: &str| {

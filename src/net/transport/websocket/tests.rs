@@ -1,5 +1,5 @@
-//! Websockets over a whole connection, in front of a handler that answers from a script. The client
-//! is another implementation, or writes bytes that no client would.
+//! Tests WebSockets over a full connection with a scripted handler. The client is either
+//! tungstenite or raw bytes.
 
 use std::{
     rc::{Rc, Weak},
@@ -29,18 +29,17 @@ use crate::net::transport::{
     service::{CallContext, HttpBody, HttpHandler, NoServices, Websocket},
 };
 
-/// How long a test waits for what must come.
+/// Timeout for expected events.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Payload of a message.
+/// Maximum payload of a message.
 const MESSAGE_BYTES_MAX: usize = 100_000;
 
-/// What the path asks for: `/echo` answers each piece of the body, `/once` the first piece without
-/// a line's end, `/deaf` nothing and takes nothing, `/flood` lines without end,
-/// `/endless` a line without end, `/silent` nothing.
+/// Behavior by path: `/echo` echoes each chunk, `/once` returns the first chunk without a newline,
+/// `/deaf` neither reads nor responds, `/flood` streams lines forever, `/endless` streams one
+/// infinite line, and `/silent` sends no data.
 #[derive(Default)]
 struct ScriptedHandler {
-    /// Calls under way.
-    /// Each call under way holds a weak reference to it.
+    /// Each in-flight call holds a weak reference to this.
     running: Rc<()>,
 }
 
@@ -48,13 +47,13 @@ fn full(bytes: impl Into<Bytes>) -> HttpBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body that calls `next` for each piece, and that counts as a call.
+/// Returns a body that calls `next` for each chunk and counts as an in-flight call.
 fn streaming_body<S: 'static>(
     running: Weak<()>,
     state: S,
     next: impl AsyncFn(&mut S) -> Option<Bytes> + 'static,
 ) -> HttpBody {
-    // A body must be `Send`; what makes its pieces is not.
+    // The body must be `Send`, but its producer is not.
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     tokio::task::spawn_local(async move {
         let (_running, mut state) = (running, state);
@@ -128,7 +127,7 @@ impl HttpHandler for ScriptedHandler {
     }
 }
 
-/// Connections to a [`ScriptedHandler`].
+/// Creates connections to a [`ScriptedHandler`].
 struct Fixture {
     running: Rc<()>,
     environment: Rc<Environment>,
@@ -143,7 +142,7 @@ impl Fixture {
         let handler = ScriptedHandler::default();
         let running = Rc::clone(&handler.running);
         let environment = Rc::new(Environment {
-            services: Rc::new(NoServices("none here")),
+            services: Rc::new(NoServices("no gRPC services")),
             http: Rc::new(handler),
             limits: Rc::new(limits),
             http1,
@@ -153,7 +152,7 @@ impl Fixture {
         Self { running, environment }
     }
 
-    /// A connection that is served, and one end of it.
+    /// Starts serving a connection and returns the client side.
     fn connect(&self) -> DuplexStream {
         let (client, server) = tokio::io::duplex(16 * 1024);
         let environment = Rc::clone(&self.environment);
@@ -167,10 +166,10 @@ impl Fixture {
 
     async fn open(&self, path: &str) -> WebSocketStream<DuplexStream> {
         let url = format!("ws://a{path}");
-        client_async(url, self.connect()).await.expect("a handshake").0
+        client_async(url, self.connect()).await.expect("handshake failed").0
     }
 
-    /// A websocket of bytes.
+    /// Opens a WebSocket as a raw stream, sending `early` together with the handshake.
     async fn open_raw(&self, path: &str, early: &[u8]) -> DuplexStream {
         let mut client = self.connect();
         let mut head = format!(
@@ -194,24 +193,27 @@ impl Fixture {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(TEST_TIMEOUT, idle).await.expect("the call ends");
+        timeout(TEST_TIMEOUT, idle).await.expect("call did not finish");
     }
 }
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let test = async { timeout(3 * TEST_TIMEOUT, test).await.expect("an end in time") };
+    let test = async { timeout(3 * TEST_TIMEOUT, test).await.expect("test timed out") };
     LocalSet::new().block_on(&runtime, test);
 }
 
-/// All bytes until the server closes.
+/// Reads until the server closes the connection.
 async fn until_closed(mut client: DuplexStream) -> Vec<u8> {
     let mut bytes = Vec::new();
-    timeout(TEST_TIMEOUT, client.read_to_end(&mut bytes)).await.expect("closed in time").unwrap();
+    timeout(TEST_TIMEOUT, client.read_to_end(&mut bytes))
+        .await
+        .expect("connection was not closed")
+        .unwrap();
     bytes
 }
 
-/// The code of the close frame that must come next.
+/// Expects a close frame and returns its code.
 async fn close_code(client: &mut WebSocketStream<DuplexStream>) -> CloseCode {
     match client.next().await {
         Some(Ok(Message::Close(Some(close)))) => close.code,
@@ -261,8 +263,11 @@ fn streams_long_line_as_fragments() {
         let mut client = fixture.open_raw("/endless", b"").await;
         let mut frame = vec![0; 4 + 30_000];
         for first in [0x01, 0x00, 0x00] {
-            timeout(TEST_TIMEOUT, client.read_exact(&mut frame)).await.expect("a frame").unwrap();
-            assert_eq!(frame[..4], [first, 126, 0x75, 0x30], "30,000 bytes that do not end it");
+            timeout(TEST_TIMEOUT, client.read_exact(&mut frame))
+                .await
+                .expect("timed out waiting for frame")
+                .unwrap();
+            assert_eq!(frame[..4], [first, 126, 0x75, 0x30], "non-final frame of 30,000 bytes");
         }
         drop(client);
         fixture.until_idle().await;
@@ -282,7 +287,7 @@ fn accepts_frames_sent_with_handshake() {
         let mut client = fixture.open_raw("/once", &frames.concat()).await;
         client.write_all(&client_frame(0x88, b"", [0; 4])).await.unwrap();
         let got = until_closed(client).await;
-        // The pong goes out at once, the first piece of the body is the answer.
+        // The pong is sent immediately, and the response is the first body chunk.
         assert!(got.starts_with(b"\x8a\x06there?"), "{got:?}");
         assert!(got.windows(4).any(|part| part == b"\x81\x02he"), "{got:?}");
         fixture.until_idle().await;
@@ -301,7 +306,7 @@ fn disconnect_cancels_call() {
                 }
             })
             .await
-            .expect("a call");
+            .expect("call did not start");
             drop(client);
             fixture.until_idle().await;
         }
@@ -335,11 +340,11 @@ fn idle_client_is_pinged_then_dropped() {
         let idle = Duration::from_millis(200);
         let http1 = Http1Limits { websocket_idle: idle, ..Http1Limits::default() };
         let fixture = Fixture::with_limits(http1, Limits::default());
-        // It answers no ping.
+        // This client ignores pings.
         let client = fixture.open_raw("/silent", b"").await;
         assert_eq!(until_closed(client).await, b"\x89\x00");
         fixture.until_idle().await;
-        // This one does, and stays.
+        // This client responds to pings and stays connected.
         let mut client = fixture.open("/echo").await;
         for _ in 0..4 {
             assert!(matches!(client.next().await, Some(Ok(Message::Ping(_)))));
@@ -368,10 +373,14 @@ fn stalled_client_applies_backpressure_then_times_out() {
             }
         })
         .await
-        .expect("a call");
+        .expect("call did not start");
         fixture.until_idle().await;
         let got = until_closed(client).await;
-        assert!(got.len() <= 32 * 1024, "no more than the connection holds: {}", got.len());
+        assert!(
+            got.len() <= 32 * 1024,
+            "output must be bounded by the connection buffer: {}",
+            got.len()
+        );
     });
 }
 
@@ -408,6 +417,6 @@ fn serves_plain_requests_on_same_connection() {
         while !got.ends_with(b"no") {
             got.push(timeout(TEST_TIMEOUT, client.read_u8()).await.unwrap().unwrap());
         }
-        assert!(got.starts_with(b"HTTP/1.1 400 "), "half a handshake is refused");
+        assert!(got.starts_with(b"HTTP/1.1 400 "), "incomplete handshake must be rejected");
     });
 }

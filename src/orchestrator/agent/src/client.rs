@@ -1,4 +1,4 @@
-//! Talks to the API server: any member, the next one when it does not answer.
+//! API server client with failover between members.
 
 use std::{
     collections::HashMap,
@@ -23,31 +23,31 @@ use tripod_kube_api::meta::{items, text};
 
 use crate::{ClientConfig, Stream, TlsProvider};
 
-/// Time for a connection, and for an answer to begin.
+/// Timeout for the response headers, and again for the body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a connection to be made, before the next member is tried: all requests wait for it.
+/// Connect timeout per member. Kept short because all requests wait for the connection.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Silence after which a connection is asked whether it lives; as long again, and it is given up.
+/// HTTP/2 keepalive ping interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Events that are remembered, to count equal ones; beyond it all are forgotten.
+/// Maximum number of Events cached for deduplication. The cache is cleared when full.
 const EVENT_CACHE_MAX: usize = 1024;
-/// Pause before what failed is tried again.
+/// Delay before retrying a failed list or watch.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
-/// Changes of a list that wait for whoever follows it.
+/// Maximum number of watch events buffered for the consumer.
 const WATCH_QUEUE_MAX: usize = 64;
-/// Events that wait for the API server; more are lost.
+/// Maximum number of Events queued for the API server. Further Events are dropped.
 const EVENT_QUEUE_MAX: usize = 1024;
-/// Longest answer, and longest line of a watch, in bytes.
+/// Maximum size of a response body or a single watch event.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// What the API server answered instead, or that it did not.
+/// An error response from the API server, or a failure to reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
-    /// HTTP status; 0 if there was no answer.
+    /// HTTP status code, or 0 if there was no response.
     pub code: u16,
-    /// One word.
+    /// Machine-readable reason.
     pub reason: String,
-    /// The sentence.
+    /// Human-readable description.
     pub message: String,
 }
 
@@ -64,23 +64,23 @@ impl ApiError {
         Self {
             code: 0,
             reason: "Unreachable".to_owned(),
-            message: format!("no API server answers: {reason}"),
+            message: format!("API server is unreachable: {reason}"),
         }
     }
 
-    /// The object is not there.
+    /// Returns whether the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.code == 404
     }
 
-    /// Somebody was faster.
+    /// Returns whether the request conflicted with another write.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         self.code == 409
     }
 
-    /// It may do later, or elsewhere.
+    /// Returns whether a retry may succeed, possibly on another member.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         self.code == 0 || self.code == 429 || self.code >= 500
@@ -92,19 +92,19 @@ struct Inner {
     tls: Arc<dyn TlsProvider>,
     config: std::sync::RwLock<ClientConfig>,
     connection: Mutex<Option<SendRequest<Full<Bytes>>>>,
-    /// Paths and events on their way.
+    /// Queue of Events to write, each with its request path.
     events: OnceLock<mpsc::Sender<(String, Value)>>,
 }
 
-/// Names and counts of events by object, reason and message.
+/// Maps (object UID, reason, message) to the Event's name and count.
 type EventCache = HashMap<[String; 3], (String, u64)>;
 
-/// See the module. Cheap to clone.
+/// A client for the Kubernetes API. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client(Arc<Inner>);
 
 impl Client {
-    /// A client that is not connected yet.
+    /// Creates a client that connects on first use.
     #[must_use]
     pub fn new(tls: Arc<dyn TlsProvider>, config: ClientConfig) -> Self {
         Self(Arc::new(Inner {
@@ -119,7 +119,7 @@ impl Client {
         self.0.config.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// Takes another identity; the next request uses it. Members that were learned of meanwhile stay known.
+    /// Switches credentials for subsequent requests. Previously discovered members are kept.
     pub(crate) fn set_config(&self, config: ClientConfig) {
         let known_servers = self.config().servers;
         *self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner) = config;
@@ -129,12 +129,12 @@ impl Client {
         }
     }
 
-    /// A connection of its own to a member, for what leaves HTTP.
+    /// Opens a dedicated connection to a member for a protocol upgrade.
     pub(crate) async fn dial(&self, server: &str) -> std::io::Result<Box<dyn Stream>> {
         self.0.tls.dial(server, &self.config(), false).await
     }
 
-    /// An encrypted connection to whoever answers there.
+    /// Opens a TLS connection without verifying the server certificate.
     pub(crate) async fn dial_insecure(&self, server: &str) -> std::io::Result<Box<dyn Stream>> {
         self.0.tls.dial_insecure(server).await
     }
@@ -145,7 +145,7 @@ impl Client {
             return Ok(sender.clone());
         }
         let config = self.config();
-        let mut last_error = ApiError::unreachable("none is named");
+        let mut last_error = ApiError::unreachable("no servers configured");
         for server in &config.servers {
             let open = async {
                 let io =
@@ -168,7 +168,7 @@ impl Client {
                 Ok(Err(error)) => last_error = error,
                 Err(_) => {
                     last_error = ApiError::unreachable(format!(
-                        "{server} does not answer in {DIAL_TIMEOUT:?}"
+                        "connecting to {server} timed out after {DIAL_TIMEOUT:?}"
                     ))
                 }
             }
@@ -176,7 +176,7 @@ impl Client {
         Err(last_error)
     }
 
-    /// The member that answered is asked first from now on.
+    /// Moves `server` to the front so that it is tried first.
     fn prefer(&self, server: &str) {
         let mut config = self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(index) = config.servers.iter().position(|candidate| candidate == server) {
@@ -184,7 +184,7 @@ impl Client {
         }
     }
 
-    /// Learns of other members; those known stay. Whether one was new.
+    /// Adds members to the server list. Returns whether any was new.
     pub(crate) fn add_servers(&self, servers: &[String]) -> bool {
         let mut config = self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         let previous_count = config.servers.len();
@@ -227,13 +227,13 @@ impl Client {
             Err(_) => {
                 self.fail_over().await;
                 Err(ApiError::unreachable(format!(
-                    "no answer to {method} {path} in {REQUEST_TIMEOUT:?}"
+                    "{method} {path} timed out after {REQUEST_TIMEOUT:?}"
                 )))
             }
         }
     }
 
-    /// The next request goes over a new connection, to the next member if there is one.
+    /// Drops the connection so that the next request tries the next member, if any.
     async fn fail_over(&self) {
         *self.0.connection.lock().await = None;
         let mut config = self.0.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -276,7 +276,7 @@ impl Client {
         self.call(Method::POST, path, "application/json", Some(object)).await
     }
 
-    /// Merges a change into an object.
+    /// Applies a JSON merge patch to an object.
     pub(crate) async fn merge_patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
         self.call(Method::PATCH, path, "application/merge-patch+json", Some(patch)).await
     }
@@ -285,7 +285,7 @@ impl Client {
         self.call(Method::DELETE, path, "application/json", Some(options)).await
     }
 
-    /// Tells people what happened to an object. Nobody waits until it is written.
+    /// Records an Event for `object` in the background.
     pub(crate) fn record_event(
         &self,
         object: &Value,
@@ -300,7 +300,7 @@ impl Client {
         };
         let now = tripod_kube_api::time::format(now());
         let name = text(object, "metadata.name");
-        // Lists are sorted by name, so names tell the time.
+        // Lists are sorted by name, so a timestamp suffix keeps Events in order.
         let timestamp = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let event = json!({
             "apiVersion": "v1", "kind": "Event", "metadata": { "name": format!("{name}.{timestamp:016x}") },
@@ -315,11 +315,11 @@ impl Client {
         let path = format!("/api/v1/namespaces/{namespace}/events");
         if self.0.events.get_or_init(|| self.spawn_event_writer()).try_send((path, event)).is_err()
         {
-            tracing::debug!(reason, "too many events wait: one is lost");
+            tracing::debug!(reason, "event queue is full; dropping event");
         }
     }
 
-    /// One after the other, so that they come in order.
+    /// Spawns the task that writes Events sequentially, preserving their order.
     fn spawn_event_writer(&self) -> mpsc::Sender<(String, Value)> {
         let (sender, mut events) = mpsc::channel::<(String, Value)>(EVENT_QUEUE_MAX);
         let client = self.clone();
@@ -330,14 +330,14 @@ impl Client {
                     cache.clear();
                 }
                 if let Err(error) = client.write_event(&path, &event, &mut cache).await {
-                    tracing::debug!(%error, %event, "an event was not written");
+                    tracing::debug!(%error, %event, "failed to write event");
                 }
             }
         });
         sender
     }
 
-    /// Writes an event; one that was told before is counted.
+    /// Creates an Event, or increments the count of an identical earlier one.
     async fn write_event(
         &self,
         path: &str,
@@ -361,7 +361,7 @@ impl Client {
         Ok(())
     }
 
-    /// Follows a list: all of it, then every change. Whoever stops waiting for the next one misses nothing.
+    /// Lists a collection and then watches it. [`Watch::next`] is cancel safe.
     pub(crate) fn watch(&self, path: &str) -> Watch {
         let (sender, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
         let mut reflector = Reflector { client: self.clone(), path: path.to_owned(), stream: None };
@@ -380,20 +380,20 @@ impl Client {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the Unix time in seconds.
 pub(crate) fn now() -> i64 {
     let elapsed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     i64::try_from(elapsed.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// What comes next of a list.
+/// An update to a watched collection.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum WatchEvent {
-    /// All of it; what is not in it is gone.
+    /// The full list, which replaces all previous state.
     Listed(Vec<Value>),
-    /// One came or changed.
+    /// An object was added or modified.
     Changed(Value),
-    /// One went; this was its last state.
+    /// An object was deleted. Carries its last state.
     Deleted(Value),
 }
 
@@ -403,15 +403,15 @@ struct WatchStream {
     revision: String,
 }
 
-/// See [`Client::follow`].
+/// The stream of updates returned by [`Client::watch`].
 pub(crate) struct Watch(mpsc::Receiver<WatchEvent>);
 
 impl Watch {
-    /// Waits for what comes next.
+    /// Waits for the next event.
     pub(crate) async fn next(&mut self) -> WatchEvent {
         match self.0.recv().await {
             Some(event) => event,
-            // Its task ends only with the program.
+            // The reflector task only stops when the process exits.
             None => std::future::pending().await,
         }
     }
@@ -424,14 +424,14 @@ struct Reflector {
 }
 
 impl Reflector {
-    /// Waits for what comes next, through lost connections and members.
+    /// Waits for the next event, reconnecting and relisting as needed.
     async fn next(&mut self) -> WatchEvent {
         loop {
             let Some(stream) = &mut self.stream else {
                 match self.list_and_watch().await {
                     Ok(objects) => return WatchEvent::Listed(objects),
                     Err(error) => {
-                        tracing::debug!(%error, path = self.path, "cannot follow; trying again");
+                        tracing::debug!(%error, path = self.path, "failed to list and watch; retrying");
                         tokio::time::sleep(RETRY_BACKOFF).await;
                         continue;
                     }
@@ -445,7 +445,7 @@ impl Reflector {
                     match self.resume(&revision).await {
                         Ok(()) => {}
                         Err(error) => {
-                            tracing::debug!(%error, path = self.path, "cannot go on; listing again");
+                            tracing::debug!(%error, path = self.path, "failed to resume watch; relisting");
                             self.stream = None;
                             tokio::time::sleep(RETRY_BACKOFF).await;
                         }
@@ -474,7 +474,7 @@ impl Reflector {
             return Err(ApiError {
                 code,
                 reason: String::new(),
-                message: format!("the watch was refused: {code}"),
+                message: format!("watch request failed with HTTP status {code}"),
             });
         }
         let revision = revision.to_owned();
@@ -485,7 +485,8 @@ impl Reflector {
 }
 
 impl WatchStream {
-    /// The next event; an error if the list must be read again, `None` at the end of the stream.
+    /// Returns the next event, an error if a relist is required, or `None` at the end of the
+    /// stream.
     async fn next(&mut self) -> Option<Result<WatchEvent, ()>> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {

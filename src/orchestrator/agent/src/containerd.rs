@@ -1,4 +1,4 @@
-//! containerd: the one that runs on this machine, or one of our own.
+//! Connects to a running containerd or starts a managed instance.
 
 #[cfg(target_arch = "x86_64")]
 mod pause;
@@ -17,26 +17,27 @@ use crate::{
     io_error,
 };
 
-/// Time for an engine that we start to answer.
+/// How long to wait for a newly started containerd to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The image of the process that holds a pod together; on most machines one of our own.
+/// The sandbox (pause) image. Built in on x86-64.
 #[cfg(target_arch = "x86_64")]
 const PAUSE_IMAGE: &str = pause::IMAGE;
 #[cfg(not(target_arch = "x86_64"))]
 const PAUSE_IMAGE: &str = "registry.k8s.io/pause:3.10";
 
-/// Where distributions put the network plugins.
+/// Directories where distributions install CNI plugins.
 const CNI_PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
-/// How to get what is missing.
+/// Hint appended to errors about missing dependencies.
 const INSTALL_HINT: &str = "on Debian and Ubuntu: sudo apt install containerd runc containernetworking-plugins nftables iproute2";
 
-/// Where the engine looks for the pods' network.
+/// Returns the directory from which containerd reads its CNI configuration.
 pub(crate) fn cni_config_dir(options: &Options, is_managed: bool) -> PathBuf {
     if is_managed { options.dir.join("cni") } else { PathBuf::from("/etc/cni/net.d") }
 }
 
-/// The engine at the socket, or one started there; the process is ours to keep.
+/// Connects to containerd, starting it if necessary. Also returns the child process if one was
+/// started.
 pub(crate) async fn connect_or_start(
     options: &Options,
 ) -> Result<(CriClient, Option<Child>), Error> {
@@ -49,13 +50,13 @@ pub(crate) async fn connect_or_start(
         tracing::info!(
             runtime = response.runtime_name,
             version = response.runtime_version,
-            "found an engine"
+            "connected to container runtime"
         );
         return Ok((runtime, None));
     }
     let plugin_dir = CNI_PLUGIN_DIRS.into_iter().find(|dir| Path::new(dir).join("bridge").exists());
     let plugin_dir = plugin_dir.ok_or_else(|| {
-        Error::Preflight(format!("the network plugins are not installed; {INSTALL_HINT}"))
+        Error::Preflight(format!("CNI plugins are not installed; {INSTALL_HINT}"))
     })?;
     let config = options.dir.join("containerd.toml");
     crate::write_file(&config, render_config(options, plugin_dir).as_bytes(), 0o644)
@@ -73,7 +74,7 @@ pub(crate) async fn connect_or_start(
         .stdin(Stdio::null())
         .stdout(log)
         .stderr(stderr)
-        // Containers go on when it ends; a signal for the agent is not for it.
+        // Use a separate process group so that signals for the agent do not reach containerd.
         .process_group(0)
         .spawn()
         .map_err(|error| {
@@ -87,7 +88,7 @@ pub(crate) async fn connect_or_start(
     if tokio::time::timeout(STARTUP_TIMEOUT, ready).await.is_err() {
         let log = options.dir.join("containerd.log");
         return Err(Error::Preflight(format!(
-            "containerd does not answer; {} says why",
+            "containerd did not become ready; see {}",
             log.display()
         )));
     }
@@ -97,7 +98,8 @@ pub(crate) async fn connect_or_start(
     Ok((runtime, Some(child)))
 }
 
-/// Settings of an engine of our own. What runs in a container has no more rights to live than we have.
+/// Renders the managed containerd's configuration. Containers cannot get a lower OOM score
+/// adjustment than the agent.
 fn render_config(options: &Options, plugin_dir: &str) -> String {
     let dir = options.dir.display();
     let state = options.socket.parent().unwrap_or(&options.dir).join("state");

@@ -1,10 +1,10 @@
-//! The container engine, through its runtime interface.
+//! Client for the Container Runtime Interface (CRI).
 
 use std::{path::Path, time::Duration};
 
 use tonic::transport::{Channel, Endpoint};
 
-/// Messages and clients as `cri.proto` has them.
+/// Messages and clients generated from `cri.proto`.
 #[allow(missing_docs, clippy::all, unreachable_pub, reason = "generated")]
 pub(crate) mod proto {
     tonic::include_proto!("runtime.v1");
@@ -14,18 +14,18 @@ use proto::{
     image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient,
 };
 
-/// Time for calls that do something; pulls have none.
+/// Timeout for CRI calls. Image pulls have no timeout.
 const RPC_TIMEOUT: Duration = Duration::from_secs(120);
-/// Longest answer, in bytes: the output of a command may be long.
+/// Maximum response size. Exec output can be large.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// See the module. Cheap to clone.
+/// A CRI runtime and image service client. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct CriClient {
     channel: Channel,
 }
 
-/// The engine's own words for what went wrong.
+/// An error reported by the container runtime.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct CriError {
@@ -62,13 +62,13 @@ macro_rules! calls {
 }
 
 impl CriClient {
-    /// A client of the engine at a socket; connected when it is first used, and again whenever that is lost.
+    /// Creates a client for `socket`. It connects on first use and reconnects automatically.
     pub(crate) fn connect_lazy(socket: &Path) -> Result<Self, tonic::transport::Error> {
         let endpoint = Endpoint::try_from(format!("unix:{}", socket.display()))?;
         Ok(Self { channel: endpoint.connect_lazy() })
     }
 
-    /// Runs a command in a container, which ends it after this time.
+    /// Runs a command in a container. The runtime kills it after `limit`.
     pub(crate) async fn exec_sync(
         &self,
         container_id: &str,
@@ -107,7 +107,7 @@ impl CriClient {
         remove_image(RemoveImageRequest) -> RemoveImageResponse;
     }
 
-    /// Ends a container: asks it to, and kills it after a time.
+    /// Stops a container, killing it after `grace_s` seconds.
     pub(crate) async fn stop_container(&self, id: &str, grace_s: i64) -> Result<(), CriError> {
         let mut client = RuntimeServiceClient::new(self.channel.clone());
         let request =
@@ -118,7 +118,7 @@ impl CriClient {
         }
     }
 
-    /// Brings an image here, however long it takes.
+    /// Pulls an image, without a timeout.
     pub(crate) async fn pull_image(
         &self,
         request: proto::PullImageRequest,
@@ -127,7 +127,7 @@ impl CriClient {
         Ok(client.pull_image(request).await?.into_inner().image_ref)
     }
 
-    /// The first process of a pod's sandbox.
+    /// Returns the PID of the sandbox's pause process.
     pub(crate) async fn sandbox_pid(&self, id: &str) -> Option<i32> {
         let request =
             proto::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };

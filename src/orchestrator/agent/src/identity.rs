@@ -1,4 +1,4 @@
-//! How the agent proves who it is: with whatever starts it at first, then with a certificate of its own.
+//! Node credentials: TLS bootstrapping and client certificate rotation.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,24 +11,24 @@ use tripod_kube_api::meta::{items, text};
 
 use crate::{ApiError, Client, Error, Options, RETRY_INTERVAL, TlsProvider, io_error, write_file};
 
-/// How API servers are reached and trusted.
+/// API server addresses and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// `HOST:PORT` of each member, the best first.
+    /// `HOST:PORT` of each member, in order of preference.
     pub servers: Vec<String>,
-    /// Certificate of the cluster's authority, PEM.
+    /// The cluster CA certificate (PEM).
     pub ca_file: PathBuf,
-    /// Certificate and key, PEM.
+    /// The client certificate and key (PEM).
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// A token, where there is no certificate.
+    /// Bearer token, used if there is no client certificate.
     pub token: Option<String>,
 }
 
 impl ClientConfig {
-    /// Reads a kubeconfig; what is inside it is written to files in `dir`.
+    /// Loads a kubeconfig. Embedded certificates and keys are written to files in `dir`.
     ///
     /// # Errors
-    /// [`Error`] with what is missing.
+    /// Fails if the kubeconfig is unreadable or incomplete.
     pub fn from_kubeconfig(path: &Path, dir: &Path) -> Result<Self, Error> {
         let display_path = path.display();
         let invalid = |reason: &str| Error::Preflight(format!("{display_path}: {reason}"));
@@ -40,15 +40,15 @@ impl ClientConfig {
             items(&config, list).find(|entry| text(entry, "name") == name).cloned()
         };
         let context = find_by_name("contexts", text(&config, "current-context"))
-            .ok_or_else(|| invalid("has no current context"))?;
+            .ok_or_else(|| invalid("current context not found"))?;
         let cluster = find_by_name("clusters", text(&context, "context.cluster"))
-            .ok_or_else(|| invalid("has no such cluster"))?;
+            .ok_or_else(|| invalid("cluster of the current context not found"))?;
         let user = find_by_name("users", text(&context, "context.user"))
-            .ok_or_else(|| invalid("has no such user"))?;
+            .ok_or_else(|| invalid("user of the current context not found"))?;
         let (cluster, user) = (&cluster["cluster"], &user["user"]);
         let server = text(cluster, "server")
             .strip_prefix("https://")
-            .ok_or_else(|| invalid("the server is no https URL"))?;
+            .ok_or_else(|| invalid("server is not an https URL"))?;
         let server = server.trim_end_matches('/');
         let server = if server.contains(':') { server.to_owned() } else { format!("{server}:443") };
         std::fs::create_dir_all(dir).map_err(io_error(format!("create {}", dir.display())))?;
@@ -67,45 +67,46 @@ impl ClientConfig {
             Ok(Some(target))
         };
         let ca_file = file(cluster, "certificate-authority")?
-            .ok_or_else(|| invalid("has no certificate-authority"))?;
+            .ok_or_else(|| invalid("certificate-authority is not set"))?;
         let certificate = file(user, "client-certificate")?.zip(file(user, "client-key")?);
         let token = Some(text(user, "token").to_owned()).filter(|token| !token.is_empty());
         if certificate.is_none() && token.is_none() {
-            return Err(invalid("its user has neither a certificate nor a token"));
+            return Err(invalid("user has neither a client certificate nor a token"));
         }
         Ok(Self { servers: vec![server], ca_file, certificate, token })
     }
 }
 
-/// Where members are kept that the agent has learned of, one `HOST:PORT` a line.
+/// Returns the path of the discovered member list, one `HOST:PORT` per line.
 fn members_file(options: &Options) -> PathBuf {
     options.dir.join("members")
 }
 
-/// Keeps the members for the next start: the one that the agent was first told of may be gone by then.
+/// Persists the member list, because the bootstrap member may be gone by the next start.
 pub(crate) fn save_members(options: &Options, servers: &[String]) {
     let file = members_file(options);
     if let Err(error) = write_file(&file, servers.join("\n").as_bytes(), 0o600) {
-        tracing::warn!(%error, file = %file.display(), "the cluster's members are not kept for the next start");
+        tracing::warn!(%error, file = %file.display(), "failed to save member list");
     }
 }
 
-/// The members that were kept. Another cluster's do no harm: they have another authority.
+/// Loads the saved member list. Entries from another cluster are harmless: they fail CA
+/// verification.
 pub(crate) fn load_members(options: &Options) -> Vec<String> {
     let content = std::fs::read_to_string(members_file(options)).unwrap_or_default();
     content.lines().map(str::to_owned).collect()
 }
 
-/// Who signs certificates of nodes.
+/// Signer name for node client certificates.
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// Age at which a certificate is replaced, and the time between two looks at it.
+/// Age at which the certificate is renewed.
 const RENEWAL_AGE: Duration = Duration::from_secs(180 * 24 * 3600);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// Looks whether the request is signed, and the time between two.
+/// Maximum number of polls for an approved CSR to be signed.
 const CSR_POLLS_MAX: u32 = 150;
 const CSR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sees to it that the client has the node's own certificate: the one from before, or a new one.
+/// Switches the client to the node certificate, requesting one if there is no valid one on disk.
 pub(crate) async fn ensure_certificate(
     client: &Client,
     options: &Options,
@@ -127,9 +128,9 @@ pub(crate) async fn ensure_certificate(
             }
             Ok(_) => return Ok(()),
             Err(error) if error.is_not_found() => return Ok(()),
-            // Another cluster, or too old: ask for a new one with what we were started with.
+            // Expired or issued by another cluster: fall back to the bootstrap credentials.
             Err(error) => {
-                tracing::info!(%error, "the node's certificate is not good here; asking for another one");
+                tracing::info!(%error, "node certificate was rejected; requesting a new one");
                 client.set_config(bootstrap_config);
             }
         }
@@ -137,27 +138,27 @@ pub(crate) async fn ensure_certificate(
     request_certificate(client, options, tls, node_config).await
 }
 
-/// Whether it is time for another one: they are good for a year.
+/// Returns whether the certificate is due for renewal. Certificates are valid for one year.
 fn needs_renewal(certificate: &Path) -> bool {
     let modified = certificate.metadata().and_then(|metadata| metadata.modified()).ok();
     modified.and_then(|modified| modified.elapsed().ok()).is_some_and(|age| age > RENEWAL_AGE)
 }
 
-/// Has the node's certificate renewed in time, as long as the agent runs.
+/// Renews the node certificate before it expires. Never returns.
 pub(crate) async fn rotate_certificate(client: &Client, options: &Options, tls: &dyn TlsProvider) {
     loop {
         tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
         if needs_renewal(&options.dir.join("node.crt")) {
             let node_config = client.config();
             match request_certificate(client, options, tls, node_config).await {
-                Ok(()) => tracing::info!("the node has a new certificate"),
-                Err(error) => tracing::warn!(%error, "the node's certificate is not renewed yet"),
+                Ok(()) => tracing::info!("renewed node certificate"),
+                Err(error) => tracing::warn!(%error, "failed to renew node certificate"),
             }
         }
     }
 }
 
-/// Asks for a certificate and uses it; `own` says where it lies.
+/// Requests a certificate, writes it to the paths in `node_config` and switches the client to it.
 async fn request_certificate(
     client: &Client,
     options: &Options,
@@ -196,7 +197,7 @@ async fn request_certificate(
         if let Some(denial) = denial {
             let reason = text(denial, "message");
             return Err(Error::Preflight(format!(
-                "the cluster gives this node no certificate: {reason}"
+                "node certificate signing request was denied or failed: {reason}"
             )));
         }
         let is_approved =
@@ -204,16 +205,19 @@ async fn request_certificate(
         polls_since_approval += u32::from(is_approved);
         polls += 1;
         if !is_approved && polls.is_multiple_of(CSR_POLLS_MAX) {
-            tracing::warn!("this node's certificate waits for: kubectl certificate approve {name}");
+            tracing::warn!(
+                "node certificate is pending approval; run: kubectl certificate approve {name}"
+            );
         }
         tokio::time::sleep(CSR_POLL_INTERVAL).await;
     }
     Err(Error::Preflight(format!(
-        "nobody signed the node's certificate ({name}): does a leader run?"
+        "certificate signing request {name} was approved but not signed; check that the \
+     cluster has a leader"
     )))
 }
 
-/// Asks again as long as nobody answers: an agent may start before its cluster.
+/// Retries transient errors indefinitely, since the agent may start before the cluster.
 async fn retry_transient<F>(call: impl Fn() -> F) -> Result<Value, ApiError>
 where
     F: Future<Output = Result<Value, ApiError>>,

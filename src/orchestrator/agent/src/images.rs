@@ -1,4 +1,4 @@
-//! Images: brought here when a pod needs them, removed when nobody has for a while.
+//! Image pulls and image garbage collection.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,16 +12,16 @@ use crate::{
     cri::{CriError, proto},
 };
 
-/// Longest time between two looks for unused images.
+/// Maximum interval between garbage collection passes.
 const GC_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// The same, as long as none may have gone long enough unused.
+/// Minimum interval between garbage collection passes.
 const GC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 fn spec(image: &str) -> Option<proto::ImageSpec> {
     Some(proto::ImageSpec { image: image.to_owned() })
 }
 
-/// The image is here.
+/// Returns whether the image is present on this node.
 pub(crate) async fn is_present(agent: &AgentContext, image: &str) -> Result<bool, CriError> {
     Ok(agent
         .runtime
@@ -31,7 +31,7 @@ pub(crate) async fn is_present(agent: &AgentContext, image: &str) -> Result<bool
         .is_some())
 }
 
-/// Why a container that must not run as root may not start.
+/// Enforces `runAsNonRoot`, returning the reason if the container must not start.
 pub(crate) async fn verify_non_root(
     agent: &AgentContext,
     pod: &Value,
@@ -66,7 +66,7 @@ pub(crate) async fn verify_non_root(
     }
 }
 
-/// The registry in an image's name.
+/// Returns the registry host of an image reference.
 fn registry_host(image: &str) -> &str {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -74,7 +74,7 @@ fn registry_host(image: &str) -> &str {
     }
 }
 
-/// Credentials for the registry of an image in a pull secret.
+/// Returns the pull secret's credentials for the image's registry.
 fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
     let bytes = STANDARD.decode(secret["data"][".dockerconfigjson"].as_str()?).ok()?;
     let config: Value = serde_json::from_slice(&bytes).ok()?;
@@ -86,7 +86,7 @@ fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
     let mut auth = proto::AuthConfig {
         username: text(entry, "username").to_owned(),
         password: text(entry, "password").to_owned(),
-        // containerd compares it with the registry's address, and this entry was chosen by that already.
+        // Left empty: containerd would match it against the registry host, which was done above.
         server_address: String::new(),
         identity_token: text(entry, "identitytoken").to_owned(),
         auth: String::new(),
@@ -102,7 +102,7 @@ fn credentials(secret: &Value, image: &str) -> Option<proto::AuthConfig> {
     Some(auth)
 }
 
-/// Brings an image here, with each pull secret of the pod that fits, then without any.
+/// Pulls an image, trying each matching pull secret and then anonymous access.
 pub(crate) async fn pull(agent: &AgentContext, pod: &Value, image: &str) -> Result<(), CriError> {
     let namespace = text(pod, "metadata.namespace");
     let mut attempts = Vec::new();
@@ -110,7 +110,7 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Value, image: &str) -> Resu
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", text(secret, "name"));
         match agent.client.get(&path).await {
             Ok(secret) => attempts.extend(credentials(&secret, image).map(Some)),
-            Err(error) => tracing::debug!(%error, path, "a pull secret cannot be read"),
+            Err(error) => tracing::debug!(%error, path, "failed to read pull secret"),
         }
     }
     attempts.push(None);
@@ -125,7 +125,7 @@ pub(crate) async fn pull(agent: &AgentContext, pod: &Value, image: &str) -> Resu
     result
 }
 
-/// Removes images that no container uses while the disk is nearly full; never returns.
+/// Removes unused images while disk usage is above the threshold. Never returns.
 pub(crate) async fn garbage_collect(agent: &AgentContext) {
     let mut unused: BTreeMap<String, Instant> = BTreeMap::new();
     let min_age = agent.options.image_gc_min_age;
@@ -178,7 +178,7 @@ pub(crate) async fn garbage_collect(agent: &AgentContext) {
             tracing::info!(
                 image = id,
                 removed = removed.is_ok(),
-                "the disk is nearly full: an unused image goes"
+                "disk usage is above the threshold; removing unused image"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! The agent of a node: what the orchestrator binds to this machine runs here, in containers of containerd.
+//! The node agent: runs the pods bound to this node on containerd.
 //!
 //! ```text
 //! API server (any member) <--HTTPS-- client --> pods, services, nodes
@@ -17,7 +17,7 @@
 //! | `network` | addresses, routes, services, DNS |
 //! | `streams`, `logs`, `log_files` | exec, attach and port-forward; container logs |
 //!
-//! It never reads the store, and needs no open port: everything goes through the API server.
+//! The agent never reads the store and needs no open port: all traffic goes through the API server.
 
 mod client;
 mod containerd;
@@ -49,23 +49,23 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use client::{ApiError, Client};
 pub use identity::ClientConfig;
 
-/// A connection that is encrypted or not.
+/// A byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<IO: AsyncRead + AsyncWrite + Unpin + Send> Stream for IO {}
 
-/// A request for a certificate, and the key that it is for; PEM.
+/// A PEM-encoded certificate signing request and its private key.
 #[derive(Clone)]
 pub struct CertificateRequest {
-    /// The request.
+    /// The certificate signing request.
     pub csr: String,
-    /// The key. Never log it.
+    /// The private key. Must not be logged.
     pub key: String,
 }
 
-/// Encrypted connections and keys: the program around brings its own.
+/// TLS connections and key generation, supplied by the host binary.
 pub trait TlsProvider: Debug + Send + Sync {
-    /// Connects to `HOST:PORT`, with the files of an identity, to speak HTTP/2 or HTTP/1.1.
+    /// Connects to `HOST:PORT` with the given credentials, negotiating HTTP/2 or HTTP/1.1.
     fn dial(
         &self,
         server: &str,
@@ -73,55 +73,55 @@ pub trait TlsProvider: Debug + Send + Sync {
         http2: bool,
     ) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
-    /// Connects to `HOST:PORT` to speak HTTP/1.1, whoever answers there and whatever certificate he shows: for probes.
+    /// Connects to `HOST:PORT` for HTTP/1.1 without verifying the certificate. Used for probes.
     fn dial_insecure(&self, server: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
-    /// Makes a key, and a request for a certificate of a user in a group.
+    /// Generates a key and a CSR for `user` in `group`.
     ///
     /// # Errors
-    /// What the system says.
+    /// Fails if the key or the CSR cannot be generated.
     fn generate_csr(&self, user: &str, group: &str) -> io::Result<CertificateRequest>;
 }
 
-/// What an agent is told.
+/// Agent configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Name of the node.
     pub name: String,
-    /// Where everything of the agent lies.
+    /// The agent's data directory.
     pub dir: PathBuf,
-    /// containerd's socket; started by the agent where there is none.
+    /// The containerd socket. The agent starts containerd if it is not running.
     pub socket: PathBuf,
-    /// Folder with settings of registries, as containerd reads them.
+    /// Directory with containerd's registry host configuration.
     pub registries: PathBuf,
-    /// This machine's address for the other nodes; found out where it is not given.
+    /// The node address advertised to other nodes. Detected if `None`.
     pub address: Option<Ipv4Addr>,
-    /// Labels that the node gets.
+    /// Labels to set on the node.
     pub labels: Vec<(String, String)>,
-    /// Part of the disk in use from which images go that no container uses, in percent; at most 100.
+    /// Disk usage (0 to 100 percent) above which unused images are garbage-collected.
     pub image_gc_threshold_percent: u64,
-    /// How long such an image stays at least.
+    /// Minimum time an image must be unused before it is garbage-collected.
     pub image_gc_min_age: Duration,
-    /// How to reach the API servers the first time.
+    /// Bootstrap API server addresses and credentials.
     pub client_config: ClientConfig,
 }
 
-/// Something that keeps the agent from working.
+/// A fatal agent error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file or folder cannot be used.
+    /// A file system operation failed.
     #[error("cannot {action}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         action: String,
-        /// The system's reason.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The API server refuses something that the agent needs.
+    /// A required API request failed.
     #[error(transparent)]
     Api(#[from] ApiError),
-    /// A sentence that says what to do.
+    /// The host or cluster does not meet a requirement. The message suggests a fix.
     #[error("{0}")]
     Preflight(String),
 }
@@ -131,7 +131,7 @@ pub(crate) fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> E
     move |source| Error::Io { action, source }
 }
 
-/// Writes a file as a whole or not at all.
+/// Writes a file atomically.
 pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
     let temp_path = path.with_extension("tripod-new");
@@ -142,25 +142,26 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
     std::fs::rename(temp_path, path)
 }
 
-/// What the parts of an agent share.
+/// State shared by all components of the agent.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentContext {
     pub(crate) options: Arc<Options>,
     pub(crate) client: Client,
     pub(crate) runtime: cri::CriClient,
-    /// This machine's address for other nodes.
+    /// The node address advertised to other nodes.
     pub(crate) address: Ipv4Addr,
 }
 
-/// Time between two attempts to do what must be done first.
+/// Delay before retrying a failed operation.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the agent until the future is dropped; containers go on without it.
+/// Runs the agent until the future is dropped. Containers keep running afterwards.
 ///
 /// # Errors
-/// [`Error`] for what does not get better by waiting.
+/// Returns errors that retrying cannot resolve.
 pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Error> {
-    // Secrets lie there as files that their containers may read, whoever these run as.
+    // Secret files are world-readable so that any container user can read them. The parent
+    // directory protects them on the host.
     let pods = options.dir.join("pods");
     std::fs::create_dir_all(&pods)
         .and_then(|()| std::fs::set_permissions(&pods, Permissions::from_mode(0o700)))
@@ -172,8 +173,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
         Some(address) => address,
         None => node::detect_address(&client).ok_or_else(|| {
             Error::Preflight(
-                "this machine has no IPv4 address that others could reach: give --node-ip"
-                    .to_owned(),
+                "no routable IPv4 address found on this host: set --node-ip".to_owned(),
             )
         })?,
     };
@@ -181,7 +181,7 @@ pub async fn run(options: Options, tls: Arc<dyn TlsProvider>) -> Result<(), Erro
     let agent = AgentContext { options: Arc::new(options), client, runtime, address };
     let node = node::register(&agent, "").await?;
     let network = network::Network::start(&agent, &node).await?;
-    tracing::info!(name = agent.options.name, %address, range = network.pod_cidr(), "this machine is a node");
+    tracing::info!(name = agent.options.name, %address, range = network.pod_cidr(), "node registered");
     let pods = pods::Pods::new(agent.clone(), network.clone());
     tokio::select! {
         error = node::heartbeat(&agent, network.pod_cidr()) => Err(error),

@@ -1,4 +1,4 @@
-//! The files of one container's log: it is put aside while it grows.
+//! On-disk layout of container logs, including rotated files.
 
 use std::{
     fs, io,
@@ -9,14 +9,15 @@ use std::{
 use serde_json::Value;
 use tripod_kube_api::meta::text;
 
-/// Where programs that collect logs look for them.
+/// The standard locations that log collectors scan.
 const POD_LOGS_DIR: &str = "/var/log/pods";
 const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
 
-/// Makes the folder of a pod's logs where everybody looks for it, with `own` as a link to it; its place.
+/// Creates a pod's log directory in the standard location, symlinks `local_dir` to it and returns
+/// its path. Falls back to creating `local_dir` itself.
 ///
 /// # Errors
-/// Neither there nor here can one be made.
+/// Fails if neither directory can be created.
 pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Value) -> io::Result<PathBuf> {
     if let Ok(existing) = fs::canonicalize(local_dir) {
         return Ok(existing);
@@ -27,7 +28,7 @@ pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Value) -> io::Result<PathBu
     let target =
         Path::new(POD_LOGS_DIR).join(format!("{namespace}_{name}_{}", get("metadata.uid")));
     if fs::create_dir_all(&target).is_ok() {
-        // It may lead to a folder that somebody has removed.
+        // Remove any dangling symlink.
         let _ = fs::remove_file(local_dir);
         symlink(&target, local_dir)?;
         return Ok(target);
@@ -36,7 +37,7 @@ pub(crate) fn create_pod_dir(local_dir: &Path, pod: &Value) -> io::Result<PathBu
     Ok(local_dir.to_owned())
 }
 
-/// Shows the log of a container that has started under the name that collectors read its pod from.
+/// Symlinks a container's log under the name from which log collectors derive the pod.
 pub(crate) fn link_container_log(dir: &Path, pod: &Value, container: &str, attempt: u32, id: &str) {
     let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
     let link =
@@ -46,11 +47,11 @@ pub(crate) fn link_container_log(dir: &Path, pod: &Value, container: &str, attem
         return;
     }
     if let Err(error) = fs::create_dir_all(CONTAINER_LOGS_DIR).and_then(|()| symlink(log, &link)) {
-        tracing::debug!(%error, link = %link.display(), "log collectors do not find a container");
+        tracing::debug!(%error, link = %link.display(), "failed to create container log symlink");
     }
 }
 
-/// Removes the links to some logs.
+/// Removes the log symlinks whose target matches the predicate.
 fn unlink(should_remove: impl Fn(&Path) -> bool) {
     for link in fs::read_dir(CONTAINER_LOGS_DIR).into_iter().flatten().flatten() {
         if fs::read_link(link.path()).is_ok_and(|log| should_remove(&log)) {
@@ -59,21 +60,21 @@ fn unlink(should_remove: impl Fn(&Path) -> bool) {
     }
 }
 
-/// Removes all logs of a pod, by the folder that [`create_pod_dir`] was given.
+/// Removes all logs of a pod. `local_dir` is the path passed to [`create_pod_dir`].
 pub(crate) fn remove_all(local_dir: &Path) {
     if let Ok(target) = fs::canonicalize(local_dir) {
         unlink(|linked| linked.starts_with(&target));
         let _ = fs::remove_dir_all(target);
     }
-    // Nothing is left where it was no link.
+    // Already removed if it was not a symlink.
     let _ = fs::remove_file(local_dir);
 }
 
-/// The attempts of a container that have a log, in order.
+/// Returns the container attempts that have a log, in ascending order.
 pub(crate) fn attempts(dir: &Path) -> Vec<u32> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut attempts: Vec<u32> = entries
-        // For a moment there may be only files that were put aside.
+        // During rotation, only rotated files may exist.
         .filter_map(|entry| entry.file_name().to_str()?.split_once(".log")?.0.parse().ok())
         .collect();
     attempts.sort_unstable();
@@ -81,7 +82,7 @@ pub(crate) fn attempts(dir: &Path) -> Vec<u32> {
     attempts
 }
 
-/// The files of one attempt, the oldest first.
+/// Returns the log files of one attempt, oldest first.
 pub(crate) fn files(dir: &Path, attempt: u32) -> Vec<PathBuf> {
     let prefix = format!("{attempt}.log.");
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -94,12 +95,12 @@ pub(crate) fn files(dir: &Path, attempt: u32) -> Vec<PathBuf> {
     paths
 }
 
-/// Removes the log of one attempt, and what leads to it.
+/// Removes the log files and symlinks of one attempt.
 pub(crate) fn remove(dir: &Path, attempt: u32) {
     let log = fs::canonicalize(dir).unwrap_or_default().join(format!("{attempt}.log"));
     unlink(|linked| linked == log);
     for file in files(dir, attempt) {
-        // Gone already.
+        // The file may already be gone.
         let _ = fs::remove_file(file);
     }
 }

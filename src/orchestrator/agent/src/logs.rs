@@ -1,4 +1,5 @@
-//! Logs of containers, as the engine writes them: a time, a stream, a mark for parts of lines, and the text.
+//! Reads and rotates container logs. Each line is in CRI format: timestamp, stream, partial-line
+//! tag, message.
 
 use std::{
     collections::VecDeque,
@@ -23,17 +24,17 @@ use crate::{
     pod::pod_log_dir,
 };
 
-/// Time between two looks at a log that is followed.
+/// Poll interval when following a log.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// Looks for a log that the engine opens again.
+/// Attempts to open a log while the runtime reopens it after rotation.
 const REOPEN_ATTEMPTS_MAX: u32 = 10;
-/// Bytes from which a log is put aside, and how many such files stay; as in Kubernetes.
+/// Rotation size and number of files kept. These match the kubelet defaults.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 5;
-/// Time between two looks whether one has become too long.
+/// Interval between log size checks.
 const ROTATE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What somebody wants to read.
+/// Options of a log request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogOptions {
     follow: bool,
@@ -63,7 +64,7 @@ impl LogOptions {
         }
     }
 
-    /// One line of the file as the reader wants it; none if it is too old.
+    /// Formats a log line for the client. Returns `None` if it is malformed or too old.
     fn format_line(&self, line: &str) -> Option<String> {
         let mut fields = line.splitn(4, ' ');
         let (timestamp, _, tag, message) =
@@ -83,7 +84,7 @@ impl LogOptions {
 /// Finds the log of a container.
 ///
 /// # Errors
-/// Why there is none, in Kubernetes' words.
+/// Returns the kubelet's error message if there is no such log.
 pub(crate) fn find(
     agent: &AgentContext,
     uid: &str,
@@ -106,7 +107,7 @@ pub(crate) fn find(
     }
 }
 
-/// Writes a log to whoever reads it, and goes on with it if asked to.
+/// Streams a log to `writer`, following it if requested.
 pub(crate) async fn send(
     agent: &AgentContext,
     uid: &str,
@@ -116,7 +117,7 @@ pub(crate) async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let path = dir.join(format!("{attempt}.log"));
-    // Opened first: if it is put aside now, it is still the one to go on with.
+    // Open first, so that the handle stays valid across a concurrent rotation.
     let mut file = open(&path).await?;
     let mut lines = VecDeque::new();
     let mut push_lines = |text: &[u8]| {
@@ -140,7 +141,7 @@ pub(crate) async fn send(
         return Ok(());
     }
     while remaining > 0 {
-        // Asked before reading: what was written before the end is not missed.
+        // Check before reading, so that output written just before exit is not missed.
         let running = is_running(agent, uid, container, attempt).await;
         let is_rotated = fs::metadata(&path)
             .is_ok_and(|current| file.metadata().is_ok_and(|opened| opened.ino() != current.ino()));
@@ -163,7 +164,7 @@ pub(crate) async fn send(
     Ok(())
 }
 
-/// Opens a log; one that was just put aside begins anew in a moment.
+/// Opens a log, retrying while it is missing just after rotation.
 async fn open(path: &Path) -> io::Result<fs::File> {
     for _ in 0..REOPEN_ATTEMPTS_MAX {
         match fs::File::open(path) {
@@ -174,7 +175,7 @@ async fn open(path: &Path) -> io::Result<fs::File> {
     fs::File::open(path)
 }
 
-/// Takes the lines that are complete; the rest stays.
+/// Removes and returns all complete lines.
 fn take_complete_lines(text: &mut Vec<u8>) -> Vec<u8> {
     let end = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     text.drain(..end).collect()
@@ -191,7 +192,7 @@ async fn write(
     writer.flush().await
 }
 
-/// The container has not ended.
+/// Returns whether the container has not exited.
 async fn is_running(agent: &AgentContext, uid: &str, container: &str, attempt: u32) -> bool {
     let Ok(response) = agent.runtime.list_containers(proto::ListContainersRequest {}).await else {
         return true;
@@ -207,7 +208,7 @@ async fn is_running(agent: &AgentContext, uid: &str, container: &str, attempt: u
     })
 }
 
-/// Puts long logs aside, and lets old ones go; never returns.
+/// Rotates large logs and deletes old files. Never returns.
 pub(crate) async fn rotate(agent: &AgentContext) {
     loop {
         sleep(ROTATE_INTERVAL).await;
@@ -235,7 +236,7 @@ pub(crate) async fn rotate(agent: &AgentContext) {
                 let request =
                     proto::ReopenContainerLogRequest { container_id: container.id.clone() };
                 if let Err(error) = agent.runtime.reopen_container_log(request).await {
-                    tracing::warn!(%error, "a log was put aside and not opened again");
+                    tracing::warn!(%error, "failed to reopen container log after rotation");
                 }
             }
             let paths = files(&dir, metadata.attempt);

@@ -1,8 +1,8 @@
-//! The pods' network on this node: a bridge for their addresses, routes to the other nodes' pods, services in one table
-//! of nftables, names on the cluster's DNS address.
+//! Pod networking on this node: the pod bridge, routes to other nodes' pods, an nftables table for
+//! Services, and cluster DNS.
 //!
-//! Everything is derived from services, their endpoints and nodes as they are now, and written as a whole: what somebody
-//! else has changed is put right at the next look.
+//! The configuration is derived from the current Services, EndpointSlices and Nodes and applied as
+//! a whole. A periodic resync repairs external changes.
 
 mod dns;
 mod proxy;
@@ -31,28 +31,28 @@ use crate::{
 
 /// The bridge of this node's pods.
 const BRIDGE: &str = "tripod0";
-/// Time between two looks whether everything is still in place.
+/// Interval between periodic resyncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
-/// Changes that come together are written together.
+/// Delay that batches bursts of changes into one update.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// Where the cluster's names are resolved: the tenth address of its services.
+/// Offset of the cluster DNS address in the Service CIDR.
 const DNS_ADDRESS_OFFSET: u32 = 10;
 
-/// Where names are looked up.
+/// Inputs for a pod's resolver configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DnsSettings {
-    /// The cluster's own server.
+    /// The cluster DNS address.
     pub(crate) server: String,
-    /// Its domain.
+    /// The cluster domain.
     pub(crate) domain: String,
-    /// `resolv.conf` of this machine.
+    /// Contents of the host's `resolv.conf`.
     pub(crate) host_resolv_conf: String,
 }
 
-/// The cluster as the network needs it.
+/// The cluster objects that determine the network configuration.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// By namespace and name.
+    /// Keyed by `namespace/name`.
     services: BTreeMap<String, Value>,
     slices: BTreeMap<String, Value>,
     nodes: BTreeMap<String, Value>,
@@ -84,21 +84,21 @@ impl State {
     }
 }
 
-/// What does not change while the agent runs.
+/// Network settings that are fixed for the agent's lifetime.
 #[derive(Clone, Debug)]
 struct NetworkConfig {
-    /// Addresses of this node's pods.
+    /// This node's pod CIDR.
     node_cidr: String,
-    /// Addresses of all pods.
+    /// The cluster-wide pod CIDR.
     cluster_cidr: String,
-    /// Addresses of services.
+    /// The range of Service cluster IPs.
     service_cidr: String,
-    /// Where names are resolved, and the API is reached from pods.
+    /// Address of the DNS server and the API server proxy.
     dns: Ipv4Addr,
     domain: String,
 }
 
-/// See the module. Cheap to clone.
+/// Manages this node's pod network. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     agent: AgentContext,
@@ -106,7 +106,7 @@ pub(crate) struct Network {
     config: Arc<NetworkConfig>,
 }
 
-/// Runs a program of the system; what it says if it fails.
+/// Runs a command and returns its stdout, or its stderr on failure.
 async fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let mut child = Command::new(program)
         .args(arguments)
@@ -134,27 +134,28 @@ fn set_sysctl(path: &str, value: &str) -> bool {
         || std::fs::read_to_string(path).is_ok_and(|current| current.trim() == value)
 }
 
-/// The range with so many bits around an address.
+/// Returns the CIDR with prefix length `bits` that contains `address`.
 fn enclosing_cidr(address: Ipv4Addr, bits: u8) -> String {
     Ipv4Net::new_assert(address, bits).trunc().to_string()
 }
 
 impl Network {
-    /// Prepares this machine: the list of plugins for the engine, forwarding, the DNS address.
+    /// Prepares the host: CNI configuration, IP forwarding and the DNS address.
     pub(crate) async fn start(agent: &AgentContext, node: &Value) -> Result<Self, Error> {
         let node_cidr = text(node, "spec.podCIDR").to_owned();
         let base: Ipv4Addr = node_cidr.parse().map(|cidr: Ipv4Net| cidr.addr()).map_err(|_| {
-            Error::Preflight(format!("the node's range of pod addresses, {node_cidr:?}, is none"))
+            Error::Preflight(format!("node has an invalid pod CIDR: {node_cidr:?}"))
         })?;
-        // Pods that reach the API server know it by this service.
+        // The `kubernetes` Service has the first address of the Service CIDR.
         let service = agent.client.get("/api/v1/namespaces/default/services/kubernetes").await?;
         let api_address: Ipv4Addr = text(&service, "spec.clusterIP").parse().map_err(|_| {
             Error::Preflight(
-                "the service 'kubernetes' has no address: does a leader run?".to_owned(),
+                "service 'kubernetes' has no cluster IP; check that the cluster has a leader"
+                    .to_owned(),
             )
         })?;
         let dns = Ipv4Addr::from(u32::from(api_address) - 1 + DNS_ADDRESS_OFFSET);
-        // Clusters from before do not say it: theirs are so large.
+        // Older clusters lack the annotations and always use a /16.
         let annotated_cidr = |name: &str, fallback_address| {
             let annotation = node["metadata"]["annotations"][name].as_str();
             annotation.map_or_else(|| enclosing_cidr(fallback_address, 16), str::to_owned)
@@ -183,7 +184,7 @@ impl Network {
             .map_err(io_error(format!("write {}", file.display())))?;
         if !set_sysctl("/proc/sys/net/ipv4/ip_forward", "1") {
             return Err(Error::Preflight(
-                "this machine may not forward packets: sysctl net.ipv4.ip_forward=1".to_owned(),
+                "failed to enable IP forwarding: run sysctl net.ipv4.ip_forward=1".to_owned(),
             ));
         }
         let _ = run_command("modprobe", &["br_netfilter"], "").await;
@@ -200,7 +201,7 @@ impl Network {
         &self.config.node_cidr
     }
 
-    /// How the pods of this node look up names.
+    /// Returns the DNS settings for pods on this node.
     pub(crate) fn dns_settings(&self) -> DnsSettings {
         DnsSettings {
             server: self.config.dns.to_string(),
@@ -209,7 +210,7 @@ impl Network {
         }
     }
 
-    /// Variables that tell a pod's containers of the services that are there when they start.
+    /// Returns the environment variables that describe the current Services to a pod.
     pub(crate) fn service_env(&self, pod: &Value) -> Vec<(String, String)> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let namespace = text(pod, "metadata.namespace");
@@ -222,7 +223,7 @@ impl Network {
         state.services.values().filter(is_linked).flat_map(service_env_vars).collect()
     }
 
-    /// Follows the cluster and keeps this machine's network as it should be; never returns.
+    /// Watches the cluster and reconciles the host network. Never returns.
     pub(crate) async fn run(&self) {
         let client = &self.agent.client;
         let mut watches = [
@@ -261,7 +262,7 @@ impl Network {
         }
     }
 
-    /// Other members, by the endpoints of the API's own service.
+    /// Discovers other members from the endpoints of the `kubernetes` Service.
     fn discover_servers(&self) {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let is_api = |slice: &&Value| {
@@ -282,9 +283,9 @@ impl Network {
         }
     }
 
-    /// Writes rules and routes where they differ from what is there.
+    /// Applies the rules and routes that have changed.
     async fn apply(&self, applied_rules: &mut String) {
-        // Containers on one bridge meet past the machine's own rules, unless this is on.
+        // Without this sysctl, bridged traffic bypasses netfilter.
         let has_bridge_netfilter = set_sysctl("/proc/sys/net/bridge/bridge-nf-call-iptables", "1");
         let (rules, routes) = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
@@ -306,7 +307,7 @@ impl Network {
             match run_command("nft", &["-f", "-"], &rules).await {
                 Ok(_) => *applied_rules = rules,
                 Err(reason) => {
-                    tracing::error!(reason, "the rules for services were not taken");
+                    tracing::error!(reason, "failed to apply nftables rules for services");
                     applied_rules.clear();
                 }
             }
@@ -318,11 +319,11 @@ impl Network {
                 && let Err(reason) =
                     run_command("ip", &["route", "replace", &range, "via", &via], "").await
             {
-                tracing::warn!(reason, "the pods of another node cannot be reached from here");
+                tracing::warn!(reason, "failed to add route to another node's pod CIDR");
             }
         }
         if !route_table.contains("default ") && !route_table.contains(&self.config.service_cidr) {
-            // Without any way out, packets to services are dropped before they are rewritten.
+            // Without a route, packets to Services are dropped before DNAT.
             let _ = run_command(
                 "ip",
                 &["route", "replace", &self.config.service_cidr, "dev", "lo"],
@@ -332,7 +333,7 @@ impl Network {
         }
     }
 
-    /// Docker and others drop what they do not know: pods are let through.
+    /// Accepts pod traffic in the FORWARD chain, which Docker and others set to drop by default.
     async fn allow_forwarding(&self) {
         let Ok(chain) = run_command("nft", &["list", "chain", "ip", "filter", "FORWARD"], "").await
         else {
@@ -347,7 +348,8 @@ impl Network {
                 if let Err(reason) = run_command("nft", &["-f", "-"], &rule).await {
                     tracing::warn!(
                         reason,
-                        "pods may not reach other nodes: the chain FORWARD is closed"
+                        "failed to allow pod traffic in the FORWARD chain; cross-node \
+                         traffic may be dropped"
                     );
                 }
             }
@@ -355,7 +357,7 @@ impl Network {
     }
 }
 
-/// The pods' and services' ranges must not be in use on this machine.
+/// Fails if the pod or Service CIDR overlaps a host network.
 async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
     let links = run_command("ip", &["-4", "-json", "address", "show"], "")
         .await
@@ -382,7 +384,8 @@ async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
             ] {
                 if overlaps(&range, cluster_range) {
                     return Err(Error::Preflight(format!(
-                        "this machine is in {range} ({name}), which overlaps the cluster's {cluster_range}: start the cluster with another {flag}"
+                        "host network {range} ({name}) overlaps the cluster range \
+                         {cluster_range}: start the cluster with a different {flag}"
                     )));
                 }
             }
@@ -391,7 +394,7 @@ async fn check_cidr_overlap(config: &NetworkConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// `WEB_SERVICE_HOST` and its kin, as Docker's links had them.
+/// Returns `<NAME>_SERVICE_HOST` and the related Docker link variables for a Service.
 fn service_env_vars(service: &Value) -> Vec<(String, String)> {
     let address = text(service, "spec.clusterIP");
     let Some(first) =

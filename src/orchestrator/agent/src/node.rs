@@ -1,4 +1,4 @@
-//! This machine as a node: what it has, that it lives.
+//! Node registration, status and heartbeat.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -11,17 +11,17 @@ use tripod_kube_api::{
 
 use crate::{AgentContext, Client, Error, RETRY_INTERVAL, client::now, cri::proto};
 
-/// Time between two heartbeats.
+/// Interval between node Lease renewals.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// How long one counts, in seconds, for those who read the lease.
+/// `leaseDurationSeconds` of the node Lease.
 const LEASE_DURATION_S: i64 = 40;
-/// Time between two reports of the whole status without a change.
+/// Interval between status reports when nothing has changed.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
-/// Memory kept from pods: for the machine itself.
+/// Memory reserved for the system and excluded from allocatable.
 const RESERVED_BYTES: u64 = 256 << 20;
 const PODS_MAX: &str = "110";
 
-/// The address from which this machine reaches the API server; no packet is sent.
+/// Returns the source address of the route to the API server. Sends no packets.
 pub(crate) fn detect_address(client: &Client) -> Option<Ipv4Addr> {
     let servers = client.config().servers;
     let targets = servers.iter().map(String::as_str).chain(["192.0.2.1:9"]);
@@ -43,7 +43,7 @@ fn read_trimmed(path: &str) -> String {
     std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
-/// Bytes of memory, from `/proc/meminfo`.
+/// Returns the total memory in bytes, from `/proc/meminfo`.
 pub(crate) fn total_memory() -> u64 {
     let info = read_trimmed("/proc/meminfo");
     let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"));
@@ -62,7 +62,7 @@ pub(crate) fn capacity_and_allocatable(options: &crate::Options) -> [Value; 2] {
     })
 }
 
-/// The whole status as it is now.
+/// Builds the current node status.
 async fn status(agent: &AgentContext) -> Value {
     let version = agent.runtime.version(proto::VersionRequest { version: "v1".to_owned() }).await;
     let runtime = version.as_ref().map_or_else(
@@ -74,7 +74,7 @@ async fn status(agent: &AgentContext) -> Value {
         Err(error) => vec![proto::RuntimeCondition {
             r#type: "RuntimeReady".to_owned(),
             status: false,
-            reason: "EngineDoesNotAnswer".to_owned(),
+            reason: "RuntimeUnreachable".to_owned(),
             message: error.to_string(),
         }],
     };
@@ -85,7 +85,7 @@ async fn status(agent: &AgentContext) -> Value {
                 "lastTransitionTime": timestamp })
     };
     let ready = match failing {
-        None => condition("Ready", "True", "KubeletReady", "the agent and its engine are ready"),
+        None => condition("Ready", "True", "KubeletReady", "agent and container runtime are ready"),
         Some(failing) => condition(
             "Ready",
             "False",
@@ -130,8 +130,8 @@ fn architecture() -> &'static str {
     }
 }
 
-/// Makes the node, or takes it up again; returns once it has its range of pod addresses: the one that it `had`, if that is
-/// still free.
+/// Creates the Node or reuses the existing one, and waits until it has a pod CIDR. Reclaims
+/// `previous_cidr` if it is still free.
 pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Result<Value, Error> {
     let name = &agent.options.name;
     let mut labels = json!({
@@ -151,7 +151,7 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
                 let is_free = |nodes: Value| {
                     items(&nodes, "items").all(|other| text(other, "spec.podCIDR") != previous_cidr)
                 };
-                // Where nobody says so it is not free.
+                // If the list fails, assume the CIDR is taken.
                 if !previous_cidr.is_empty()
                     && agent.client.get("/api/v1/nodes").await.is_ok_and(is_free)
                 {
@@ -165,13 +165,13 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
             Ok(node) if !text(&node, "spec.podCIDR").is_empty() => {
                 let patch = json!({ "metadata": { "labels": labels } });
                 if let Err(error) = agent.client.merge_patch(&path, &patch).await {
-                    tracing::warn!(%error, "the node keeps its old labels");
+                    tracing::warn!(%error, "failed to update node labels");
                 }
                 return Ok(node);
             }
             Ok(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             Err(error) if error.is_transient() || error.is_conflict() => {
-                tracing::info!(%error, "the node is not registered yet");
+                tracing::info!(%error, "failed to register node; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
@@ -179,7 +179,8 @@ pub(crate) async fn register(agent: &AgentContext, previous_cidr: &str) -> Resul
     }
 }
 
-/// Says that the node lives, again and again; returns when the cluster no longer wants it, or has given its `range` away.
+/// Renews the node Lease and reports status. Returns only if the node was deleted and cannot
+/// re-register with `pod_cidr`.
 pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
     let name = &agent.options.name;
     let leases_path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -201,7 +202,7 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
             renewed = agent.client.create(leases_path, &lease).await;
         }
         if let Err(error) = renewed {
-            tracing::warn!(%error, "the heartbeat did not arrive");
+            tracing::warn!(%error, "failed to renew node lease");
             ticker.reset_after(RETRY_INTERVAL);
             continue;
         }
@@ -210,7 +211,7 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
         if stripped == last
             && reported_at.is_some_and(|instant| instant.elapsed() < STATUS_REPORT_INTERVAL)
         {
-            // A leader that missed us says so in the status: then it is to be corrected at once.
+            // If the leader marked the node not ready after missed heartbeats, correct that now.
             let current = agent.client.get(&format!("/api/v1/nodes/{name}")).await;
             if current.is_ok_and(|node| tripod_kube_api::meta::is_condition_true(&node, "Ready")) {
                 continue;
@@ -226,19 +227,19 @@ pub(crate) async fn heartbeat(agent: &AgentContext, pod_cidr: &str) -> Error {
                 Ok(node) if text(&node, "spec.podCIDR") == pod_cidr => {}
                 Ok(_) => {
                     let message = format!(
-                        "this node was deleted, and another one has its pod addresses, {pod_cidr}: remove its pods and \
-                             start it again"
+                        "this node was deleted and its pod CIDR {pod_cidr} was reassigned: \
+                         remove its pods and restart the agent"
                     );
                     return Error::Preflight(message);
                 }
                 Err(error) => return error,
             },
-            Err(error) => tracing::warn!(%error, "the status did not arrive"),
+            Err(error) => tracing::warn!(%error, "failed to update node status"),
         }
     }
 }
 
-/// A status without its times.
+/// Returns the status without condition timestamps, for comparison.
 fn strip_timestamps(status: &Value) -> Value {
     let mut stripped = status.clone();
     for condition in stripped["conditions"].as_array_mut().into_iter().flatten() {

@@ -1,4 +1,5 @@
-//! One pod on this node: a worker looks at what runs, asks [`plan`] for the next step, takes it, and reports.
+//! The per-pod worker. It observes the runtime, gets the next step from [`plan`], executes it and
+//! reports status.
 
 pub(crate) mod config;
 mod environment;
@@ -28,35 +29,35 @@ use crate::{
     network::Network,
 };
 
-/// Labels by which the engine's things are found again.
+/// Labels that map sandboxes and containers back to their pod.
 pub(crate) const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
 pub(crate) const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
-/// Longest time without a look at the pod.
+/// Maximum time between syncs of a pod.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// After this time the engine knows whether a container that failed had run out of memory, in seconds.
+/// Seconds the runtime may take to report that a failed container was OOM-killed.
 const EXIT_REASON_DELAY_S: i64 = 3;
-/// Time between two looks at ConfigMaps and Secrets in volumes.
+/// Interval between refreshes of ConfigMap and Secret volumes.
 const VOLUME_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The folder of a pod.
+/// Returns the pod's data directory.
 pub(crate) fn pod_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("pods").join(uid)
 }
 
-/// The folder of its containers' logs.
+/// Returns the pod's log directory.
 pub(crate) fn pod_log_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     agent.options.dir.join("logs").join(uid)
 }
 
-/// Sees to one pod until it is gone from here.
+/// Manages one pod until it has been removed from this node.
 pub(crate) struct Worker {
     pub(crate) agent: AgentContext,
     pub(crate) network: Network,
     pub(crate) uid: String,
-    /// The pod as the cluster wants it; `None` once it is not there any more.
+    /// The desired pod, or `None` once it is deleted from the API server.
     pub(crate) desired: watch::Receiver<Option<Arc<Value>>>,
-    /// Told when something changed in the engine.
+    /// Notified when the pod's sandboxes or containers change.
     pub(crate) runtime_changed: Arc<Notify>,
 }
 
@@ -71,7 +72,7 @@ impl Worker {
             let observed = match self.observe(&mut worker_state).await {
                 Ok(observed) => observed,
                 Err(error) => {
-                    tracing::debug!(%error, uid = self.uid, "the engine does not say what runs");
+                    tracing::debug!(%error, uid = self.uid, "failed to get pod state from container runtime");
                     tokio::time::sleep(Duration::from_secs(1)).await;
                     continue;
                 }
@@ -88,7 +89,7 @@ impl Worker {
             let mut is_reported = true;
             if let Some(pod) = &pod {
                 let status = status::build(pod, &observed, &worker_state, self.agent.address, now);
-                // Once its containers are cleared away, what was said of them last stays true.
+                // Once the containers are removed, keep the last reported status.
                 let is_cleaned_up = is_terminating(pod) && observed.containers.is_empty();
                 if status != reported && !is_cleaned_up {
                     is_reported = self.report_status(pod, &status).await;
@@ -121,7 +122,7 @@ impl Worker {
             }) {
                 refreshed = Instant::now();
                 if let Err(reason) = volumes::mount(&self.agent, pod).await {
-                    tracing::debug!(reason, uid = self.uid, "the volumes were not refreshed");
+                    tracing::debug!(reason, uid = self.uid, "failed to refresh volumes");
                 }
             }
             tokio::select! {
@@ -133,7 +134,7 @@ impl Worker {
         }
     }
 
-    /// What there is of the pod in the engine.
+    /// Reads the pod's sandboxes and containers from the runtime.
     async fn observe(&self, worker_state: &mut WorkerState) -> Result<ObservedPod, CriError> {
         let runtime = &self.agent.runtime;
         let belongs_to_pod = |labels: &std::collections::HashMap<String, String>| {
@@ -196,7 +197,7 @@ impl Worker {
         Ok(observed)
     }
 
-    /// Shows the logs of containers that an agent from before has started.
+    /// Creates log symlinks for containers started by a previous agent process.
     fn link_logs(&self, pod: &Value, observed: &ObservedPod) {
         let Ok(dir) = std::fs::canonicalize(pod_log_dir(&self.agent, &self.uid)) else { return };
         for container in observed.containers.iter().filter(|container| container.is_running) {
@@ -210,7 +211,7 @@ impl Worker {
         }
     }
 
-    /// Tells people of containers that wait because they failed again.
+    /// Records an Event for each container that has entered CrashLoopBackOff.
     fn record_backoff_events(&self, pod: &Value, old_status: &Value, new_status: &Value) {
         let is_backing_off =
             |status: &&Value| text(status, "state.waiting.reason") == "CrashLoopBackOff";
@@ -238,7 +239,7 @@ impl Worker {
         }
     }
 
-    /// Tells the cluster how the pod is; whether it arrived.
+    /// Updates the pod status. Returns `false` if the update must be retried.
     async fn report_status(&self, pod: &Value, status: &Value) -> bool {
         let (namespace, name) = (text(pod, "metadata.namespace"), text(pod, "metadata.name"));
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
@@ -247,16 +248,16 @@ impl Worker {
             Ok(_) => true,
             Err(error) if error.is_not_found() => true,
             Err(error) => {
-                tracing::debug!(%error, name, "the pod's status did not arrive");
+                tracing::debug!(%error, name, "failed to update pod status");
                 false
             }
         }
     }
 
-    /// Nothing runs any more: clears up and lets the cluster forget the pod. Whether that is done.
+    /// Cleans up a stopped pod and deletes its API object. Returns `false` if this must be retried.
     async fn finish(&self, pod: Option<&Value>) -> bool {
         if let Err(error) = volumes::unmount(&self.agent, &self.uid) {
-            tracing::warn!(%error, uid = self.uid, "the pod's folder stays");
+            tracing::warn!(%error, uid = self.uid, "failed to remove pod directory");
         }
         log_files::remove_all(&pod_log_dir(&self.agent, &self.uid));
         let Some(pod) = pod else { return true };
@@ -271,14 +272,14 @@ impl Worker {
             Ok(_) => true,
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             Err(error) => {
-                tracing::debug!(%error, name, "the pod cannot be let go yet");
+                tracing::debug!(%error, name, "failed to delete pod");
                 false
             }
         }
     }
 }
 
-/// Whether the engine has said all of how a container ended.
+/// Returns `false` while the runtime may still change the container's exit reason.
 fn is_status_final(instance: &ContainerInstance, now: i64) -> bool {
     instance
         .exit
@@ -314,7 +315,7 @@ fn container_from_status(sandbox: &str, status: proto::ContainerStatus) -> Conta
     }
 }
 
-/// The containers of a pod by name, for those who look one up.
+/// Returns the latest attempt of each container, by name.
 pub(crate) fn latest_by_name(
     containers: &[ContainerInstance],
 ) -> BTreeMap<&str, &ContainerInstance> {

@@ -1,4 +1,4 @@
-//! The pods of this node: a worker for each.
+//! Watches the pods bound to this node and runs one worker for each.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     pod::{POD_UID_LABEL, Worker},
 };
 
-/// Time between two looks at the engine, which tells nothing by itself.
+/// Interval for polling the runtime, which does not push state changes.
 const RELIST_INTERVAL: Duration = Duration::from_millis(250);
 
 struct WorkerHandle {
@@ -26,7 +26,7 @@ struct WorkerHandle {
     task: JoinHandle<()>,
 }
 
-/// See the module.
+/// The pod workers of this node, by pod UID.
 pub(crate) struct Pods {
     agent: AgentContext,
     network: Network,
@@ -38,7 +38,7 @@ impl Pods {
         Self { agent, network, workers: HashMap::new() }
     }
 
-    /// Never returns.
+    /// Dispatches pod and runtime changes to the workers. Never returns.
     pub(crate) async fn run(mut self) {
         let path =
             format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.agent.options.name);
@@ -90,7 +90,8 @@ impl Pods {
         }
     }
 
-    /// The whole list: what runs here and is not in it goes, also what an earlier agent began.
+    /// Applies a full pod list. Tears down all other pods, including those started by a previous
+    /// agent process.
     async fn replace_all(&mut self, listed: Vec<Value>) {
         let uids: Vec<String> =
             listed.iter().map(|pod| text(pod, "metadata.uid").to_owned()).collect();
@@ -107,7 +108,7 @@ impl Pods {
             if let Some(uid) =
                 sandbox.labels.get(POD_UID_LABEL).filter(|uid| !self.workers.contains_key(*uid))
             {
-                tracing::info!(uid, "a pod runs here that the cluster does not want");
+                tracing::info!(uid, "removing orphaned pod");
                 self.spawn_worker(&uid.clone(), None);
             }
         }

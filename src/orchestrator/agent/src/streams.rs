@@ -1,8 +1,9 @@
-//! Bytes between containers and whoever asks for them.
+//! Serves logs, exec, attach and port-forward over reverse tunnels.
 //!
-//! The agent keeps a connection to every member, on which requests come as lines of JSON. For each it dials a new
-//! connection, says in one line whether it can, and then carries bytes. Exec and attach have frames: a channel, a length
-//! of four bytes, the content; channels are those of Kubernetes' websockets.
+//! The agent keeps a tunnel to every member and receives requests on it as JSON lines. For each
+//! request it opens a new connection, sends one status line and then streams data. Exec and attach
+//! use frames: a channel byte, a four-byte length and the payload. Channel numbers are those of the
+//! Kubernetes WebSocket protocol.
 
 mod attach;
 mod exec;
@@ -26,14 +27,14 @@ use tripod_kube_api::meta::text;
 
 use crate::{AgentContext, Stream, cri::proto, logs, pod::POD_UID_LABEL};
 
-/// Time between two looks for new members.
+/// Interval for connecting to new or disconnected members.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Silence after which a member is taken for gone; it says something more often.
+/// Idle time after which a tunnel is considered dead. Members send keepalives more often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest request, in bytes.
+/// Maximum size of a request line.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Keeps connections to all members; never returns.
+/// Maintains a tunnel to every member. Never returns.
 pub(crate) async fn serve(agent: &AgentContext) {
     let mut tunnels: std::collections::BTreeMap<String, JoinHandle<()>> =
         std::collections::BTreeMap::new();
@@ -51,7 +52,7 @@ pub(crate) async fn serve(agent: &AgentContext) {
     tokio::join!(maintain, logs::rotate(agent));
 }
 
-/// Leaves HTTP at a path of a member.
+/// Opens a connection to a member and upgrades it at `path`.
 async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<Box<dyn Stream>> {
     let stream = timeout(IDLE_TIMEOUT, agent.client.dial(server)).await??;
     let (mut sender, connection) =
@@ -74,13 +75,13 @@ async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<B
     Ok(Box::new(TokioIo::new(upgraded)))
 }
 
-/// Takes the requests of one member.
+/// Receives requests from one member until the tunnel fails.
 async fn run_tunnel(agent: AgentContext, server: String) {
     let path = format!("/tripod.io/nodes/{}/tunnel", agent.options.name);
     let stream = match upgrade(&agent, &server, &path).await {
         Ok(stream) => stream,
         Err(error) => {
-            tracing::debug!(%error, server, "no tunnel to this member yet");
+            tracing::debug!(%error, server, "failed to open tunnel to member");
             return;
         }
     };
@@ -100,13 +101,13 @@ async fn run_tunnel(agent: AgentContext, server: String) {
         let (agent, server) = (agent.clone(), server.clone());
         tokio::spawn(async move {
             if let Err(error) = handle_request(&agent, &server, &request).await {
-                tracing::debug!(%error, kind = text(&request, "kind"), "a stream ended early");
+                tracing::debug!(%error, kind = text(&request, "kind"), "stream failed");
             }
         });
     }
 }
 
-/// Serves one request over a connection of its own.
+/// Serves one request on a new connection.
 async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> io::Result<()> {
     let path = format!("/tripod.io/nodes/{}/streams/{}", agent.options.name, text(request, "id"));
     let mut stream = upgrade(agent, server, &path).await?;
@@ -122,7 +123,7 @@ async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> 
                     let (mut reader, mut writer) = tokio::io::split(&mut stream);
                     tokio::select! {
                         sent = logs::send(agent, uid, container, log, &options, &mut writer) => sent?,
-                        // The reader says nothing: it has gone.
+                        // The client sends nothing, so a completed read means it has disconnected.
                         _ = reader.read_u8() => {}
                     }
                 }
@@ -155,7 +156,7 @@ async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> 
     stream.shutdown().await
 }
 
-/// The container of a pod that runs now.
+/// Returns the ID of the pod's running container with this name.
 async fn running_container_id(agent: &AgentContext, uid: &str, name: &str) -> Option<String> {
     let containers =
         agent.runtime.list_containers(proto::ListContainersRequest {}).await.ok()?.containers;
@@ -167,10 +168,10 @@ async fn running_container_id(agent: &AgentContext, uid: &str, name: &str) -> Op
     containers.into_iter().find(is_match).map(|container| container.id)
 }
 
-/// Connects to a port as the pod itself would: on its own loopback address.
+/// Connects to a loopback port in the pod's network namespace.
 async fn connect(agent: &AgentContext, uid: &str, request: &Value) -> Result<TcpStream, String> {
     let port =
-        request["port"].as_u64().and_then(|port| u16::try_from(port).ok()).ok_or("no such port")?;
+        request["port"].as_u64().and_then(|port| u16::try_from(port).ok()).ok_or("invalid port")?;
     let sandboxes = agent
         .runtime
         .list_pod_sandbox(proto::ListPodSandboxRequest {})
@@ -180,10 +181,10 @@ async fn connect(agent: &AgentContext, uid: &str, request: &Value) -> Result<Tcp
         sandbox.labels.get(POD_UID_LABEL).is_some_and(|label| label == uid)
             && sandbox.state == i32::from(proto::PodSandboxState::SandboxReady)
     };
-    let sandbox = sandboxes.items.iter().find(is_match).ok_or("the pod does not run")?;
-    let pid = agent.runtime.sandbox_pid(&sandbox.id).await.ok_or("the pod has no process")?;
+    let sandbox = sandboxes.items.iter().find(is_match).ok_or("pod is not running")?;
+    let pid = agent.runtime.sandbox_pid(&sandbox.id).await.ok_or("pod sandbox has no process")?;
     let dial = move || -> io::Result<std::net::TcpStream> {
-        // This thread ends here: nobody else is moved.
+        // `setns` affects only this short-lived thread.
         let netns = std::fs::File::open(format!("/proc/{pid}/ns/net"))?;
         rustix::thread::move_into_link_name_space(
             std::os::fd::AsFd::as_fd(&netns),

@@ -1,7 +1,7 @@
-//! The OpenAPI documents, one for each version of a group, packed as they are sent.
+//! Generates one gzipped OpenAPI document per group version.
 //!
-//! kubectl reads three things in them: that `PATCH` of a kind takes `fieldValidation`, the kind behind a path, and
-//! the descriptions for `explain`.
+//! kubectl uses them for three things: checking that `PATCH` supports `fieldValidation`, mapping
+//! paths to kinds, and the descriptions for `explain`.
 
 use std::{collections::BTreeSet, fmt::Write as _, io::Write as _, path::Path};
 
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Definitions, kinds, short_name};
 
-/// Writes each document and the table that names them.
+/// Writes each document and the `DOCUMENTS` table.
 pub(super) fn write(out: &Path, definitions: &Definitions) {
     let mut table =
         "/// All OpenAPI documents, ordered by group.\npub static DOCUMENTS: &[Document] = &[\n"
@@ -20,13 +20,13 @@ pub(super) fn write(out: &Path, definitions: &Definitions) {
         .flat_map(|group| kinds::versions(group).into_iter().map(move |version| (*group, version)));
     for (group, version) in group_versions {
         let text = document(group, version, definitions).to_string();
-        // A fixed time, so that equal sources give equal bytes.
+        // A fixed mtime keeps the output reproducible.
         let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
-        encoder.write_all(text.as_bytes()).expect("memory can be written to");
-        let bytes = encoder.finish().expect("memory can be written to");
+        encoder.write_all(text.as_bytes()).expect("writing to a Vec cannot fail");
+        let bytes = encoder.finish().expect("writing to a Vec cannot fail");
         let file = if group.is_empty() { "core" } else { group };
         let path = out.join(format!("{file}.{version}.json.gz"));
-        std::fs::write(&path, &bytes).expect("the output folder can be written to");
+        std::fs::write(&path, &bytes).expect("failed to write to OUT_DIR");
         let hash = fnv(&bytes);
         let _ = writeln!(
             table,
@@ -37,7 +37,7 @@ pub(super) fn write(out: &Path, definitions: &Definitions) {
     super::write(&out.join("documents.rs"), &table);
 }
 
-/// FNV-1a of 64 bits: tells documents apart, nothing more.
+/// 64-bit FNV-1a, used only as a cache key.
 fn fnv(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
@@ -61,7 +61,7 @@ fn document(group: &str, version: &str, definitions: &Definitions) -> Value {
         let Some((full_name, schema)) =
             definitions.iter().find(|(full_name, _)| short_name(full_name) == name)
         else {
-            panic!("{name} is served and has no shape");
+            panic!("{name} is served but has no schema");
         };
         if !seen.insert(full_name.clone()) {
             continue;

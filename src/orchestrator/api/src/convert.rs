@@ -1,7 +1,7 @@
-//! Resources that show the same objects in two forms: each is stored in the first, and turned for readers of the other.
+//! Conversion between a resource's storage version and its other served version.
 //!
-//! Events are those of the core and of `events.k8s.io`; autoscalers have a version with one target and a newer one
-//! with many.
+//! Events are served in the core group and in `events.k8s.io`. HorizontalPodAutoscalers are served
+//! as v1, with a single CPU target, and as v2.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use crate::{
     meta::{child_object_mut, items, object_mut, text},
 };
 
-/// Fields of events: in the core, and in their own group.
+/// Event field names in the core group and in `events.k8s.io`.
 const EVENT_FIELDS: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),
@@ -20,18 +20,18 @@ const EVENT_FIELDS: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
     ("reportingComponent", "reportingController"),
 ];
-/// Where the older autoscalers keep what they have no field for.
+/// Annotations that preserve v2-only fields in a v1 autoscaler.
 const METRICS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// The resource is another form of what is stored.
+/// Returns whether `resource` differs from its storage version.
 #[must_use]
 pub fn needs_conversion(resource: &Resource) -> bool {
     let stored = resource.storage_resource();
     (stored.group, stored.version) != (resource.group, resource.version)
 }
 
-/// A stored object as readers of a resource see it.
+/// Converts a stored object to the version of `resource`.
 #[must_use]
 pub fn from_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
@@ -45,7 +45,7 @@ pub fn from_storage(resource: &Resource, mut object: Value) -> Value {
     object
 }
 
-/// An object of a resource as it is stored.
+/// Converts an object of `resource` to its storage version.
 #[must_use]
 pub fn to_storage(resource: &Resource, mut object: Value) -> Value {
     if !needs_conversion(resource) {
@@ -59,7 +59,7 @@ pub fn to_storage(resource: &Resource, mut object: Value) -> Value {
     object
 }
 
-/// A field as the stored form calls it: selectors name it.
+/// Converts a field selector path to the storage version.
 #[must_use]
 pub fn storage_field_path(resource: &Resource, name: &str) -> String {
     let (first, rest) =
@@ -85,7 +85,7 @@ fn rename_event_fields(
     }
 }
 
-/// The target that the older form has a field for.
+/// Returns the CPU utilization target, the only metric that v1 can represent.
 fn cpu_utilization(metric: &Value) -> Option<i64> {
     let is_cpu = text(metric, "type") == "Resource" && text(metric, "resource.name") == "cpu";
     metric["resource"]["target"]["averageUtilization"].as_i64().filter(|_| is_cpu)

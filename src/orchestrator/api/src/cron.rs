@@ -1,15 +1,15 @@
-//! Schedules of CronJobs: five fields, in UTC, or a fixed pause.
+//! CronJob schedules: five-field cron expressions in UTC, or a fixed interval.
 
-/// When something is due.
+/// A parsed schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// At times that fit.
+    /// Runs at the times that match a cron expression.
     Cron(CronSpec),
-    /// So many seconds after the last time.
+    /// Runs at a fixed interval, in seconds.
     Every(i64),
 }
 
-/// Times: one bit for each minute, hour and so on.
+/// A cron expression, with one bit per matching value of each field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CronSpec {
     minutes: u64,
@@ -17,21 +17,21 @@ pub struct CronSpec {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Days and weekdays are both given: either will do.
+    /// Both day of month and day of week are restricted, so matching either is enough.
     either_day: bool,
 }
 
 const MINUTE_S: i64 = 60;
 const DAY_S: i64 = 86_400;
-/// Days looked through for the next time: February 29 comes at least every eight years.
+/// Maximum number of days to search. February 29 occurs at least every eight years.
 const DAYS_MAX: i64 = 8 * 366;
-/// Longest pause, in seconds: a hundred years.
+/// Maximum `@every` interval: 100 years.
 const EVERY_MAX_S: i64 = 36_525 * DAY_S;
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// One field: `*`, `5`, `1-5`, `*/10`, and lists of those.
+/// Parses one field: `*`, `5`, `1-5`, `*/10`, or a list of these.
 fn parse_field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64, String> {
     let mut bits = 0;
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -78,7 +78,7 @@ fn parse_field(text: &str, first: u32, last: u32, names: &[&str]) -> Result<u64,
     Ok(bits)
 }
 
-/// Seconds of `1h30m` or `90s`; parts of a second do not count.
+/// Parses a duration such as `1h30m` into whole seconds.
 fn parse_duration(text: &str) -> Option<i64> {
     let (mut rest, mut seconds) = (text, 0.0);
     while !rest.is_empty() {
@@ -96,22 +96,22 @@ fn parse_duration(text: &str) -> Option<i64> {
         seconds += number.parse::<f64>().ok()? * factor;
         rest = &unit[end..];
     }
-    #[expect(clippy::cast_possible_truncation, reason = "whole seconds are wanted")]
+    #[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
     let truncated = seconds as i64;
     (!text.is_empty()).then_some(truncated.clamp(1, EVERY_MAX_S))
 }
 
 impl Schedule {
-    /// Reads `*/5 * * * *`, a word such as `@hourly`, or `@every 1h30m`.
+    /// Parses `*/5 * * * *`, a descriptor such as `@hourly`, or `@every 1h30m`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         Self::try_parse(text).ok()
     }
 
-    /// The same; or what is wrong, in the words that Kubernetes takes from its library for this.
+    /// Like [`Self::parse`], but returns the parse error.
     ///
     /// # Errors
-    /// The words.
+    /// Returns the same message as the cron library that Kubernetes uses.
     pub fn try_parse(text: &str) -> Result<Self, String> {
         if let Some(interval) = text.strip_prefix("@every ") {
             let message =
@@ -145,7 +145,7 @@ impl Schedule {
         }))
     }
 
-    /// The first time after `seconds` since 1970 at which it is due; none for a date that never comes.
+    /// Returns the first scheduled Unix time after `seconds`, or `None` if the date never occurs.
     #[must_use]
     pub fn next_after(&self, seconds: i64) -> Option<i64> {
         match self {
@@ -156,7 +156,7 @@ impl Schedule {
 }
 
 impl Schedule {
-    /// The last time after `since` and up to `now` at which it was due, in seconds since 1970.
+    /// Returns the last scheduled Unix time after `since` and no later than `now`.
     #[must_use]
     pub fn latest(&self, since: i64, now: i64) -> Option<i64> {
         match self {
@@ -174,7 +174,7 @@ impl CronSpec {
         let date = crate::time::format(day * DAY_S);
         let part =
             |range| date.get(range).and_then(|text: &str| text.parse::<u32>().ok()).unwrap_or(0);
-        // The first of January 1970 was a Thursday.
+        // January 1, 1970 was a Thursday.
         let weekday = (day + 4).rem_euclid(7);
         let (month_day_matches, weekday_matches) =
             (self.days >> part(8..10) & 1 == 1, self.weekdays >> weekday & 1 == 1);

@@ -1,6 +1,6 @@
-//! JSON bodies in: what the schema does not know, wrong types, and what Go would leave out.
+//! Decodes JSON bodies: detects unknown fields and type errors, and applies Go's `omitempty` rules.
 //!
-//! An object that passed once comes out unchanged: readers compare what they wrote with what they get.
+//! Normalization is idempotent, because clients compare what they wrote with what they read back.
 
 use std::fmt::{self, Write as _};
 
@@ -15,46 +15,47 @@ use crate::{
     schema::{Field, FieldType, Schema},
 };
 
-/// Deepest nesting of a body.
+/// Maximum nesting depth of a body.
 const DEPTH_MAX: usize = 100;
-/// Unknown and repeated fields named; more are counted only.
+/// Maximum number of unknown or duplicate fields to report.
 const WARNINGS_MAX: usize = 100;
 
-/// A body that cannot be the object it should be.
+/// An error decoding a JSON body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// No JSON.
+    /// The body is not valid JSON.
     #[error("{0}")]
     Syntax(String),
-    /// A text that cannot be what it should be, such as an amount.
+    /// A string has an invalid format, e.g. a malformed quantity.
     #[error("{0}")]
     InvalidValue(String),
-    /// Something else where a type of its own stands.
+    /// A type mismatch in a value with a custom unmarshaler.
     #[error("json: cannot unmarshal {found} into Go value of type {expected}")]
     Value {
-        /// What stands there.
+        /// The JSON type found.
         found: &'static str,
-        /// What should stand there, in Go's words.
+        /// The expected Go type.
         expected: &'static str,
     },
-    /// A value of another type. Go's text: clients show it.
+    /// A type mismatch in a struct field. Uses Go's message, which clients display.
     #[error(
         "json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {expected}"
     )]
     Type {
-        /// What stands there.
+        /// The JSON type found.
         found: String,
-        /// The type that has the field.
+        /// The type that contains the field.
         owner: &'static str,
-        /// Way to the field from the object's root.
+        /// Path of the field from the object root.
         path: String,
-        /// What should stand there, in Go's words.
+        /// The expected Go type.
         expected: String,
     },
 }
 
 impl DecodeError {
-    /// What strategic merge patches say instead: they convert values that are decoded already.
+    /// Returns the message for a strategic merge patch, where Kubernetes converts already decoded
+    /// values.
     #[must_use]
     pub fn to_patch_message(&self) -> String {
         let Self::Type { found, expected, .. } = self else { return self.to_string() };
@@ -74,10 +75,10 @@ impl DecodeError {
     }
 }
 
-/// What is wrong with a body that can be used all the same.
+/// Non-fatal problems in a body: unknown and duplicate fields.
 pub type FieldWarnings = Vec<String>;
 
-/// Reads JSON and finds repeated fields, of which the last one counts.
+/// Parses JSON and reports duplicate fields. The last occurrence wins.
 ///
 /// # Errors
 /// [`DecodeError::Syntax`].
@@ -172,11 +173,11 @@ fn join(path: &str, field: &str) -> String {
     if path.is_empty() { field.to_owned() } else { format!("{path}.{field}") }
 }
 
-/// Brings an object into the form in which Go would write it: no unknown fields, no nulls, no zeros that it leaves
-/// out. Returns the unknown fields, which are dropped.
+/// Normalizes an object to the form Go would serialize, dropping unknown fields, nulls and
+/// `omitempty` zero values. Returns the unknown fields.
 ///
 /// # Errors
-/// [`DecodeError::Type`] for the first value that cannot stand where it stands.
+/// [`DecodeError::Type`] for the first value with the wrong type.
 pub fn normalize(
     object: &mut Value,
     schema: &'static Schema,
@@ -184,7 +185,7 @@ pub fn normalize(
     let mut unknown = Vec::new();
     let mut path = String::new();
     let Value::Object(fields) = object else {
-        return Err(DecodeError::Syntax("the body is no object".to_owned()));
+        return Err(DecodeError::Syntax("request body is not a JSON object".to_owned()));
     };
     normalize_fields(fields, schema, &mut path, &mut unknown)?;
     Ok(unknown)
@@ -227,7 +228,7 @@ fn normalize_fields(
     Ok(())
 }
 
-/// What Go leaves out with `omitempty`. Structures are never empty to it.
+/// Returns whether Go's `omitempty` omits the value. Structs are never omitted.
 fn is_zero(value: &Value, field: &Field) -> bool {
     match value {
         Value::Null => true,
@@ -266,9 +267,9 @@ fn normalize_value(
             let length = path.len();
             for (name, entry) in entries.iter_mut() {
                 path.truncate(length);
-                // Brackets keep the name out of errors about types, as Go does.
+                // Bracketed keys are stripped from type errors, as in Go.
                 let _ = write!(path, "[{name}]");
-                // Go reads null as the zero of its type.
+                // Go decodes null as the zero value.
                 match inner {
                     FieldType::String | FieldType::Bytes if entry.is_null() => *entry = "".into(),
                     FieldType::Quantity if entry.is_null() => *entry = "0".into(),
@@ -303,7 +304,7 @@ fn normalize_value(
                 .as_str()
                 .map_or_else(|| quantity.to_string(), |text| text.trim().to_owned());
             let canonical = Quantity::canonical(&text);
-            // Written as a number or a text, kept as the text that everybody reads back.
+            // Quantities are accepted as numbers or strings and stored in canonical form.
             *quantity = canonical
                 .ok_or_else(|| DecodeError::InvalidValue(Quantity::parse_error(&text).to_owned()))?
                 .into();
@@ -322,7 +323,7 @@ fn normalize_value(
     Err(DecodeError::Type { found, owner: owner.go_name(), path, expected: go_type(expected) })
 }
 
-/// The first byte at which a text is no base64, as Go counts.
+/// Returns the offset that Go reports for invalid base64, or `None` if the input is valid.
 fn invalid_base64_offset(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || [b'+', b'/'].contains(byte);
@@ -338,7 +339,7 @@ fn invalid_base64_offset(text: &str) -> Option<usize> {
     }
 }
 
-/// Go names fields without the places in lists and maps.
+/// Removes list indexes and map keys from a path, as Go's errors do.
 fn strip_subscripts(path: &str) -> String {
     let mut text = String::new();
     let mut depth = 0_usize;

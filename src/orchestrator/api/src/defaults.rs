@@ -1,4 +1,4 @@
-//! What Kubernetes fills in where a user says nothing. Filling in twice changes nothing.
+//! Kubernetes API defaulting. Applying defaults is idempotent.
 
 mod pod;
 
@@ -12,14 +12,14 @@ use crate::{
 
 pub use pod::image_pull_policy;
 
-/// Sets a field that is not there.
+/// Sets a field if it is missing or null.
 pub(crate) fn set_default(map: &mut Map<String, Value>, key: &str, value: impl Into<Value>) {
     if map.get(key).is_none_or(Value::is_null) {
         map.insert(key.to_owned(), value.into());
     }
 }
 
-/// The objects of a list in `map`.
+/// Iterates over the objects in the list at `key`.
 pub(crate) fn objects_mut<'a>(
     map: &'a mut Map<String, Value>,
     key: &str,
@@ -31,7 +31,7 @@ pub(crate) fn objects_mut<'a>(
         .filter_map(Value::as_object_mut)
 }
 
-/// Fills in what is missing in an object of `resource`.
+/// Applies the defaults of `resource` to an object.
 pub fn apply_defaults(resource: &Resource, object: &mut Value) {
     match resource.kind {
         "Pod" => pod::pod(child_object_mut(object, "spec")),
@@ -85,7 +85,7 @@ pub fn apply_defaults(resource: &Resource, object: &mut Value) {
     }
 }
 
-/// Secrets may be written as text; they are kept as bytes, and whoever writes the one has the other.
+/// Moves a Secret's `stringData` into `data`, so a writer of the former owns the latter.
 pub fn merge_string_data(secret: &mut Value) {
     let Some(Value::Object(string_data)) = object_mut(secret).remove("stringData") else { return };
     let data = child_object_mut(secret, "data");
@@ -185,7 +185,7 @@ fn job(spec: &mut Map<String, Value>) {
         set_default(spec, "completions", 1);
     }
     set_default(spec, "parallelism", 1);
-    // Where each index has a limit of its own, all together have none.
+    // With a per-index limit, there is no overall limit.
     let limit = if spec.contains_key("backoffLimitPerIndex") { i64::from(i32::MAX) } else { 6 };
     set_default(spec, "backoffLimit", limit);
     set_default(spec, "completionMode", "NonIndexed");
@@ -202,7 +202,7 @@ fn cron_job(spec: &mut Map<String, Value>) {
     set_default(spec, "failedJobsHistoryLimit", 1);
     let job_template = spec.entry("jobTemplate").or_insert_with(|| json!({}));
     child_object_mut(job_template, "metadata");
-    // A job's own defaults are filled in when it is made; its pods' are, here too.
+    // Job defaults are applied when the Job is created. Only the pod template is defaulted here.
     template(child_object_mut(job_template, "spec"));
 }
 
@@ -233,7 +233,7 @@ fn service(spec: &mut Map<String, Value>) {
     }
 }
 
-/// A container's limit is the most it may have, its request the limit, or the least.
+/// The default limit falls back to `max`, and the default request to the default limit or `min`.
 fn limits(limit: &mut Map<String, Value>) {
     if limit.get("type").is_none_or(|limit_type| limit_type != "Container") {
         return;
@@ -290,7 +290,7 @@ mod tests {
         apply_defaults(resource, &mut object);
         let once = object.clone();
         apply_defaults(resource, &mut object);
-        assert_eq!(object, once, "filling in twice changes nothing");
+        assert_eq!(object, once, "defaulting must be idempotent");
         object
     }
 
@@ -304,8 +304,8 @@ mod tests {
             (&pod["restartPolicy"], &pod["dnsPolicy"]),
             (&json!("Always"), &json!("ClusterFirst"))
         );
-        assert_eq!(pod["containers"][0]["imagePullPolicy"], "Always", "no tag is latest");
-        assert!(pod.get("enableServiceLinks").is_none(), "that is filled in for pods alone");
+        assert_eq!(pod["containers"][0]["imagePullPolicy"], "Always", "a missing tag means latest");
+        assert!(pod.get("enableServiceLinks").is_none(), "only defaulted for pods");
     }
 
     #[test]

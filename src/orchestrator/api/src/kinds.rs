@@ -1,44 +1,44 @@
-//! What is served: each resource with its names, its folder in the store and its subresources.
+//! The served resources, with their names, storage key prefixes and subresources.
 //!
-//! One table for the API server, discovery, OpenAPI and the controllers; `build.rs` reads it too. The names and
-//! folders are those of a Kubernetes API server, so that either can read what the other has stored.
+//! This table is shared by the API server, discovery, OpenAPI, the controllers and the build
+//! script. Names and key prefixes match kube-apiserver, so each can read the other's data.
 
-/// Another group's kind that a subresource speaks: group, version, kind.
+/// Group, version and kind.
 type GroupVersionKind = (&'static str, &'static str, &'static str);
 
-/// Something below an object's path.
+/// A subresource, such as `status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subresource {
-    /// Last part of the path.
+    /// The last path segment.
     pub name: &'static str,
-    /// What it takes and answers, where that is not the object itself.
+    /// The request and response kind, if it differs from the parent's.
     pub kind: Option<GroupVersionKind>,
-    /// Verbs in discovery's order.
+    /// Supported verbs, in discovery order.
     pub verbs: &'static [&'static str],
 }
 
 /// One resource in one version of its group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Resource {
-    /// API group, empty for the core.
+    /// API group; empty for the core group.
     pub group: &'static str,
     /// Version, such as `v1`.
     pub version: &'static str,
-    /// `Pod`.
+    /// Kind, such as `Pod`.
     pub kind: &'static str,
-    /// `pods`.
+    /// Plural name, such as `pods`.
     pub plural: &'static str,
-    /// `po`.
+    /// Short names, such as `po`.
     pub short_names: &'static [&'static str],
-    /// It belongs to `kubectl get all`.
+    /// Whether `kubectl get all` includes the resource.
     pub is_in_all: bool,
-    /// Its objects lie in namespaces.
+    /// Whether the resource is namespaced.
     pub is_namespaced: bool,
-    /// Its folder below `/registry/`; empty where nothing is stored.
+    /// Key prefix under `/registry/`; empty if the resource is not stored.
     pub key_prefix: &'static str,
-    /// What lies below an object.
+    /// The resource's subresources.
     pub subresources: &'static [Subresource],
-    /// Fields that a field selector may name besides name and namespace.
+    /// Fields supported in field selectors, in addition to name and namespace.
     pub fields: &'static [&'static str],
 }
 
@@ -106,7 +106,7 @@ impl Resource {
         self
     }
 
-    /// `v1` or `apps/v1`.
+    /// Returns the `apiVersion`, such as `v1` or `apps/v1`.
     #[must_use]
     pub fn api_version(&self) -> String {
         if self.group.is_empty() {
@@ -116,7 +116,7 @@ impl Resource {
         }
     }
 
-    /// The name in error messages: `pods` or `deployments.apps`.
+    /// Returns the name used in errors, such as `pods` or `deployments.apps`.
     #[must_use]
     pub fn qualified_name(&self) -> String {
         if self.group.is_empty() {
@@ -126,42 +126,42 @@ impl Resource {
         }
     }
 
-    /// Its name in the tables of shapes: `core.v1.Pod`.
+    /// Returns the schema name, such as `core.v1.Pod`.
     #[must_use]
     pub fn schema_name(&self) -> String {
         schema_name(self.group, self.version, self.kind)
     }
 
-    /// Something is stored; else it is only asked, as a review is.
+    /// Returns whether objects are persisted. Reviews, for example, are not.
     #[must_use]
     pub fn is_stored(&self) -> bool {
         !self.key_prefix.is_empty()
     }
 
-    /// The resource in whose form its objects are stored: the first of those that share a folder.
+    /// Returns the storage version: the first resource with the same key prefix.
     #[must_use]
     pub fn storage_resource(&self) -> &'static Self {
         let found = RESOURCES.iter().find(|resource| {
             resource.key_prefix == self.key_prefix && resource.plural == self.plural
         });
-        found.expect("it is one of them")
+        found.expect("every resource is in RESOURCES")
     }
 
-    /// It has the subresource.
+    /// Returns whether the resource has the named subresource.
     #[must_use]
     pub fn has_subresource(&self, subresource: &str) -> bool {
         self.subresources.iter().any(|sub| sub.name == subresource)
     }
 }
 
-/// The name of a kind in the tables of shapes.
+/// Returns the schema name of a kind.
 #[must_use]
 pub fn schema_name(group: &str, version: &str, kind: &str) -> String {
     let group = group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
     format!("{group}.{version}.{kind}")
 }
 
-/// Groups in the order in which discovery tells them, the core first.
+/// API groups in discovery order, starting with the core group.
 pub static GROUPS: &[&str] = &[
     "",
     "apps",
@@ -180,7 +180,7 @@ pub static GROUPS: &[&str] = &[
     "discovery.k8s.io",
 ];
 
-/// The versions of a group, the preferred one first.
+/// Returns the versions of a group, preferred version first.
 #[must_use]
 pub fn versions(group: &str) -> Vec<&'static str> {
     let mut versions: Vec<&str> = Vec::new();
@@ -192,7 +192,8 @@ pub fn versions(group: &str) -> Vec<&'static str> {
     versions
 }
 
-/// Everything that is served, by group and name; where two share a folder, its objects are stored as the first.
+/// All served resources, by group and name. If two share a key prefix, the first is the storage
+/// version.
 pub static RESOURCES: &[Resource] = &[
     resource("", "Binding", "bindings", ""),
     resource("", "ConfigMap", "configmaps", "configmaps").short(&["cm"]),
@@ -366,7 +367,7 @@ const EVENT_FIELDS: &[&str] = &[
     "type",
 ];
 
-/// The resource of a group, version and plural name.
+/// Finds a resource by group, version and plural name.
 #[must_use]
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
     let is_match = |resource: &&Resource| {
@@ -375,7 +376,7 @@ pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resourc
     RESOURCES.iter().find(is_match)
 }
 
-/// The stored resource of an `apiVersion` and a kind.
+/// Finds a resource by `apiVersion` and kind.
 #[must_use]
 pub fn find_by_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));

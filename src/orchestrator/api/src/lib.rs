@@ -1,5 +1,5 @@
-//! Kubernetes' objects as plain data: what they look like, what is filled in, what is refused, how they are patched
-//! and printed. No I/O, no clock, no runtime: time and names come in as arguments.
+//! The Kubernetes object model: schemas, defaulting, validation, patching and table output. The
+//! crate has no I/O, clock or runtime; timestamps and names are passed in.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -17,7 +17,8 @@
 //! | `meta` | accessors for common fields |
 //! | `openapi` | OpenAPI documents |
 //!
-//! Objects are JSON values: they are stored as JSON, and a field that this version does not know must survive.
+//! Objects are JSON values, because they are stored as JSON and fields unknown to this version must
+//! be preserved.
 
 pub mod convert;
 pub mod cron;

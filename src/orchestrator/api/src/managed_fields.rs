@@ -1,7 +1,8 @@
-//! Who wrote which field: `metadata.managedFields`, and server-side apply, which follows from it.
+//! Field ownership (`metadata.managedFields`) and server-side apply.
 //!
-//! A manager that applies owns the fields of what he applied last: what he leaves out goes, unless others have it too, and
-//! what others have otherwise is a conflict. Everybody else owns what he changed.
+//! An applier owns the fields of its last applied configuration. A field it omits is removed unless
+//! another manager also owns it, and changing another manager's field is a conflict. An updater
+//! owns the fields it changed.
 //!
 //! Source: <https://kubernetes.io/docs/reference/using-api/server-side-apply/>.
 
@@ -20,17 +21,17 @@ use crate::{
     status::Status,
 };
 
-/// Managers that only update; the oldest become one beyond this number, as in Kubernetes.
+/// Maximum number of Update entries. As in Kubernetes, the oldest are merged beyond this.
 const UPDATERS_MAX: usize = 10;
 const ANCIENT_MANAGER: &str = "ancient-changes";
-/// Who had everything that nobody was written down for.
+/// Manager assigned to the existing fields of an untracked object on its first apply.
 const PRE_APPLY_MANAGER: &str = "before-first-apply";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// The subresource whose fields are managed apart from all others.
+/// The subresource whose fields are managed separately.
 const STATUS: &str = "status";
-/// The manager that takes over what client-side apply wrote.
+/// The manager that may take over fields from client-side apply.
 const KUBECTL: &str = "kubectl";
-/// Fields of `metadata` that are the server's.
+/// `metadata` fields that are set by the server and never managed.
 const SERVER_SET_METADATA: [&str; 10] = [
     "name",
     "namespace",
@@ -44,20 +45,20 @@ const SERVER_SET_METADATA: [&str; 10] = [
     "deletionTimestamp",
 ];
 
-/// Who writes, and when.
+/// The field manager and time of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldManager {
-    /// As he calls himself.
+    /// The manager name.
     pub name: String,
-    /// The version that he speaks.
+    /// The API version of the request.
     pub api_version: String,
-    /// The subresource through which he writes, or empty.
+    /// The subresource written to, or empty.
     pub subresource: String,
-    /// The time, as objects have it.
+    /// The RFC 3339 timestamp of the write.
     pub time: String,
 }
 
-/// What one manager has.
+/// An entry in `managedFields`.
 #[derive(Clone, Debug)]
 struct Entry {
     manager: String,
@@ -106,7 +107,7 @@ impl Entry {
         entry
     }
 
-    /// As conflicts name him.
+    /// Describes the manager for conflict messages.
     fn describe(&self) -> String {
         let subresource = if self.subresource.is_empty() {
             String::new()
@@ -134,7 +135,8 @@ fn set_entries(object: &mut Value, entries: &[Entry]) {
     }
 }
 
-/// What managers can have of an object: through `status` only that, else all but that.
+/// Returns the managed part of an object: only `status` for that subresource, otherwise everything
+/// else.
 fn managed_view(object: &Value, subresource: &str) -> Value {
     if subresource == STATUS {
         return only_field(object, STATUS);
@@ -154,7 +156,7 @@ fn managed_view(object: &Value, subresource: &str) -> Value {
     Value::Object(view)
 }
 
-/// An object with nothing but one of its fields.
+/// Returns an object that contains only `field`.
 fn only_field(object: &Value, field: &str) -> Value {
     object.get(field).map_or_else(|| json!({}), |value| json!({ field: value }))
 }
@@ -168,7 +170,7 @@ fn field_set(object: &Value, subresource: &str, node: SchemaNode) -> FieldSet {
     }
 }
 
-/// Writes down who made an object or changed it; `old` is null for a new one.
+/// Records field ownership for a create or update. `old` is null for a create.
 pub fn track_update(old: &Value, new: &mut Value, schema: &'static Schema, manager: &FieldManager) {
     let node = SchemaNode::root(schema);
     let all_empty = items(new, "metadata.managedFields")
@@ -209,7 +211,7 @@ pub fn track_update(old: &Value, new: &mut Value, schema: &'static Schema, manag
     set_entries(new, &entries);
 }
 
-/// Makes one manager of the oldest where there are too many.
+/// Merges the oldest Update entries until at most [`UPDATERS_MAX`] remain.
 fn cap_updaters(entries: &mut Vec<Entry>) {
     let updaters = |entries: &[Entry]| {
         entries.iter().filter(|entry| !entry.is_apply && !entry.fields.is_empty()).count()
@@ -227,10 +229,10 @@ fn cap_updaters(entries: &mut Vec<Entry>) {
     }
 }
 
-/// Applies a configuration to an object; `live` is null where there is none yet.
+/// Performs a server-side apply. `live` is null if the object does not exist.
 ///
 /// # Errors
-/// `Conflict`, if it would change what others have and `force` is not set.
+/// `Conflict` if it would change another manager's fields and `force` is not set.
 pub fn apply(
     live: &Value,
     applied: &Value,
@@ -282,7 +284,7 @@ pub fn apply(
     let is_same = changed.is_empty() && removed.is_empty() && set == previous_set;
     let time =
         previous.filter(|_| is_same).map_or_else(|| manager.time.clone(), |previous| previous.time);
-    // Where nothing changes, the order does not either: nobody has to write it.
+    // Keep the entry's position on a no-op apply, so that no write is needed.
     let index = own_index.filter(|_| is_same).unwrap_or(entries.len());
     entries.insert(index, Entry { time, ..Entry::new(manager, true, set) });
     if manager.name == KUBECTL && merged["metadata"]["annotations"][LAST_APPLIED].is_string() {
@@ -292,7 +294,7 @@ pub fn apply(
     Ok(merged)
 }
 
-/// Fields that still have the value which client-side apply gave them.
+/// Returns the fields that still have the value set by client-side apply.
 fn last_applied(live: &Value, node: SchemaNode) -> FieldSet {
     let text = live["metadata"]["annotations"][LAST_APPLIED].as_str();
     let Some(mut applied) = text.and_then(|text| serde_json::from_str::<Value>(text).ok()) else {
@@ -360,7 +362,7 @@ mod tests {
             service(json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}}));
         let second = apply(&first, &with_status, schema, &status_manager, false).unwrap();
         assert_eq!(second["status"], with_status["status"]);
-        assert_eq!(second["spec"], spec["spec"], "it is another entry of the same manager");
+        assert_eq!(second["spec"], spec["spec"], "status apply uses a separate entry");
         let third = apply(&second, &service(json!({"status": {}})), schema, &status_manager, false)
             .unwrap();
         assert!(third["status"]["loadBalancer"]["ingress"].is_null(), "{third}");

@@ -1,55 +1,55 @@
-//! Short ways to what every object has.
+//! Accessors for fields common to all objects.
 
 use serde_json::{Map, Value};
 
-/// The value at a path such as `spec.nodeName`; null where there is none.
+/// Returns the value at a path such as `spec.nodeName`, or null if missing.
 #[must_use]
 pub fn value_at<'a>(object: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(object, |value, part| &value[part])
 }
 
-/// Text at a path; empty where there is none.
+/// Returns the string at `path`, or an empty string if missing.
 #[must_use]
 pub fn text<'a>(object: &'a Value, path: &str) -> &'a str {
     value_at(object, path).as_str().unwrap_or_default()
 }
 
-/// A whole number at a path, if there is one.
+/// Returns the integer at `path`.
 #[must_use]
 pub fn number(object: &Value, path: &str) -> Option<i64> {
     value_at(object, path).as_i64()
 }
 
-/// The items of a list at a path.
+/// Iterates over the list at `path`.
 pub fn items<'a>(object: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
     value_at(object, path).as_array().map(Vec::as_slice).unwrap_or_default().iter()
 }
 
-/// `metadata.name`.
+/// Returns `metadata.name`.
 #[must_use]
 pub fn name(object: &Value) -> &str {
     text(object, "metadata.name")
 }
 
-/// `metadata.namespace`.
+/// Returns `metadata.namespace`.
 #[must_use]
 pub fn namespace(object: &Value) -> &str {
     text(object, "metadata.namespace")
 }
 
-/// `metadata.uid`.
+/// Returns `metadata.uid`.
 #[must_use]
 pub fn uid(object: &Value) -> &str {
     text(object, "metadata.uid")
 }
 
-/// It is on its way out.
+/// Returns whether the object has a deletion timestamp.
 #[must_use]
 pub fn is_terminating(object: &Value) -> bool {
     value_at(object, "metadata.deletionTimestamp").is_string()
 }
 
-/// The fields of an object at a key, made where they are missing.
+/// Returns the object at `key`, creating it if necessary.
 pub fn child_object_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
@@ -58,30 +58,30 @@ pub fn child_object_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut Map<Str
     if !child.is_object() {
         *child = Value::Object(Map::new());
     }
-    child.as_object_mut().expect("it was just made one")
+    child.as_object_mut().expect("set to an object above")
 }
 
-/// The fields of an object that is one.
+/// Returns the value as an object, replacing any other value with an empty object.
 pub fn object_mut(object: &mut Value) -> &mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
-    object.as_object_mut().expect("it was just made one")
+    object.as_object_mut().expect("set to an object above")
 }
 
-/// The condition of a type in `status.conditions`.
+/// Returns the condition of the given type from `status.conditions`.
 #[must_use]
 pub fn condition<'a>(object: &'a Value, condition_type: &str) -> Option<&'a Value> {
     items(object, "status.conditions").find(|entry| entry["type"] == condition_type)
 }
 
-/// A condition is there and true.
+/// Returns whether a condition is present and `True`.
 #[must_use]
 pub fn is_condition_true(object: &Value, condition_type: &str) -> bool {
     condition(object, condition_type).is_some_and(|entry| entry["status"] == "True")
 }
 
-/// Puts a condition in its place; its transition time stays while its status does.
+/// Adds or replaces a condition. Keeps `lastTransitionTime` if the status is unchanged.
 pub fn set_condition(object: &mut Value, mut condition: Value) {
     let conditions = child_object_mut(object, "status")
         .entry("conditions")
@@ -100,7 +100,7 @@ pub fn set_condition(object: &mut Value, mut condition: Value) {
     }
 }
 
-/// Notes in a pod why it is deleted though nothing is wrong with it, at a time in seconds since 1970.
+/// Sets a pod's `DisruptionTarget` condition at Unix time `now`.
 pub fn set_disruption_target(pod: &mut Value, reason: &str, message: &str, now: i64) {
     let condition = serde_json::json!({
         "type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
@@ -109,7 +109,7 @@ pub fn set_disruption_target(pod: &mut Value, reason: &str, message: &str, now: 
     set_condition(pod, condition);
 }
 
-/// The owner that controls an object.
+/// Returns the object's controller owner reference.
 #[must_use]
 pub fn controller(object: &Value) -> Option<&Value> {
     items(object, "metadata.ownerReferences").find(|owner| owner["controller"] == true)

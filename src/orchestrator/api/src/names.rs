@@ -1,8 +1,8 @@
-//! Which names may be used where.
+//! Syntax rules for names, labels and keys.
 
-/// Longest label of a DNS name, in bytes.
+/// Maximum length of a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
-/// Longest DNS name.
+/// Maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
 
 const KEY_ERROR: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric \
@@ -41,14 +41,14 @@ fn is_lower_alnum(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// One part of a DNS name, in lower case.
+/// Returns whether `text` is a lowercase RFC 1123 label.
 #[must_use]
 pub fn is_dns_label(text: &str) -> bool {
     text.len() <= LABEL_BYTES_MAX
         && matches_syntax(text, |byte| is_lower_alnum(byte) || byte == b'-', is_lower_alnum)
 }
 
-/// A DNS name, in lower case.
+/// Returns whether `text` is a lowercase RFC 1123 subdomain.
 #[must_use]
 pub fn is_subdomain(text: &str) -> bool {
     let is_part = |part: &str| {
@@ -57,7 +57,8 @@ pub fn is_subdomain(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && text.split('.').all(is_part)
 }
 
-/// A name with an optional domain before it: keys of labels and annotations.
+/// Returns whether `text` is a name with an optional domain prefix, as in label and annotation
+/// keys.
 #[must_use]
 pub fn is_qualified(text: &str) -> bool {
     let (prefix, name) =
@@ -65,13 +66,13 @@ pub fn is_qualified(text: &str) -> bool {
     prefix.is_none_or(is_subdomain) && !name.is_empty() && is_label_value(name)
 }
 
-/// The value of a label; may be empty.
+/// Returns whether `text` is a valid, possibly empty, label value.
 #[must_use]
 pub fn is_label_value(text: &str) -> bool {
     text.is_empty() || text.len() <= LABEL_BYTES_MAX && is_name_syntax(text)
 }
 
-/// Letters, digits and a few signs between them, of any length.
+/// Checks for alphanumerics with `-`, `_` or `.` in between, ignoring length.
 fn is_name_syntax(text: &str) -> bool {
     matches_syntax(
         text,
@@ -80,12 +81,12 @@ fn is_name_syntax(text: &str) -> bool {
     )
 }
 
-/// What is wrong with a text: its length, its letters.
+/// Returns the length and syntax errors for `text`.
 fn check(text: &str, bytes_max: usize, is_valid: bool, message: &str) -> Vec<String> {
     check_with_unit("bytes", text, bytes_max, is_valid, message)
 }
 
-/// The same; Kubernetes counts the bytes of names as characters.
+/// Like [`check`], with a custom unit: some Kubernetes messages say "characters" for bytes.
 fn check_with_unit(
     unit: &str,
     text: &str,
@@ -103,7 +104,7 @@ fn check_with_unit(
     errors
 }
 
-/// What is wrong with the key of a label or annotation.
+/// Validates a label or annotation key.
 pub(crate) fn validate_qualified_name(key: &str) -> Vec<String> {
     let parts: Vec<&str> = key.split('/').collect();
     let (mut errors, name) = match parts.as_slice() {
@@ -127,12 +128,12 @@ pub(crate) fn validate_qualified_name(key: &str) -> Vec<String> {
     errors
 }
 
-/// What is wrong with the value of a label.
+/// Validates a label value.
 pub(crate) fn validate_label_value(value: &str) -> Vec<String> {
     check(value, LABEL_BYTES_MAX, value.is_empty() || is_name_syntax(value), LABEL_VALUE_ERROR)
 }
 
-/// What is wrong with one part of a DNS name.
+/// Validates a DNS label.
 pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     let message = if is_subdomain(text) && text.contains('.') {
         "must not contain dots"
@@ -144,7 +145,7 @@ pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     check_with_unit("characters", text, LABEL_BYTES_MAX, is_valid, message)
 }
 
-/// What is wrong with a DNS name.
+/// Validates a DNS subdomain.
 pub(crate) fn validate_subdomain(text: &str) -> Vec<String> {
     let is_part = |part: &str| {
         matches_syntax(part, |byte| is_lower_alnum(byte) || byte == b'-', is_lower_alnum)
@@ -158,7 +159,7 @@ pub(crate) fn validate_subdomain(text: &str) -> Vec<String> {
     )
 }
 
-/// What is wrong with the name of a host, which may have a `*` for its first part.
+/// Validates a host name, whose first label may be `*`.
 pub(crate) fn validate_host(text: &str) -> Vec<String> {
     if !text.contains('*') {
         return validate_subdomain(text);
@@ -167,7 +168,7 @@ pub(crate) fn validate_host(text: &str) -> Vec<String> {
     check_with_unit("characters", text, NAME_BYTES_MAX, is_valid, WILDCARD_ERROR)
 }
 
-/// What is wrong with the name of a port.
+/// Validates a port name.
 pub(crate) fn validate_port_name(text: &str) -> Vec<String> {
     const CHARACTERS_MAX: usize = 15;
     let is_allowed = |byte: u8| is_lower_alnum(byte) || byte == b'-';
@@ -191,7 +192,7 @@ pub(crate) fn validate_port_name(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// What is wrong with a key of a ConfigMap or Secret.
+/// Validates a ConfigMap or Secret key.
 pub(crate) fn validate_config_key(text: &str) -> Vec<String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let is_valid = !text.is_empty() && text.bytes().all(is_allowed);
@@ -205,7 +206,7 @@ pub(crate) fn validate_config_key(text: &str) -> Vec<String> {
     errors
 }
 
-/// Why an object of a kind cannot have this name.
+/// Validates the name of an object of the given kind.
 pub(crate) fn validate_object_name(kind: &str, name: &str) -> Vec<String> {
     let is_label =
         matches_syntax(name, |byte| is_lower_alnum(byte) || byte == b'-', is_lower_alnum);

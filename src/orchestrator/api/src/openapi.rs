@@ -1,22 +1,22 @@
-//! The OpenAPI documents: what kubectl reads before it applies, and what it explains.
+//! OpenAPI documents, used by `kubectl apply` and `kubectl explain`.
 
-/// One group's document.
+/// The OpenAPI document of one group version.
 #[derive(Debug)]
 pub struct Document {
-    /// API group, empty for the core.
+    /// API group; empty for the core group.
     pub group: &'static str,
-    /// Its version.
+    /// API version.
     pub version: &'static str,
-    /// Changes with the content, for caches.
+    /// Content hash, used as a cache key.
     pub hash: &'static str,
-    /// JSON, compressed by gzip.
+    /// The gzipped JSON.
     pub gzipped: &'static [u8],
 }
 
 include!(concat!(env!("OUT_DIR"), "/documents.rs"));
 
 impl Document {
-    /// Its path below `/openapi/v3/`.
+    /// Returns the path relative to `/openapi/v3/`.
     #[must_use]
     pub fn path(&self) -> String {
         if self.group.is_empty() {
@@ -27,7 +27,7 @@ impl Document {
     }
 }
 
-/// The document at a path below `/openapi/v3/`.
+/// Finds a document by its path relative to `/openapi/v3/`.
 #[must_use]
 pub fn document(path: &str) -> Option<&'static Document> {
     DOCUMENTS.iter().find(|document| document.path() == path)

@@ -1,4 +1,4 @@
-//! Patches: three ways to say what changes.
+//! JSON, merge and strategic merge patches.
 
 mod strategic;
 
@@ -6,26 +6,26 @@ use serde_json::{Map, Value};
 
 use crate::schema::Schema;
 
-/// Operations that one JSON patch may have, as in Kubernetes.
+/// Maximum number of operations in a JSON patch, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
-/// Bytes that the `copy` operations of one JSON patch may add, as in Kubernetes: each may double the object.
+/// Maximum bytes added by `copy` operations, as in Kubernetes. Each copy can double the object.
 const COPIED_BYTES_MAX: usize = 3 << 20;
 
-/// A patch that cannot be applied.
+/// An error applying a patch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// It is no patch.
+    /// The patch is malformed.
     #[error("{0}")]
     Malformed(String),
-    /// It has too many operations.
+    /// The patch has too many operations.
     #[error("{0}")]
     TooLarge(String),
-    /// It does not fit the object: a test fails, or a path is not there.
+    /// The patch does not apply: a `test` failed or a path is missing.
     #[error("{0}")]
     NotApplicable(String),
 }
 
-/// Applies a JSON patch (RFC 6902); on an error the object is as it was.
+/// Applies a JSON patch (RFC 6902). The object is unchanged on error.
 ///
 /// # Errors
 /// [`PatchError`].
@@ -66,15 +66,15 @@ pub fn json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     Ok(())
 }
 
-/// Applies a merge patch (RFC 7396): null removes, objects merge, all else is replaced.
+/// Applies a merge patch (RFC 7396).
 pub fn merge(object: &mut Value, patch: &Value) {
     json_patch::merge(object, patch);
 }
 
-/// Applies a strategic merge patch: lists merge by the keys that their type has.
+/// Applies a strategic merge patch, merging lists by the keys in the schema.
 ///
 /// # Errors
-/// [`PatchError::Malformed`] for a directive that makes no sense.
+/// [`PatchError::Malformed`] for an invalid directive.
 pub fn strategic(
     object: &mut Value,
     patch: &Value,
@@ -98,7 +98,7 @@ mod tests {
         let mut object = json!({"a": "x".repeat(1000), "b": []});
         let before = object.clone();
         let error = super::json(&mut object, patch).unwrap_err();
-        assert_eq!(object, before, "a refused patch changes nothing");
+        assert_eq!(object, before, "a failed patch must not change the object");
         error
     }
 

@@ -1,7 +1,8 @@
-//! Objects in Kubernetes' protobuf form: what kubectl's typed commands send.
+//! Decodes the Kubernetes protobuf encoding, which kubectl's typed commands send.
 //!
-//! Four bytes `k8s\0`, then a message with the kind (1) and the object (2). Fields are found by their numbers in the
-//! table of shapes; unknown numbers are skipped, as they come from newer clients.
+//! A body is the prefix `k8s\0` followed by an envelope with the type (field 1) and the object
+//! (field 2). Fields are looked up by number in the schema. Unknown numbers, sent by newer clients,
+//! are skipped.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
@@ -12,23 +13,23 @@ use crate::{
     time,
 };
 
-/// The first bytes of a body.
+/// The prefix of every protobuf body.
 pub const MAGIC: &[u8] = b"k8s\0";
-/// Deepest nesting of messages.
+/// Maximum nesting depth of messages.
 const DEPTH_MAX: usize = 100;
 
-/// Bytes that are not what they should be.
+/// An error decoding a protobuf body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The first bytes are others.
+    /// The body does not start with [`MAGIC`].
     #[error(
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
     )]
     BadMagic,
-    /// A message ends too early or has a field of another type.
-    #[error("the protobuf message is damaged")]
+    /// A message is truncated or a field has the wrong wire type.
+    #[error("malformed protobuf message")]
     Corrupt,
-    /// A kind that is not served.
+    /// The kind is not served.
     #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
     UnknownKind {
         /// Such as `apps/v1`.
@@ -38,14 +39,14 @@ pub enum DecodeError {
     },
 }
 
-/// A field as it lies on the wire.
+/// A raw field value.
 #[derive(Clone, Copy)]
 enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Reads fields one after the other.
+/// Reads the fields of a message sequentially.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -96,7 +97,7 @@ fn text(bytes: &[u8]) -> Result<&str, DecodeError> {
     std::str::from_utf8(bytes).map_err(|_| DecodeError::Corrupt)
 }
 
-/// One field of a small message.
+/// Returns the last occurrence of a field by scanning the message.
 fn find_field(message: &[u8], field_number: u32) -> Result<Option<WireValue<'_>>, DecodeError> {
     let mut reader = Reader(message);
     let mut found = None;
@@ -116,7 +117,7 @@ fn string_field(message: &[u8], field_number: u32) -> Result<String, DecodeError
     }
 }
 
-/// An object as JSON, with `apiVersion` and `kind`.
+/// Decodes an object to JSON, including `apiVersion` and `kind`.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -143,13 +144,14 @@ pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
 fn find_schema(api_version: &str, kind: &str) -> Option<&'static Schema> {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
     let group_schema = Schema::by_name(&schema_name(group, version, kind));
-    // Options are sent under the group whose object they are about.
+    // Options kinds are sent with the group of their target object.
     group_schema.or_else(|| {
         kind.ends_with("Options").then(|| Schema::by_name(&format!("meta.v1.{kind}")))?
     })
 }
 
-/// The fields of a message; `within` is the number of an inner message whose fields JSON has among its owner's.
+/// Decodes a message. `inline_number` is nonzero for an embedded message whose fields are inlined
+/// in JSON.
 fn decode_message(
     bytes: &[u8],
     schema: &'static Schema,
@@ -202,7 +204,7 @@ fn decode_message(
     Ok(fields)
 }
 
-/// One value; `None` for a time that is not set.
+/// Decodes one value. Returns `None` for an unset timestamp.
 fn decode_value(
     wire: WireValue<'_>,
     field_type: FieldType,
@@ -248,7 +250,7 @@ fn decode_value(
         (FieldType::Object(index), WireValue::Bytes(bytes)) => {
             Value::Object(decode_message(bytes, Schema::by_index(index), 0, depth + 1)?)
         }
-        // Only values of maps are lists here: a message around the items.
+        // Lists only reach here as map values, which wrap their items in a message.
         (FieldType::List(inner), WireValue::Bytes(bytes)) => {
             let mut reader = Reader(bytes);
             let mut items = Vec::new();
@@ -267,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    /// A field with bytes.
+    /// Encodes a length-delimited field.
     fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
         let mut encoded = vec![number << 3 | 2, u8::try_from(bytes.len()).unwrap()];
         encoded.extend_from_slice(bytes);

@@ -1,16 +1,16 @@
-//! Amounts of resources: `100m`, `1.5`, `128Mi`, `1e3`.
+//! Resource quantities: `100m`, `1.5`, `128Mi`, `1e3`.
 
-/// An amount, exact to a billionth.
+/// A resource quantity with nano precision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quantity {
     nanos: i128,
 }
 
 const NANOS: i128 = 1_000_000_000;
-/// Suffixes of powers of 1024, the largest first, and what they stand for.
+/// Binary suffixes and their powers of two, largest first.
 const BINARY: [(&str, u32); 6] =
     [("Ei", 60), ("Pi", 50), ("Ti", 40), ("Gi", 30), ("Mi", 20), ("Ki", 10)];
-/// Suffixes of powers of ten.
+/// Decimal suffixes and their powers of ten.
 const DECIMAL: [(&str, i32); 9] = [
     ("E", 18),
     ("P", 15),
@@ -24,19 +24,19 @@ const DECIMAL: [(&str, i32); 9] = [
 ];
 
 impl Quantity {
-    /// So many thousandths.
+    /// Creates a quantity from milli-units.
     #[must_use]
     pub fn from_milli(milli: i64) -> Self {
         Self { nanos: i128::from(milli) * (NANOS / 1000) }
     }
 
-    /// So many whole ones.
+    /// Creates a quantity from whole units.
     #[must_use]
     pub fn from_units(units: i64) -> Self {
         Self { nanos: i128::from(units) * NANOS }
     }
 
-    /// Reads an amount; `None` for what is none.
+    /// Parses a quantity. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let digits = text.find(|ch: char| !(ch.is_ascii_digit() || "+-.".contains(ch)));
@@ -68,8 +68,8 @@ impl Quantity {
         Some(Self { nanos: sign * nanos })
     }
 
-    /// An amount as Kubernetes writes down what a user typed: `0.5` is `500m`, `1024Mi` is `1Gi`. The kind of suffix
-    /// stays; `None` for what is no amount.
+    /// Returns the canonical form, e.g. `500m` for `0.5` and `1Gi` for `1024Mi`, preserving the
+    /// suffix style. Returns `None` for an invalid quantity.
     #[must_use]
     pub fn canonical(text: &str) -> Option<String> {
         let nanos = Self::parse(text)?.nanos;
@@ -78,7 +78,7 @@ impl Quantity {
         }
         let suffix = text.trim_start_matches(|ch: char| ch.is_ascii_digit() || "+-.".contains(ch));
         let is_binary = BINARY.iter().any(|(name, _)| *name == suffix);
-        // Little amounts and fractions have no binary form.
+        // Small and fractional values have no binary form.
         if is_binary && nanos % NANOS == 0 && nanos.abs() >= 1024 * NANOS {
             return Some(Self { nanos }.format(true));
         }
@@ -86,7 +86,7 @@ impl Quantity {
         while digits % 1000 == 0 && power < 18 {
             (digits, power) = (digits / 1000, power + 3);
         }
-        // Only an exponent has digits behind its letter.
+        // Any other multi-character suffix is an exponent.
         if suffix.len() > 1 && !is_binary {
             let exponent = if power == 0 { String::new() } else { format!("e{power}") };
             return Some(format!("{digits}{exponent}"));
@@ -96,7 +96,7 @@ impl Quantity {
         Some(format!("{digits}{name}"))
     }
 
-    /// Why a text is no amount, in Go's words.
+    /// Returns the Kubernetes error message for an invalid quantity.
     #[must_use]
     pub fn parse_error(text: &str) -> &'static str {
         let rest = text.trim_start_matches(['+', '-']);
@@ -110,37 +110,38 @@ impl Quantity {
         }
     }
 
-    /// Whole units, rounded up.
+    /// Returns the value in whole units, rounded up.
     #[must_use]
     pub fn value(self) -> i64 {
         i64::try_from(div_ceil(self.nanos, NANOS)).unwrap_or(i64::MAX)
     }
 
-    /// Thousandths, rounded up: how processor time is counted.
+    /// Returns the value in milli-units, rounded up. Used for CPU.
     #[must_use]
     pub fn milli(self) -> i64 {
         i64::try_from(div_ceil(self.nanos, NANOS / 1000)).unwrap_or(i64::MAX)
     }
 
-    /// Less than nothing.
+    /// Returns whether the quantity is negative.
     #[must_use]
     pub fn is_negative(self) -> bool {
         self.nanos < 0
     }
 
-    /// What it is more than another one; nothing where it is not.
+    /// Subtracts `other`, saturating at zero.
     #[must_use]
     pub fn saturating_sub(self, other: Self) -> Self {
         Self { nanos: self.nanos.saturating_sub(other.nanos).max(0) }
     }
 
-    /// The sum of two.
+    /// Adds `other`, saturating on overflow.
     #[must_use]
     pub fn saturating_add(self, other: Self) -> Self {
         Self { nanos: self.nanos.saturating_add(other.nanos) }
     }
 
-    /// In the shortest exact form; `binary` prefers powers of 1024, as for memory.
+    /// Formats the quantity in its shortest form. `binary` selects binary suffixes, as used for
+    /// memory.
     #[must_use]
     pub fn format(self, binary: bool) -> String {
         if binary && self.nanos != 0 && self.nanos % NANOS == 0 {
@@ -208,7 +209,7 @@ mod tests {
             assert_eq!(
                 Quantity::canonical(expected).as_deref(),
                 Some(expected),
-                "{expected} stays"
+                "{expected} is canonical"
             );
         }
         assert_eq!(Quantity::parse_error("100mi"), "unable to parse quantity's suffix");

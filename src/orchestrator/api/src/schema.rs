@@ -1,114 +1,115 @@
-//! The shape of every type that is read or written.
+//! Schemas of all API types.
 
-/// What stands in a field.
+/// The type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldType {
-    /// Text.
+    /// A string.
     String,
-    /// A whole number of so many bits.
+    /// A fixed-width integer.
     Integer {
         /// 32 or 64.
         bits: u8,
     },
-    /// A number with a fraction.
+    /// A floating-point number.
     Number,
-    /// True or false.
+    /// A boolean.
     Boolean,
     /// Bytes; base64 in JSON.
     Bytes,
-    /// A time in whole seconds.
+    /// A timestamp with second precision.
     Time,
-    /// A time in microseconds.
+    /// A timestamp with microsecond precision.
     MicroTime,
-    /// An amount such as `100m` or `1Gi`.
+    /// A quantity such as `100m` or `1Gi`.
     Quantity,
-    /// A number or a text.
+    /// An integer or a string.
     IntOrString,
-    /// Anything at all.
+    /// Arbitrary JSON.
     Any,
-    /// Fields of somebody (`FieldsV1`).
+    /// A managed field set.
     FieldsV1,
-    /// Another type, by its place in the table.
+    /// An object, identified by its index in the schema table.
     Object(usize),
-    /// Many of one shape.
+    /// A list.
     List(&'static FieldType),
-    /// Values of one shape by name.
+    /// A map with string keys.
     Map(&'static FieldType),
 }
 
-/// What a strategic merge patch does to a field.
+/// How a strategic merge patch treats a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merge {
-    /// Objects merge, everything else is replaced.
+    /// Objects are merged and all other values are replaced.
     Plain,
-    /// A list merges: by this field of its objects, or by value where it is empty.
+    /// List items are merged by this key, or by value if the key is empty.
     ByKey(&'static str),
-    /// It is replaced as a whole.
+    /// The whole value is replaced.
     Replace,
 }
 
 /// One field of a type.
 #[derive(Debug)]
 pub struct Field {
-    /// Its name in JSON.
+    /// The JSON name.
     pub name: &'static str,
-    /// What stands in it.
+    /// The type of the value.
     pub field_type: FieldType,
-    /// Its number in protobuf.
+    /// The protobuf field number.
     pub number: u32,
-    /// The number of the message around it in protobuf, where JSON has none; else 0.
+    /// Protobuf field number of the enclosing message if that message is inlined in JSON; otherwise
+    /// 0.
     pub inline_number: u32,
-    /// JSON leaves it out where it is zero or empty.
+    /// Whether the field is `omitempty`.
     pub omit_empty: bool,
-    /// It must be there.
+    /// Whether the field is required.
     pub is_required: bool,
-    /// How patches merge it.
+    /// The strategic merge patch strategy.
     pub merge: Merge,
-    /// A patch drops the keys that it does not retain.
+    /// Whether the patch strategy includes `retainKeys`.
     pub retains_keys: bool,
-    /// What tells its items apart for server-side apply.
+    /// Keys that identify list items for server-side apply.
     pub map_keys: &'static [&'static str],
-    /// Its items are a set for server-side apply.
+    /// Whether server-side apply treats the list as a set.
     pub is_set: bool,
-    /// Server-side apply takes it as a whole.
+    /// Whether server-side apply treats the field as atomic.
     pub is_atomic: bool,
 }
 
-/// One type.
+/// The schema of an object type.
 #[derive(Debug)]
 pub struct Schema {
     /// Such as `core.v1.Pod`.
     pub name: &'static str,
-    /// Server-side apply takes it as a whole.
+    /// Whether server-side apply treats the type as atomic.
     pub is_atomic: bool,
-    /// In the order of their names.
+    /// The fields, sorted by name.
     pub fields: &'static [Field],
 }
 
 include!(concat!(env!("OUT_DIR"), "/types.rs"));
 
 impl Schema {
-    /// The type of this name.
+    /// Looks up a schema by name.
     #[must_use]
     pub fn by_name(name: &str) -> Option<&'static Self> {
         let index = TYPES.binary_search_by(|schema| schema.name.cmp(name)).ok()?;
         TYPES.get(index)
     }
 
-    /// The type at a place that [`FieldType::Object`] names.
+    /// Returns the schema that a [`FieldType::Object`] refers to.
     #[must_use]
     pub fn by_index(index: usize) -> &'static Self {
         &TYPES[index]
     }
 
-    /// The field of this name.
+    /// Looks up a field by name.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&'static Field> {
         let index = self.fields.binary_search_by(|field| field.name.cmp(name)).ok()?;
         self.fields.get(index)
     }
 
-    /// The name that Go's messages have for it: the last part.
+    /// Returns the unqualified type name used in Go error messages.
     #[must_use]
     pub fn go_name(&self) -> &'static str {
         self.name.rsplit('.').next().unwrap_or(self.name)
@@ -146,10 +147,6 @@ mod tests {
             assert!(!schema.field(field).unwrap().is_required, "{} {field}", schema.name);
         }
         let volume = Schema::by_name("core.v1.Volume").unwrap();
-        assert_eq!(
-            volume.field("emptyDir").unwrap().inline_number,
-            2,
-            "protobuf has a message around it"
-        );
+        assert_eq!(volume.field("emptyDir").unwrap().inline_number, 2, "inlined from VolumeSource");
     }
 }

@@ -1,4 +1,4 @@
-//! Which objects are meant: by labels and by fields.
+//! Label and field selectors.
 
 use std::collections::BTreeSet;
 
@@ -6,36 +6,36 @@ use serde_json::Value;
 
 use crate::meta::{items, text};
 
-/// What a label must be like.
+/// The operator of a label requirement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operator {
-    /// It has one of the values.
+    /// The label has one of the values.
     In,
-    /// It has none of them, or is not there.
+    /// The label has none of the values, or is absent.
     NotIn,
-    /// It is there.
+    /// The label is present.
     Exists,
-    /// It is not there.
+    /// The label is absent.
     DoesNotExist,
-    /// It is a larger number.
+    /// The label is an integer greater than the value.
     GreaterThan,
-    /// It is a smaller number.
+    /// The label is an integer less than the value.
     LessThan,
 }
 
-/// One condition.
+/// A requirement on one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
-    /// The label.
+    /// The label key.
     pub key: String,
-    /// What it must be like.
+    /// How the label is compared.
     pub operator: Operator,
-    /// With which values.
+    /// The values to compare with.
     pub values: BTreeSet<String>,
 }
 
 impl Requirement {
-    /// Whether a label of this value, or its absence, is meant.
+    /// Returns whether a label value (`None` if absent) satisfies the requirement.
     #[must_use]
     pub fn allows(&self, value: Option<&str>) -> bool {
         let number = |text: Option<&str>| text.and_then(|text| text.parse::<i64>().ok());
@@ -55,28 +55,28 @@ impl Requirement {
     }
 }
 
-/// All conditions must hold; without any, every object is meant.
+/// A label selector. All requirements must hold, so an empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector(pub Vec<Requirement>);
 
-/// A selector that cannot be understood.
+/// An error parsing a selector.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unable to parse requirement: {0}")]
 pub struct ParseError(String);
 
 impl Selector {
-    /// Everything is meant.
+    /// Returns whether the selector has no requirements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether an object with these labels is meant.
+    /// Returns whether the labels provided by `label` match.
     pub fn matches<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.0.iter().all(|requirement| requirement.allows(label(&requirement.key)))
     }
 
-    /// Whether an object is meant, given its labels as JSON.
+    /// Returns whether a JSON label map matches.
     #[must_use]
     pub fn matches_labels(&self, labels: &Value) -> bool {
         self.matches(|key| labels[key].as_str())
@@ -97,7 +97,7 @@ impl Selector {
         Ok(Self(split_terms(text).into_iter().map(requirement).collect::<Result<_, _>>()?))
     }
 
-    /// From the selector inside an object; `None` selects nothing there, as where there is none.
+    /// Converts a `LabelSelector`. Returns `None`, which selects nothing, if it is null or invalid.
     #[must_use]
     pub fn from_label_selector(selector: &Value) -> Option<Self> {
         if selector.is_null() {
@@ -110,14 +110,14 @@ impl Selector {
         Some(Self(requirements))
     }
 
-    /// From plain labels, as Services and ReplicationControllers have them.
+    /// Converts a plain label map, as used by Services and ReplicationControllers.
     #[must_use]
     pub fn from_labels(labels: &Value) -> Self {
         Self(label_requirements(labels))
     }
 }
 
-/// The selector inside an object as [`Selector::parse`] reads it.
+/// Formats a `LabelSelector` in the syntax of [`Selector::parse`].
 #[must_use]
 pub fn format_selector(selector: &Value) -> String {
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
@@ -137,7 +137,7 @@ pub fn format_selector(selector: &Value) -> String {
     terms.join(",")
 }
 
-/// One expression of a selector or of a node affinity.
+/// Parses a match expression of a label selector or node affinity term.
 #[must_use]
 pub fn parse_expression(expression: &Value) -> Option<Requirement> {
     let operator = match expression["operator"].as_str()? {
@@ -231,7 +231,7 @@ fn parse_requirement(part: &str) -> Result<Requirement, ParseError> {
     build(part, Operator::Exists, BTreeSet::new())
 }
 
-/// Conditions on fields: name, whether they are to be equal, value.
+/// A field selector, as `(field, is_equality, value)` terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector(pub Vec<(String, bool, String)>);
 
@@ -254,7 +254,7 @@ impl FieldSelector {
         Ok(Self(conditions))
     }
 
-    /// The one value that a field may have, if there is one.
+    /// Returns the value that `field` is required to equal, if any.
     #[must_use]
     pub fn exact(&self, field: &str) -> Option<&str> {
         let is_match = |term: &&(String, bool, String)| term.0 == field && term.1;

@@ -1,4 +1,4 @@
-//! Answers that say what went wrong, in the words that clients and their users know.
+//! API errors with the same reasons and messages as Kubernetes.
 
 use std::fmt::Write as _;
 
@@ -6,24 +6,24 @@ use serde_json::{Map, Value, json};
 
 use crate::kinds::Resource;
 
-/// An error of the API: what a `Status` object holds.
+/// An API error, serialized as a `Status` object.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
-    /// HTTP status.
+    /// HTTP status code.
     pub code: u16,
-    /// One word that programs look at, such as `NotFound`.
+    /// Machine-readable reason, such as `NotFound`.
     pub reason: &'static str,
-    /// The sentence for people.
+    /// Human-readable description.
     pub message: String,
-    /// `details` of the object, or null.
+    /// The `details` field, or null.
     pub details: Value,
 }
 
-/// What is wrong with a field.
+/// A validation error for one field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
-    /// The way to it.
+    /// The field path.
     pub field: String,
     reason: &'static str,
     message: String,
@@ -34,7 +34,7 @@ fn error(field: impl Into<String>, reason: &'static str, message: String) -> Fie
 }
 
 impl FieldError {
-    /// It must be there.
+    /// A required field is missing.
     pub fn required(field: impl Into<String>, detail: &str) -> Self {
         let mut message = "Required value".to_owned();
         if !detail.is_empty() {
@@ -43,40 +43,40 @@ impl FieldError {
         error(field, "FieldValueRequired", message)
     }
 
-    /// Its value cannot be.
+    /// The value is invalid.
     pub fn invalid(field: impl Into<String>, value: impl Into<Value>, detail: &str) -> Self {
         let value = value.into();
         error(field, "FieldValueInvalid", format!("Invalid value: {value}: {detail}"))
     }
 
-    /// Only some values can be.
+    /// The value is not one of `supported`.
     pub fn unsupported(field: impl Into<String>, value: &str, supported: &[&str]) -> Self {
         Self::unsupported_value(field, &value.into(), supported)
     }
 
-    /// The same of a value that is no text.
+    /// Like [`Self::unsupported`], for a non-string value.
     pub fn unsupported_value(field: impl Into<String>, value: &Value, supported: &[&str]) -> Self {
         let list: Vec<String> = supported.iter().map(|option| format!("{option:?}")).collect();
         let message = format!("Unsupported value: {value}: supported values: {}", list.join(", "));
         error(field, "FieldValueNotSupported", message)
     }
 
-    /// Something else has the value already.
+    /// The value must be unique.
     pub fn duplicate(field: impl Into<String>, value: impl Into<Value>) -> Self {
         error(field, "FieldValueDuplicate", format!("Duplicate value: {}", value.into()))
     }
 
-    /// What it names is not there.
+    /// The value refers to something that does not exist.
     pub fn not_found(field: impl Into<String>, value: &str) -> Self {
         error(field, "FieldValueNotFound", format!("Not found: {value:?}"))
     }
 
-    /// It must not be there, or not change.
+    /// The field must not be set or changed.
     pub fn forbidden(field: impl Into<String>, detail: &str) -> Self {
         error(field, "FieldValueForbidden", format!("Forbidden: {detail}"))
     }
 
-    /// It is too long.
+    /// The value is too long.
     pub fn too_long(field: impl Into<String>, bytes_max: usize) -> Self {
         let message = format!("Too long: may not be more than {bytes_max} bytes");
         error(field, "FieldValueTooLong", message)
@@ -107,35 +107,35 @@ impl Status {
         self
     }
 
-    /// An object that is not there.
+    /// The object does not exist.
     #[must_use]
     pub fn not_found(resource: &Resource, name: &str) -> Self {
         let message = format!("{} \"{name}\" not found", resource.qualified_name());
         Self::new(404, "NotFound", message).with_details(resource, name)
     }
 
-    /// A path that leads nowhere.
+    /// The request path does not exist.
     #[must_use]
     pub fn no_such_path() -> Self {
         let message = "the server could not find the requested resource";
         Self { details: json!({}), ..Self::new(404, "NotFound", message) }
     }
 
-    /// An object of that name is there.
+    /// An object with this name already exists.
     #[must_use]
     pub fn already_exists(resource: &Resource, name: &str) -> Self {
         let message = format!("{} \"{name}\" already exists", resource.qualified_name());
         Self::new(409, "AlreadyExists", message).with_details(resource, name)
     }
 
-    /// Somebody else has changed the object.
+    /// The object was modified concurrently.
     #[must_use]
     pub fn modified(resource: &Resource, name: &str) -> Self {
         const MESSAGE: &str = "the object has been modified; please apply your changes to the latest version and try again";
         Self::conflict(resource, name, MESSAGE)
     }
 
-    /// Fields that others manage: each with who it is.
+    /// Server-side apply conflicts, given as `(manager, path)` pairs.
     #[must_use]
     pub fn apply_conflict(conflicts: &[(String, String)]) -> Self {
         let message = if let [(manager, path)] = conflicts {
@@ -161,7 +161,7 @@ impl Status {
         Self { details: json!({ "causes": causes }), ..Self::new(409, "Conflict", message) }
     }
 
-    /// The object is not what the request says it is.
+    /// The request conflicts with the object's current state.
     #[must_use]
     pub fn conflict(resource: &Resource, name: &str, detail: &str) -> Self {
         let message = format!(
@@ -171,13 +171,13 @@ impl Status {
         Self::new(409, "Conflict", message).with_details(resource, name)
     }
 
-    /// Fields that cannot be as they are.
+    /// The object failed validation.
     #[must_use]
     pub fn invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Self {
         Self::invalid_kind(resource.group, resource.kind, name, errors)
     }
 
-    /// The same of something that is sent and not stored.
+    /// Like [`Self::invalid`], for a kind that is not stored.
     #[must_use]
     pub fn invalid_kind(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
         let qualified_kind =
@@ -202,38 +202,38 @@ impl Status {
         }
     }
 
-    /// A patch that makes an object no object of its kind: `patched` is what it makes of it, `why` what is wrong.
+    /// The result of a patch, `patched`, cannot be decoded as its kind.
     #[must_use]
     pub fn invalid_patch(patched: &str, detail: &str) -> Self {
         let mut status =
             Self::invalid_kind("", "", "", &[FieldError::invalid("patch", patched, detail)]);
-        // kubectl says "the request" where no kind is named.
+        // kubectl prints "the request" if there is no kind.
         if let Value::Object(details) = &mut status.details {
             details.remove("kind");
         }
         status
     }
 
-    /// A JSON patch that cannot be applied. What exactly went wrong is not told, as in Kubernetes.
+    /// A JSON patch cannot be applied. As in Kubernetes, the cause is not reported.
     #[must_use]
     pub fn failed_patch() -> Self {
         let message = "the server rejected our request due to an error in our request";
         Self { details: json!({}), ..Self::new(422, "Invalid", message) }
     }
 
-    /// A request that cannot be understood.
+    /// The request is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// Nobody is known by these credentials.
+    /// Authentication failed.
     #[must_use]
     pub fn unauthorized() -> Self {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// Something that must not be done to an object; without a name, to any.
+    /// The operation is forbidden on the object, or on the collection if `name` is empty.
     #[must_use]
     pub fn forbidden(resource: &Resource, name: &str, detail: &str) -> Self {
         let quoted_name = if name.is_empty() { String::new() } else { format!(" \"{name}\"") };
@@ -241,21 +241,21 @@ impl Status {
         Self::new(403, "Forbidden", message).with_details(resource, name)
     }
 
-    /// A path that the caller must not ask.
+    /// Access to a non-resource path is forbidden.
     #[must_use]
     pub fn forbidden_path(user: &str, verb: &str, path: &str) -> Self {
         let message = format!("forbidden: User \"{user}\" cannot {verb} path \"{path}\"");
         Self { details: json!({}), ..Self::new(403, "Forbidden", message) }
     }
 
-    /// A verb that the resource does not have.
+    /// The resource does not support the verb.
     #[must_use]
     pub fn method_not_allowed() -> Self {
         let message = "the server does not allow this method on the requested resource";
         Self::new(405, "MethodNotAllowed", message)
     }
 
-    /// None of the forms that the client takes can be made.
+    /// None of the accepted media types is supported.
     #[must_use]
     pub fn not_acceptable() -> Self {
         const MESSAGE: &str =
@@ -263,25 +263,25 @@ impl Status {
         Self::new(406, "NotAcceptable", MESSAGE)
     }
 
-    /// History that is gone.
+    /// The requested history is no longer available.
     #[must_use]
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(410, "Expired", message)
     }
 
-    /// A body that is too long.
+    /// The request body is too large.
     #[must_use]
     pub fn too_large(bytes_max: usize) -> Self {
         Self::entity_too_large(&format!("limit is {bytes_max}"))
     }
 
-    /// More than a request may hold.
+    /// The request exceeds a size limit.
     #[must_use]
     pub fn entity_too_large(detail: &str) -> Self {
         Self::new(413, "RequestEntityTooLarge", format!("Request entity too large: {detail}"))
     }
 
-    /// A body in a form that is not read here.
+    /// The body's media type is not supported.
     #[must_use]
     pub fn unsupported_media(accepted: &str) -> Self {
         let message = format!(
@@ -290,7 +290,7 @@ impl Status {
         Self::new(415, "UnsupportedMediaType", message)
     }
 
-    /// Something that must wait.
+    /// The client must retry later.
     #[must_use]
     pub fn too_many_requests(message: impl Into<String>, cause: &str) -> Self {
         let message = message.into();
@@ -298,7 +298,7 @@ impl Status {
         Self { details: json!({ "causes": cause }), ..Self::new(429, "TooManyRequests", message) }
     }
 
-    /// A revision that the store has not reached.
+    /// The requested revision is ahead of the store.
     #[must_use]
     pub fn resource_version_too_large(revision: i64, current: i64) -> Self {
         let message = format!("Too large resource version: {revision}, current: {current}");
@@ -307,43 +307,43 @@ impl Status {
         Self { details, ..Self::new(504, "Timeout", message) }
     }
 
-    /// It took too long; whether it was done is not known.
+    /// The request timed out and its outcome is unknown.
     #[must_use]
     pub fn timeout(message: impl Into<String>) -> Self {
         Self::new(504, "Timeout", message)
     }
 
-    /// Not now; the same request may do later.
+    /// The server is temporarily unavailable.
     #[must_use]
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(503, "ServiceUnavailable", message)
     }
 
-    /// A fault of the server.
+    /// An internal server error.
     #[must_use]
     pub fn internal(message: impl std::fmt::Display) -> Self {
         Self::new(500, "InternalError", format!("Internal error occurred: {message}"))
     }
 
-    /// Somebody else was faster: the same request may do on the new state.
+    /// Returns whether this is a `Conflict`, which may succeed if retried on the latest state.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         self.reason == "Conflict"
     }
 
-    /// An object of that name is there.
+    /// Returns whether the reason is `AlreadyExists`.
     #[must_use]
     pub fn is_already_exists(&self) -> bool {
         self.reason == "AlreadyExists"
     }
 
-    /// The object is not there.
+    /// Returns whether the reason is `NotFound`.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.reason == "NotFound"
     }
 
-    /// As the JSON object that clients read.
+    /// Serializes the error as a `Status` object.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut object = json!({
@@ -357,7 +357,7 @@ impl Status {
     }
 }
 
-/// The answer of a deletion that is done.
+/// Returns the `Status` response for a completed deletion.
 #[must_use]
 pub fn deleted(resource: &Resource, name: &str, uid: &str) -> Value {
     let details = Status::new(200, "", "").with_details(resource, name).details;
@@ -395,7 +395,7 @@ mod tests {
             patch.message,
             " \"\" is invalid: patch: Invalid value: \"map[a:1]\": unrecognized type: string"
         );
-        assert_eq!(patch.details["kind"], Value::Null, "kubectl then speaks of the request");
+        assert_eq!(patch.details["kind"], Value::Null, "patch errors have no kind");
         let missing = Status::not_found(deployments, "web");
         assert_eq!(missing.message, "deployments.apps \"web\" not found");
         assert_eq!(missing.to_json()["details"]["kind"], "deployments");

@@ -1,4 +1,4 @@
-//! The tables that `kubectl get` prints: the server chooses columns and fills cells.
+//! Server-side table output for `kubectl get`.
 
 mod apps;
 mod core;
@@ -14,7 +14,7 @@ use crate::{
     time,
 };
 
-/// Columns of each kind; a `+` marks those of `-o wide`.
+/// Columns by kind. A trailing `+` marks a column shown only with `-o wide`.
 static COLUMNS: &[(&str, &str)] = &[
     ("ConfigMap", "Name|Data|Age"),
     ("Endpoints", "Name|Endpoints|Age"),
@@ -69,11 +69,11 @@ static COLUMNS: &[(&str, &str)] = &[
     ("PriorityClass", "Name|Value|Global-Default|Age|PreemptionPolicy"),
 ];
 
-/// What an empty cell says.
+/// Placeholder for an empty cell.
 pub(crate) const NONE: &str = "<none>";
 const UNKNOWN: &str = "<unknown>";
 
-/// The definitions of a kind's columns.
+/// Returns the column definitions of a resource.
 #[must_use]
 pub fn columns(resource: &Resource) -> Value {
     let found = COLUMNS.iter().find(|(kind, _)| *kind == resource.kind);
@@ -90,7 +90,7 @@ pub fn columns(resource: &Resource) -> Value {
     names.split('|').map(column).collect()
 }
 
-/// The cells of an object, as many as there are columns; `now` in seconds since 1970.
+/// Returns an object's row, one cell per column, at Unix time `now`.
 #[must_use]
 pub fn cells(resource: &Resource, object: &Value, now: i64) -> Vec<Value> {
     match resource.kind {
@@ -171,7 +171,7 @@ pub(crate) fn or_none(text: &str) -> Value {
     if text.is_empty() { NONE } else { text }.into()
 }
 
-/// Time since a moment in an object.
+/// Formats the time elapsed since an RFC 3339 timestamp.
 pub(crate) fn since(timestamp: &str, now: i64) -> String {
     time::parse(timestamp)
         .map_or_else(|| UNKNOWN.to_owned(), |timestamp| time::age(now - timestamp))
@@ -181,7 +181,7 @@ pub(crate) fn age(object: &Value, now: i64) -> Value {
     since(text(object, "metadata.creationTimestamp"), now).into()
 }
 
-/// Names and images of the containers of a pod's `spec`.
+/// Returns the container names and images of a pod spec.
 pub(crate) fn containers(spec: &Value) -> [Value; 2] {
     ["name", "image"].map(|field| {
         let values: Vec<&str> =
@@ -190,7 +190,7 @@ pub(crate) fn containers(spec: &Value) -> [Value; 2] {
     })
 }
 
-/// Labels as `a=b,c=d`.
+/// Formats labels as `a=b,c=d`.
 pub(crate) fn format_labels(labels: &Value) -> Value {
     let pair =
         |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
@@ -198,12 +198,12 @@ pub(crate) fn format_labels(labels: &Value) -> Value {
     or_none(&values.join(","))
 }
 
-/// A selector as people write it.
+/// Formats a label selector.
 pub(crate) fn selector(selector: &Value) -> Value {
     or_none(&format_selector(selector))
 }
 
-/// A number in `status`, 0 where it is missing.
+/// Returns the integer at `path`, or 0 if missing.
 pub(crate) fn count(object: &Value, path: &str) -> i64 {
     value_at(object, path).as_i64().unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! Times as Kubernetes writes them, and ages as kubectl shows them.
+//! RFC 3339 timestamps and kubectl-style ages.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ const DAY_S: i64 = 86_400;
 /// The Unix epoch as a civil time. Unlike `jiff::Timestamp`, civil times cover all of year 9999.
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// `2026-12-19T00:45:04Z`, from seconds since 1970.
+/// Formats Unix seconds as `2026-12-19T00:45:04Z`.
 #[must_use]
 pub fn format(seconds: i64) -> String {
     let mut text = format_date_time(seconds);
@@ -16,7 +16,7 @@ pub fn format(seconds: i64) -> String {
     text
 }
 
-/// With six digits of the second, from microseconds since 1970.
+/// Formats Unix microseconds with six fractional digits.
 #[must_use]
 pub fn format_micro(micros: i64) -> String {
     let mut text = format_date_time(micros.div_euclid(1_000_000));
@@ -29,7 +29,7 @@ fn format_date_time(seconds: i64) -> String {
     format!("{:.0}", EPOCH.saturating_add(SignedDuration::from_secs(seconds)))
 }
 
-/// Microseconds since 1970 of a time in RFC 3339.
+/// Parses an RFC 3339 timestamp into Unix microseconds.
 #[must_use]
 pub fn parse_micro(text: &str) -> Option<i64> {
     // jiff also accepts ISO 8601 forms and zone annotations that RFC 3339 does not allow.
@@ -42,13 +42,13 @@ pub fn parse_micro(text: &str) -> Option<i64> {
     i64::try_from((local - offset).as_nanos().div_euclid(1000)).ok()
 }
 
-/// Seconds since 1970 of a time in RFC 3339.
+/// Parses an RFC 3339 timestamp into Unix seconds.
 #[must_use]
 pub fn parse(text: &str) -> Option<i64> {
     Some(parse_micro(text)?.div_euclid(1_000_000))
 }
 
-/// A span as kubectl shows it: two units at most, fewer the longer it is.
+/// Formats a duration as kubectl does, with at most two units.
 #[must_use]
 pub fn age(seconds: i64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / DAY_S);

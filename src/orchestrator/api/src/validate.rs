@@ -1,7 +1,8 @@
-//! What Kubernetes refuses, in its words: each rule adds to a list, so that a user sees all that is wrong at once.
+//! Object validation with Kubernetes-compatible messages. Errors accumulate so that all are
+//! reported at once.
 //!
-//! Objects come here complete (see `defaults`). The rules are those that users meet; what only other controllers of
-//! Kubernetes care about is left out.
+//! Objects must already be defaulted. Rules that matter only to Kubernetes controllers not
+//! implemented here are omitted.
 
 mod affinity;
 mod batch;
@@ -31,11 +32,11 @@ pub use ephemeral::ephemeral_containers;
 pub use update::on_update;
 pub use warnings::warnings;
 
-/// Bytes that all annotations of an object may have.
+/// Maximum total size of an object's annotations.
 const ANNOTATION_BYTES_MAX: usize = 256 << 10;
-/// Longest name of a CronJob: what its Jobs are called is 11 characters longer.
+/// Maximum length of a CronJob name. Its Job names are 11 characters longer.
 const CRON_JOB_NAME_MAX: usize = 52;
-/// Priorities that Kubernetes itself gives.
+/// The built-in priority classes.
 const SYSTEM_CLASSES: [(&str, i64); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
@@ -44,13 +45,13 @@ const PORT_MAX: i64 = 65_535;
 const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
 const NEGATIVE_ERROR: &str = "must be greater than or equal to 0";
 
-/// Finalizers without a domain.
+/// Finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-/// Everything found so far.
+/// Accumulated validation errors.
 pub(crate) type Errors = Vec<FieldError>;
 
-/// What is wrong with a whole object that is about to be stored.
+/// Validates an object before it is stored.
 #[must_use]
 pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -91,7 +92,7 @@ pub fn object(resource: &Resource, object: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// What is wrong with a new object only: later it may be so. It comes here as its maker wants it.
+/// Applies the create-only rules to an object as the client submitted it.
 #[must_use]
 pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -101,7 +102,7 @@ pub fn on_create(resource: &Resource, object: &Value) -> Vec<FieldError> {
             let detail = format!("must be no more than {CRON_JOB_NAME_MAX} characters");
             errors.push(FieldError::invalid("metadata.name", name, &detail));
         }
-        // Its selector is made of its uid, which nobody knows before.
+        // The selector is generated from the UID, which the client cannot know.
         "Job"
             if !object["spec"]["selector"].is_null()
                 && object["spec"]["manualSelector"] != true =>
@@ -130,12 +131,12 @@ fn signing_request(spec: &Value, errors: &mut Errors) {
     }
 }
 
-/// Tells each fault of a text.
+/// Adds an invalid-value error for each message.
 fn add_invalid(path: &str, value: &str, details: Vec<String>, errors: &mut Errors) {
     errors.extend(details.iter().map(|detail| FieldError::invalid(path, value, detail)));
 }
 
-/// A field that may have one of a few values, or none.
+/// Checks that a field is unset or has one of the supported values.
 fn one_of(object: &Value, path: &str, field: &str, supported: &[&str], errors: &mut Errors) {
     let value = text(object, field);
     if !value.is_empty() && !supported.contains(&value) {
@@ -143,7 +144,7 @@ fn one_of(object: &Value, path: &str, field: &str, supported: &[&str], errors: &
     }
 }
 
-/// Numbers that must not be negative.
+/// Checks that the given fields are not negative.
 fn non_negative(object: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         if let Some(number) = object[*field].as_i64().filter(|number| *number < 0) {
@@ -155,7 +156,7 @@ fn non_negative(object: &Value, path: &str, fields: &[&str], errors: &mut Errors
 fn taints(spec: &Value, errors: &mut Errors) {
     let mut seen = std::collections::BTreeSet::new();
     for (index, taint) in items(spec, "taints").enumerate() {
-        // Kubernetes looks for them in `metadata` when it words this.
+        // Kubernetes reports taint errors under `metadata`.
         let path = format!("metadata.taints[{index}]");
         let (key, value, effect) =
             (text(taint, "key"), text(taint, "value"), text(taint, "effect"));
@@ -260,7 +261,7 @@ fn owners(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Labels, wherever they stand.
+/// Validates a label map.
 pub(crate) fn labels(labels: &Value, field: &str, errors: &mut Errors) {
     for (key, value) in labels.as_object().into_iter().flatten() {
         for detail in names::validate_qualified_name(key) {
@@ -324,7 +325,7 @@ fn binding(kind: &str, object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Highest priority that users may give.
+/// Maximum user-defined priority.
 const PRIORITY_MAX: i64 = 1_000_000_000;
 
 fn priority_class(object: &Value, errors: &mut Errors) {
@@ -363,7 +364,7 @@ mod tests {
     use super::*;
     use crate::{defaults, kinds::find_by_kind};
 
-    /// The complaints about an object, after defaults.
+    /// Applies defaults and returns the validation errors.
     pub(super) fn validation_errors(
         api_version: &str,
         kind: &str,
@@ -374,7 +375,7 @@ mod tests {
         object(resource, &value).iter().map(ToString::to_string).collect()
     }
 
-    /// The complaints about a pod with these fields and, if they say nothing else, a fitting container.
+    /// Returns the validation errors of a pod spec, adding a valid container if it has none.
     pub(super) fn pod_errors(mut spec: Value) -> Vec<String> {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{"name": "a", "image": "x"}]);

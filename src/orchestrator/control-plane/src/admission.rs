@@ -1,4 +1,4 @@
-//! What a new pod is given besides its defaults: an identity, a priority, patience with failing nodes.
+//! Admission for new objects: service accounts, priority, default tolerations and default classes.
 
 mod limit_ranger;
 pub(crate) mod quota;
@@ -18,23 +18,23 @@ use crate::{
     settings::name_suffix,
 };
 
-/// The annotation by which an Ingress named its class before there were any.
+/// Annotation that selected an Ingress's class before IngressClass existed.
 const LEGACY_INGRESS_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// Where containers find their identity.
+/// Mount path of the service account token.
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Lifetime of a token in a pod, in seconds; renewed long before.
+/// Lifetime of a projected token in seconds. It is renewed well before it expires.
 const TOKEN_TTL_S: i64 = 3607;
-/// How long a pod stays on a node that does not answer, in seconds.
+/// How long pods tolerate a not-ready or unreachable node by default, in seconds.
 const DEFAULT_TOLERATION_S: i64 = 300;
 
-/// What a refusal calls a new pod: one whose name is still to be made up, by its beginning.
+/// Returns a new pod's name for error messages, falling back to `generateName`.
 pub(super) fn display_name(pod: &Value) -> &str {
     let name = text(pod, "metadata.name");
     if name.is_empty() { text(pod, "metadata.generateName") } else { name }
 }
 
 impl Registry {
-    /// Completes a new object by what others say.
+    /// Runs mutating and validating admission on a new object.
     pub(super) async fn admit(
         &self,
         resource: &'static Resource,
@@ -97,7 +97,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Who names no class has the one that is marked, the newest of several. An empty name is none.
+    /// Sets the default IngressClass or StorageClass if none is given. The newest default wins. An
+    /// empty name opts out.
     fn admit_default_class(&self, resource: &Resource, object: &mut Value) {
         let (classes, default_annotation, field) = match resource.kind {
             "Ingress"
@@ -131,7 +132,7 @@ impl Registry {
         }
     }
 
-    /// Only one class can be that of pods that name none.
+    /// Rejects a second global default PriorityClass.
     fn admit_priority_class(&self, class: &Value) -> Result<(), Status> {
         let objects = self.cache.objects(priority_classes(), "");
         let mut defaults = objects
@@ -195,7 +196,7 @@ impl Registry {
             .map(|class| text(class, "preemptionPolicy"))
             .filter(|policy| !policy.is_empty());
         let policy = policy.unwrap_or("PreemptLowerPriority").to_owned();
-        // Both follow from the class; who says the same again may.
+        // Both fields are derived from the class. Explicit values must match.
         for (description, field, computed) in [
             ("integer value of priority", "priority", json!(value)),
             ("string value of PreemptionPolicy", "preemptionPolicy", json!(policy)),
@@ -221,7 +222,8 @@ impl Registry {
     }
 }
 
-/// Mounts a token, the cluster's authority and the namespace into every container that has none there yet.
+/// Mounts the token, CA certificate and namespace into every container without a mount at that
+/// path.
 fn mount_token(pod: &mut Value, volume: &str) {
     let mut is_used = false;
     for list in ["initContainers", "containers"] {

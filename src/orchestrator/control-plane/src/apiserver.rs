@@ -1,19 +1,19 @@
-//! The API server: Kubernetes' HTTP API over the registry.
+//! The API server, which serves the Kubernetes HTTP API from the registry.
 //!
-//! | module | answers |
+//! | module | responsibility |
 //! |---|---|
-//! | `target` | what a path and its query mean |
-//! | `body`, `answer` | bodies in and out: JSON, YAML, protobuf; tables, lists, errors |
-//! | `discovery` | what there is: groups, resources, OpenAPI, versions |
-//! | `impersonation` | acting as somebody else |
-//! | `reading`, `watching` | get, list, watch |
-//! | `writing` | create, update, patch, delete |
-//! | `applying` | server-side apply |
-//! | `subresources`, `reviews` | scale, binding, eviction, tokens; who may what |
-//! | `streams` | logs, exec, attach and port-forward, through the tunnels of the nodes |
+//! | `target` | path and query parsing |
+//! | `body`, `response` | request decoding; encoding of tables, lists and errors |
+//! | `discovery` | groups, resources, OpenAPI, versions |
+//! | `impersonation` | user impersonation |
+//! | `read`, `watch` | get, list, watch |
+//! | `write` | create, update, patch, delete |
+//! | `apply` | server-side apply |
+//! | `subresources`, `reviews` | scale, binding, eviction, tokens; access reviews |
+//! | `streams` | logs, exec, attach and port-forward over node tunnels |
 //!
-//! One [`ApiServer`] serves a thread; what threads share is in [`Shared`]. It knows no port and no TLS: requests come with
-//! whom their connection names.
+//! Each thread has its own [`ApiServer`], and cross-thread state lives in [`Shared`]. Listeners and
+//! TLS are handled by the caller, which passes the connection's identity with each request.
 
 mod apply;
 mod body;
@@ -46,60 +46,60 @@ use crate::{
     tunnels::Tunnels,
 };
 
-/// Bodies of requests and answers.
+/// A request or response body.
 pub type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// A connection that HTTP has left.
+/// A connection after an HTTP upgrade.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Duplex for IO {}
 
-/// What goes on with such a connection.
+/// Serves an upgraded connection.
 pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Duplex>) -> LocalBoxFuture<'static, ()>>;
 
-/// A request and what is known of its connection.
+/// A request and its connection metadata.
 pub struct ApiRequest {
-    /// The request.
+    /// The HTTP request.
     pub request: Request<Body>,
-    /// Its verified client certificate.
+    /// The verified client certificate, if any.
     pub certificate: Option<Certificate>,
-    /// Takes over the connection after an answer of status 101, if the request offers that.
+    /// Takes over the connection after a 101 response. Present only for upgrade requests.
     pub upgrade: Option<Box<dyn FnOnce(UpgradeHandler)>>,
 }
 
-/// An answer.
+/// A response from the API server.
 pub struct ApiResponse {
-    /// The response.
+    /// The HTTP response.
     pub response: Response<Body>,
-    /// It goes on for as long as its client listens.
+    /// Whether the response streams until the client disconnects.
     pub is_long_running: bool,
 }
 
-/// What all threads of a member share.
+/// State shared by all API server threads of a member.
 #[derive(Debug)]
 pub struct Shared {
-    /// Who callers are.
+    /// Authenticates requests.
     pub authenticator: Authenticator,
-    /// What they may do.
+    /// Authorizes requests.
     pub authorizer: Authorizer,
-    /// Ways to the nodes.
+    /// Tunnels to the node agents.
     pub tunnels: Arc<Tunnels>,
-    /// What `/version` says of the program behind the API's version.
+    /// Build version that `/version` appends to the Kubernetes version.
     pub version: String,
 }
 
-/// Told with every answer about the older of two kinds.
+/// Warning attached to every Endpoints response.
 const ENDPOINTS_DEPRECATION_WARNING: &str =
     "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
-/// See the module.
+/// A per-thread Kubernetes API server.
 #[derive(Debug)]
 pub struct ApiServer {
     registry: Registry,
     shared: Arc<Shared>,
 }
 
-/// A request on its way through the server.
+/// An authenticated request being handled.
 struct RequestContext {
     method: Method,
     query: Query,
@@ -110,13 +110,13 @@ struct RequestContext {
 }
 
 impl ApiServer {
-    /// A server for one thread; the registry's store must be that thread's.
+    /// Creates a server for the current thread. The registry's store must belong to that thread.
     #[must_use]
     pub fn new(registry: Registry, shared: Arc<Shared>) -> Rc<Self> {
         Rc::new(Self { registry, shared })
     }
 
-    /// Answers one request.
+    /// Handles one request.
     pub async fn serve(self: Rc<Self>, call: ApiRequest) -> ApiResponse {
         let (head, body) = call.request.into_parts();
         let accepts = response::Accepts::from_headers(&head.headers);
@@ -171,7 +171,7 @@ impl ApiServer {
             "update" => self.put(&target, ctx).await,
             "patch" => self.patch(&target, ctx).await,
             "delete" => self.delete(&target, ctx).await,
-            // One request must not end everything.
+            // A single request must not be able to delete all namespaces.
             "deletecollection" if target.resource.kind != "Namespace" => {
                 self.delete_collection(&target, ctx).await
             }
@@ -187,7 +187,7 @@ impl ApiServer {
         Err(Status::forbidden(target.resource, &target.name, &reason))
     }
 
-    /// Paths that name no resource.
+    /// Handles non-resource URLs.
     fn handle_non_resource(&self, path: &str, ctx: &RequestContext) -> Result<Reply, Status> {
         let verb = ctx.method.as_str().to_lowercase();
         if !self.shared.authorizer.allows_path(&self.registry.cache, &ctx.user, &verb, path) {

@@ -1,4 +1,4 @@
-//! Who is calling: by the certificate of the connection, or by a token.
+//! Authentication by client certificate or bearer token.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     settings::Environment,
 };
 
-/// Whom a certificate names.
+/// The subject of a client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
     /// Common name: the user.
@@ -23,24 +23,24 @@ pub struct Certificate {
     pub groups: Vec<String>,
 }
 
-/// A caller.
+/// An authenticated or anonymous user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    /// The name that rights are given to.
+    /// The user name that role bindings refer to.
     pub name: String,
-    /// Groups that he belongs to.
+    /// The user's groups.
     pub groups: Vec<String>,
-    /// The uid of a service account.
+    /// The UID, for service accounts.
     pub uid: String,
 }
 
-/// The group of the agents on nodes.
+/// The group of node agents.
 pub const NODES_GROUP: &str = "system:nodes";
 const AUTHENTICATED: &str = "system:authenticated";
 const ANONYMOUS: &str = "system:anonymous";
 
 impl User {
-    /// He belongs to a group.
+    /// Returns whether the user is a member of `group`.
     #[must_use]
     pub fn is_in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|name| name == group)
@@ -54,7 +54,7 @@ impl User {
         }
     }
 
-    /// Somebody by his name, with the groups that go with it.
+    /// Creates a user and adds the groups implied by its name.
     #[must_use]
     pub fn new(name: String, mut groups: Vec<String>, uid: String) -> Self {
         if name == ANONYMOUS {
@@ -75,7 +75,7 @@ impl User {
     }
 }
 
-/// Tells callers apart.
+/// Authenticates API requests.
 #[derive(Debug)]
 pub struct Authenticator {
     key: TokenKey,
@@ -84,16 +84,17 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// With the cluster's key for tokens, and the cache that knows whom they were made for.
+    /// Creates an authenticator. `cache` is used to look up the objects that tokens refer to.
     #[must_use]
     pub fn new(key: TokenKey, env: Arc<dyn Environment>, cache: Arc<WatchCache>) -> Self {
         Self { key, env, cache }
     }
 
-    /// Who sends a request. A certificate goes before a token, as in Kubernetes.
+    /// Returns the user of a request. As in Kubernetes, a certificate takes precedence over a
+    /// token.
     ///
     /// # Errors
-    /// `Unauthorized` for a token that is none of ours or has run out.
+    /// Returns `Unauthorized` if the token is invalid or expired.
     pub fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -114,8 +115,8 @@ impl Authenticator {
         }
     }
 
-    /// Whose token it is, and for which of these `audiences`; for the API server where none is named. One of an account
-    /// that is gone, or for an object that is, is nobody's.
+    /// Returns the token's user and the matching `audiences`, which default to the API server.
+    /// Returns `None` if the token is invalid or its service account or bound object was deleted.
     #[must_use]
     pub fn authenticate_token(
         &self,
@@ -136,7 +137,7 @@ impl Authenticator {
             let resource = find_by_kind("v1", &kind)?;
             let namespace = if resource.is_namespaced { namespace.as_str() } else { "" };
             let object = self.cache.object(resource, namespace, &name)?;
-            // A Secret that holds a token has no uid yet when that is made.
+            // A token stored in a Secret is issued before the Secret has a UID.
             let holds_token = || text(&object.value(), "data.token") == STANDARD.encode(token);
             let is_same_object = if uid.is_empty() { holds_token() } else { *object.uid == *uid };
             if !is_same_object {
@@ -147,7 +148,7 @@ impl Authenticator {
         Some((User::new(name, Vec::new(), uid), matched))
     }
 
-    /// Makes a token for a service account; with the time at which it runs out.
+    /// Issues a service account token. Returns it with its expiration time.
     pub fn issue(
         &self,
         account: &Value,
@@ -215,7 +216,7 @@ mod tests {
         assert_eq!(is_valid(&[account]), [true, false]);
         assert_eq!(is_valid(&[pod]), [false, false]);
         assert_eq!(is_valid(&[(service_accounts(), "a", "another"), pod]), [false, false]);
-        // One that lies in a Secret ends with it, and with being there.
+        // A Secret-based token is valid only while the Secret contains it.
         let secret_token = token(&json!({ "kind": "Secret", "name": "s" }));
         let is_valid_with = |text: &str| {
             let mut secret = object("s", "3");
@@ -231,7 +232,7 @@ mod tests {
             authenticator.authenticate_token(&secret_token, &[]).is_some()
         };
         assert!(is_valid_with(&secret_token) && !is_valid_with("another"));
-        // One for somebody else is good there alone.
+        // A token is valid only for its own audience.
         let (vault, _) =
             authenticator.issue(&object("a", "1"), &Value::Null, &["vault".to_owned()], 600, now);
         let vault = vault.unwrap();

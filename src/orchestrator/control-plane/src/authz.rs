@@ -1,4 +1,4 @@
-//! Who may do what: roles and bindings, as they are in the cache. Nothing is allowed that no role allows.
+//! RBAC authorization based on the cached roles and bindings. Requests are denied by default.
 
 pub mod node;
 pub mod roles;
@@ -16,27 +16,27 @@ use tripod_storage::Revision;
 
 use crate::{authn::User, ca::MASTERS_GROUP, cache::WatchCache};
 
-/// Something done to objects.
+/// The authorization attributes of a resource request.
 #[derive(Clone, Copy, Debug)]
 pub struct Action<'a> {
     /// `get`, `list`, `create` and so on.
     pub verb: &'a str,
-    /// API group, empty for the core.
+    /// API group. Empty for the core group.
     pub group: &'a str,
-    /// Plural name.
+    /// Plural resource name.
     pub resource: &'a str,
-    /// Below it, or empty.
+    /// Subresource name, or empty.
     pub subresource: &'a str,
     /// Empty for all namespaces.
     pub namespace: &'a str,
-    /// Empty for all objects.
+    /// Object name. Empty for a collection.
     pub name: &'a str,
     /// The field selector of a list or watch.
     pub fields: &'a str,
 }
 
 impl Action<'_> {
-    /// It is done to this object alone: by its name, or by a selector that leaves no other.
+    /// Returns whether the request is limited to the object `name`, by URL or by field selector.
     fn targets_name(&self, name: &str) -> bool {
         let selects = ["list", "watch", "deletecollection"].contains(&self.verb);
         self.name == name
@@ -57,24 +57,24 @@ struct Rule {
     paths: Vec<String>,
 }
 
-/// A binding with the rules that it gives.
+/// A binding resolved to the rules of its role.
 #[derive(Clone, Debug)]
 struct Grant {
-    /// Empty: in all namespaces.
+    /// Empty for a ClusterRoleBinding.
     namespace: String,
-    /// Kind and name; service accounts by their full user names.
+    /// Subject kinds and names. Service accounts use their full user names.
     subjects: Vec<(String, String)>,
     rules: Arc<[Rule]>,
 }
 
-/// Answers by the roles and bindings of the cluster.
+/// Authorizes requests against the cluster's roles and bindings.
 #[derive(Debug, Default)]
 pub struct Authorizer {
     cached: RwLock<(Revision, Arc<[Grant]>)>,
 }
 
 fn rbac(plural: &str) -> &'static Resource {
-    find("rbac.authorization.k8s.io", "v1", plural).expect("it is served")
+    find("rbac.authorization.k8s.io", "v1", plural).expect("RBAC resources are built in")
 }
 
 fn contains_or_wildcard(list: &[String], requested: &str) -> bool {
@@ -110,7 +110,7 @@ impl Rule {
             && (self.names.is_empty() || self.names.iter().any(|name| action.targets_name(name)))
     }
 
-    /// It gives everything that another one gives.
+    /// Returns whether this rule grants everything that `other` grants.
     fn covers(&self, other: &Self) -> bool {
         let covers_all = |held: &[String], requested: &[String]| {
             requested.iter().all(|entry| contains_or_wildcard(held, entry))
@@ -131,7 +131,7 @@ impl Rule {
             && other.paths.iter().all(paths)
     }
 
-    /// It in its smallest parts: one verb, one resource or path each.
+    /// Splits the rule into rules with one verb and one resource or path each.
     fn expand(&self) -> Vec<Self> {
         let mut parts = Vec::new();
         for verb in &self.verbs {
@@ -159,13 +159,13 @@ impl Rule {
     }
 }
 
-/// Several rules together give what another one gives.
+/// Returns whether the `held` rules together grant everything in `requested`.
 fn is_covered(held: &[&Rule], requested: &Rule) -> bool {
     requested.expand().iter().all(|part| held.iter().any(|rule| rule.covers(part)))
 }
 
 impl Authorizer {
-    /// All grants; read again only when a role or binding has changed.
+    /// Returns all grants. They are rebuilt only when a role or binding changes.
     fn grants(&self, cache: &WatchCache) -> Arc<[Grant]> {
         const KINDS: [&str; 4] = ["roles", "clusterroles", "rolebindings", "clusterrolebindings"];
         let latest = cache.latest_revision(&KINDS.map(rbac));
@@ -186,10 +186,10 @@ impl Authorizer {
         grants
     }
 
-    /// Whether a user may do something; if not, why, in Kubernetes' words.
+    /// Checks whether `user` may perform `action`.
     ///
     /// # Errors
-    /// The sentence.
+    /// Returns the Kubernetes-compatible denial message.
     pub fn check(
         &self,
         cache: &WatchCache,
@@ -224,7 +224,7 @@ impl Authorizer {
         ))
     }
 
-    /// Whether a user may ask a path that names no resource.
+    /// Returns whether `user` may access a non-resource URL.
     pub fn allows_path(&self, cache: &WatchCache, user: &User, verb: &str, path: &str) -> bool {
         const PUBLIC_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
         let is_public = PUBLIC_PATHS
@@ -239,7 +239,8 @@ impl Authorizer {
             })
     }
 
-    /// Those of some rules that give more than a user has himself; in all namespaces where none is named.
+    /// Returns the `rules` that exceed the user's permissions in `namespace`, or cluster-wide if it
+    /// is empty.
     pub fn uncovered_rules<'a>(
         &self,
         cache: &WatchCache,
@@ -262,7 +263,7 @@ impl Authorizer {
         rules.iter().filter(|rule| !is_covered(&held, &Rule::from_value(rule))).collect()
     }
 
-    /// Everything that a user may do in a namespace: rules for resources, rules for paths.
+    /// Returns the user's resource rules and non-resource rules in `namespace`.
     pub fn rules(
         &self,
         cache: &WatchCache,
@@ -302,7 +303,7 @@ impl Authorizer {
     }
 }
 
-/// What every known user may ask: about himself.
+/// Returns whether this is a self-subject review, which every authenticated user may create.
 fn is_self_review(action: &Action<'_>, user: &User) -> bool {
     const SELF_REVIEWS: [&str; 3] =
         ["selfsubjectreviews", "selfsubjectaccessreviews", "selfsubjectrulesreviews"];

@@ -1,5 +1,5 @@
-//! The cluster's own authority: it signs the certificates of members, administrators and nodes, and the tokens of
-//! service accounts. Made once, by whoever is first to write it into the store.
+//! The cluster CA. It signs member, administrator and node certificates, and service account
+//! tokens. It is generated once, and the first write to the store wins.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -19,35 +19,34 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::{Duration, OffsetDateTime};
 
-/// The group that may do everything.
+/// The superuser group.
 pub const MASTERS_GROUP: &str = "system:masters";
-/// Where it lies in the store.
+/// The store key of the CA.
 pub const STORAGE_KEY: &str = "/registry/tripod.io/authority";
-/// Certificates begin a little earlier, for clocks that go behind.
+/// Certificates are backdated by this much to tolerate clock skew.
 const BACKDATE_S: i64 = 3600;
 const YEAR_S: i64 = 365 * 24 * 3600;
-/// Life of the authority, in years.
 const CA_VALIDITY_YEARS: i64 = 10;
-/// Signs for nodes.
+/// Signer name for node client certificates.
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// Signs for everybody else who calls the API.
+/// Signer name for all other API client certificates.
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-/// All that are signed for here.
+/// All supported signer names.
 pub const SIGNERS: [&str; 2] = [NODE_SIGNER, CLIENT_SIGNER];
-/// What the user name of a node begins with, and its group.
+/// User name prefix and group of nodes.
 const NODE_USER_PREFIX: &str = "system:node:";
 const NODES_GROUP: &str = "system:nodes";
-/// Who issues tokens.
+/// The `iss` claim of tokens.
 pub(crate) const ISSUER: &str = "https://kubernetes.default.svc";
 
-/// What lies in the store.
+/// The CA certificate and signing keys, as persisted in the store.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterCa {
-    /// The authority's certificate, PEM.
+    /// The PEM-encoded CA certificate.
     pub certificate: String,
-    /// Its private key, PEM.
+    /// The PEM-encoded CA private key.
     key: String,
-    /// The private key of tokens, PEM.
+    /// The PEM-encoded token signing key.
     token_key: String,
 }
 
@@ -57,16 +56,16 @@ impl std::fmt::Debug for ClusterCa {
     }
 }
 
-/// Something about keys or certificates did not work.
+/// A key or certificate operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster's authority: {0}")]
+#[error("cluster CA: {0}")]
 pub struct Error(String);
 
 fn to_error(error: impl std::fmt::Display) -> Error {
     Error(error.to_string())
 }
 
-/// A certificate with its key, PEM.
+/// A PEM-encoded certificate and private key.
 #[derive(Clone)]
 pub struct CertAndKey {
     /// The certificate.
@@ -81,22 +80,22 @@ impl std::fmt::Debug for CertAndKey {
     }
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Clone, Debug, Default)]
 pub struct Subject {
     /// Common name: the user.
     pub name: String,
-    /// Organizations: his groups.
+    /// Organizations: the user's groups.
     pub groups: Vec<String>,
-    /// Names and addresses that a server answers at; none for a client.
+    /// DNS names and IP addresses of a server. Empty for a client certificate.
     pub hosts: Vec<String>,
 }
 
 impl ClusterCa {
-    /// Makes a new authority; `now` in seconds since 1970.
+    /// Generates a new CA. `now` is in Unix seconds.
     ///
     /// # Errors
-    /// [`Error`] without randomness.
+    /// Fails if the system random number generator is unavailable.
     pub fn generate(now: i64) -> Result<Self, Error> {
         let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
         params.distinguished_name = distinguished_name("kubernetes", &[]);
@@ -114,10 +113,10 @@ impl ClusterCa {
         Issuer::from_ca_cert_pem(&self.certificate, key).map_err(to_error)
     }
 
-    /// Signs a new certificate for a year.
+    /// Issues a certificate that is valid for one year.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if key generation or signing fails.
     pub fn issue(&self, subject: &Subject, now: i64) -> Result<CertAndKey, Error> {
         let key = KeyPair::generate().map_err(to_error)?;
         let mut params = CertificateParams::new(subject.hosts.clone()).map_err(to_error)?;
@@ -132,10 +131,11 @@ impl ClusterCa {
         Ok(CertAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
-    /// Signs a request for a client's certificate, as the signer that it names would: for so many seconds, a year at most.
+    /// Signs a client CSR under the policy of `signer`. The certificate is valid for `seconds`,
+    /// capped at one year.
     ///
     /// # Errors
-    /// [`Error`] for what that signer does not sign, or no request.
+    /// Fails if the CSR is malformed or the signer does not allow its subject.
     pub fn sign(
         &self,
         request: &str,
@@ -148,14 +148,16 @@ impl ClusterCa {
         let is_node = name.starts_with(NODE_USER_PREFIX) && groups == [NODES_GROUP];
         match signer {
             NODE_SIGNER if !is_node => {
-                return Err(Error(format!("{name:?} is no node in the group {NODES_GROUP}")));
+                return Err(Error(format!("{name:?} is not a node in group {NODES_GROUP}")));
             }
             NODE_SIGNER => {}
             CLIENT_SIGNER if groups.iter().any(|group| group == MASTERS_GROUP) => {
-                return Err(Error(format!("nobody gets into the group {MASTERS_GROUP} this way")));
+                return Err(Error(format!(
+                    "certificates for group {MASTERS_GROUP} cannot be requested"
+                )));
             }
             CLIENT_SIGNER => {}
-            other => return Err(Error(format!("nobody here signs for {other}"))),
+            other => return Err(Error(format!("unsupported signer {other}"))),
         }
         request.params.is_ca = IsCa::ExplicitNoCa;
         request.params.subject_alt_names.clear();
@@ -170,10 +172,10 @@ impl ClusterCa {
         Ok(request.signed_by(&self.issuer()?).map_err(to_error)?.pem())
     }
 
-    /// The key that signs tokens.
+    /// Returns the token signing key.
     ///
     /// # Errors
-    /// [`Error`] if it is damaged.
+    /// Fails if the stored key is corrupt.
     pub fn token_key(&self) -> Result<TokenKey, Error> {
         let der = KeyPair::from_pem(&self.token_key).map_err(to_error)?.serialize_der();
         let pair =
@@ -184,7 +186,7 @@ impl ClusterCa {
 
 fn distinguished_name(name: &str, groups: &[String]) -> DistinguishedName {
     let mut dn = DistinguishedName::new();
-    // One organization alone: rcgen keeps one value of a type.
+    // Only one organization is supported, because rcgen keeps one value per attribute type.
     if let Some(group) = groups.first() {
         dn.push(DnType::OrganizationName, group.as_str());
     }
@@ -197,7 +199,7 @@ fn validity_period(now: i64, years: i64) -> Result<(OffsetDateTime, OffsetDateTi
     Ok((to_datetime(now - BACKDATE_S)?, to_datetime(now + years * YEAR_S)?))
 }
 
-/// The user and the groups of a name.
+/// Returns the user and groups in a distinguished name.
 fn parse_subject(dn: &DistinguishedName) -> (String, Vec<String>) {
     let attribute = |dn_type| match dn.get(&dn_type) {
         Some(DnValue::Utf8String(text)) => Some(text.clone()),
@@ -211,19 +213,19 @@ fn parse_subject(dn: &DistinguishedName) -> (String, Vec<String>) {
     )
 }
 
-/// The user and the groups that a request for a certificate is for.
+/// Returns the user and groups in a CSR's subject.
 ///
 /// # Errors
-/// [`Error`] for what is no request.
+/// Fails if the CSR is malformed.
 pub fn csr_subject(request: &str) -> Result<(String, Vec<String>), Error> {
     let request = CertificateSigningRequestParams::from_pem(request).map_err(to_error)?;
     Ok(parse_subject(&request.params.distinguished_name))
 }
 
-/// A request for a certificate, with the key that it is for; PEM.
+/// Generates a PEM-encoded CSR and its private key.
 ///
 /// # Errors
-/// [`Error`] without randomness.
+/// Fails if the system random number generator is unavailable.
 pub fn generate_csr(name: &str, groups: &[String]) -> Result<CertAndKey, Error> {
     let key = KeyPair::generate().map_err(to_error)?;
     let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
@@ -232,7 +234,7 @@ pub fn generate_csr(name: &str, groups: &[String]) -> Result<CertAndKey, Error> 
     Ok(CertAndKey { certificate, key: key.serialize_pem() })
 }
 
-/// Names and addresses under which a member's API server is reached.
+/// Returns the subject alternative names for a member's API server.
 #[must_use]
 pub fn api_server_hosts(addresses: &[IpAddr], domain: &str) -> Vec<String> {
     let mut hosts: Vec<String> =
@@ -246,7 +248,7 @@ pub fn api_server_hosts(addresses: &[IpAddr], domain: &str) -> Vec<String> {
     hosts
 }
 
-/// Signs and verifies tokens of service accounts.
+/// Signs and verifies service account tokens.
 #[derive(Clone)]
 pub struct TokenKey {
     pair: Arc<EcdsaKeyPair>,
@@ -258,44 +260,44 @@ impl std::fmt::Debug for TokenKey {
     }
 }
 
-/// An object that a token is for.
+/// The object that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BoundObject {
     /// One of [`BOUND_KINDS`].
     pub kind: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Its uid; empty for a Secret that holds the token itself.
+    /// The object's UID. Empty for the Secret that stores the token.
     pub uid: String,
 }
 
-/// Kinds of such objects, and how tokens name them.
+/// Kinds that a token can be bound to, with their claim names.
 pub const BOUND_KINDS: [(&str, &str); 3] = [("Pod", "pod"), ("Secret", "secret"), ("Node", "node")];
 
-/// What a token says.
+/// The claims of a service account token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// Namespace of the account.
+    /// Namespace of the service account.
     pub namespace: String,
-    /// Its name.
+    /// Name of the service account.
     pub account: String,
-    /// Its uid.
+    /// UID of the service account.
     pub uid: String,
-    /// The object with which it ends.
+    /// The object whose deletion invalidates the token.
     pub bound: Option<BoundObject>,
-    /// Whom it is meant for; the API server where it is empty.
+    /// Intended audiences. Empty means the API server.
     pub audiences: Vec<String>,
-    /// When it was made, in seconds since 1970.
+    /// Issue time in Unix seconds.
     pub issued_at: i64,
-    /// When it runs out.
+    /// Expiration time in Unix seconds.
     pub expires_at: i64,
 }
 
 impl TokenKey {
-    /// Makes a token.
+    /// Returns a signed JWT with the given claims.
     ///
     /// # Errors
-    /// A sentence, without randomness.
+    /// Fails if the system random number generator is unavailable.
     pub fn sign(&self, claims: &Claims) -> Result<String, &'static str> {
         let mut private_claims = json!({
             "namespace": claims.namespace,
@@ -318,11 +320,13 @@ impl TokenKey {
         let header = URL_SAFE_NO_PAD.encode(json!({ "alg": "ES256", "typ": "JWT" }).to_string());
         let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload.to_string()));
         let signature = self.pair.sign(&SystemRandom::new(), text.as_bytes());
-        let signature = signature.map_err(|_| "the system gives no randomness")?;
+        let signature = signature
+            .map_err(|_| "failed to sign token: system random number generator is unavailable")?;
         Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// What a token says, if it is ours and has not run out. Whom it is for is for the caller to ask.
+    /// Returns the claims if the signature is valid and the token has not expired. The caller must
+    /// check the audience.
     #[must_use]
     pub fn verify(&self, token: &str, now: i64) -> Option<Claims> {
         let (text, signature) = token.rsplit_once('.')?;

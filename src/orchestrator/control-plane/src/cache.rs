@@ -1,9 +1,10 @@
-//! The cache of a member: every object as it is now, and the latest changes of each kind.
+//! The watch cache: the current state of all objects and the recent changes of each resource.
 //!
-//! One task feeds it with what the store has applied; API threads, controllers and informers read it. Invariants:
-//! - whoever reads changes from a revision on misses none: what is no longer held is refused ([`TooOld`]);
-//! - an object is decoded once for all its readers;
-//! - a reader that does not read costs nothing: it has a revision, no queue.
+//! One task feeds it with the store's applied events. API threads, controllers and informers read
+//! from it. Invariants:
+//! - a watcher never misses a change: if the history was evicted, it gets [`TooOld`];
+//! - each object is decoded once and shared by all readers;
+//! - a slow watcher uses no extra memory, because it holds a revision instead of a queue.
 
 pub mod snapshot;
 
@@ -26,53 +27,53 @@ use crate::{
     store::{ROOT, WatchEvent},
 };
 
-/// Changes of one kind that are held for watchers.
+/// Maximum number of changes retained per resource for watchers.
 const CHANGES_MAX: usize = 4096;
-/// Bytes of objects that they may keep alive.
+/// Maximum object bytes retained per resource by those changes.
 const CHANGE_BYTES_MAX: usize = 8 << 20;
-/// Changes of all kinds held for the controllers of this member.
+/// Maximum number of changes in the log that this member's controllers read.
 const LOG_MAX: usize = 65_536;
-/// Bytes of objects that these may keep alive: who falls behind by more takes the state as it is.
+/// Maximum object bytes retained by that log. A reader that falls further behind must resync.
 const LOG_BYTES_MAX: usize = 64 << 20;
 
-/// One object that came, changed or went.
+/// The creation, update or deletion of an object.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The revision of it.
+    /// The revision of the change.
     pub revision: Revision,
-    /// As it was before; `None` if it was not there.
+    /// The previous state, or `None` if the object was created.
     pub old: Option<Arc<Object>>,
-    /// As it is since; `None` if it is gone.
+    /// The new state, or `None` if the object was deleted.
     pub new: Option<Arc<Object>>,
 }
 
 impl Change {
-    /// The object, or what it was last.
+    /// Returns the new state, or the last state of a deleted object.
     ///
     /// # Panics
-    /// Never: there is no change of nothing.
+    /// Panics if both states are `None`, which the cache never produces.
     #[must_use]
     pub fn object(&self) -> &Arc<Object> {
-        self.new.as_ref().or(self.old.as_ref()).expect("a change is of an object")
+        self.new.as_ref().or(self.old.as_ref()).expect("a change has an old or a new state")
     }
 
-    /// Bytes that it keeps alive.
+    /// Returns the size of the objects that this change retains.
     fn bytes(&self) -> usize {
         [&self.old, &self.new].into_iter().flatten().map(|object| object.raw.len()).sum()
     }
 }
 
-/// The changes asked for are no longer held: read the present state and go on from there.
+/// The requested changes were evicted from the cache. The caller must relist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too old resource version: {requested} ({oldest})")]
 pub struct TooOld {
-    /// The revision asked for.
+    /// The requested revision.
     pub requested: Revision,
-    /// The oldest one that changes are known from.
+    /// The oldest revision that a watch can start from.
     pub oldest: Revision,
 }
 
-/// All objects of one kind.
+/// The objects and recent changes of one resource.
 #[derive(Debug)]
 struct ResourceCache {
     objects: BTreeMap<Key, Arc<Object>>,
@@ -82,13 +83,13 @@ struct ResourceCache {
     floor: Revision,
 }
 
-/// See the module.
+/// A member's in-memory cache of all API objects and their recent changes.
 #[derive(Debug)]
 pub struct WatchCache {
     resources: Vec<RwLock<ResourceCache>>,
-    /// One for each shelf: the revision of its last change.
+    /// Publishes the revision of each resource's last change.
     notifiers: Vec<watch::Sender<Revision>>,
-    /// The latest changes of all kinds, each with its number.
+    /// Recent changes of all resources, addressed by sequence number.
     log: RwLock<ChangeLog>,
     revision: watch::Sender<Revision>,
 }
@@ -98,16 +99,16 @@ struct ChangeLog {
     first: u64,
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
-    /// Counts listings: who sees another number must begin anew.
+    /// Incremented on every relist. A reader with a different epoch must resync.
     epoch: u64,
 }
 
-/// What a reader of all changes sees next.
+/// The result of reading the change log.
 #[derive(Debug)]
 pub(crate) enum Deltas {
     /// Changes in order.
     Changes(Vec<Arc<Change>>),
-    /// Too much happened: take the state as it is.
+    /// The reader fell behind and must take a new snapshot.
     Resync,
 }
 
@@ -128,7 +129,7 @@ impl Default for WatchCache {
     }
 }
 
-/// The place of a resource's shelf; resources that share a folder share it.
+/// Returns the cache index of a resource. Resources with the same key prefix share an index.
 #[must_use]
 pub fn resource_index(resource: &Resource) -> usize {
     let has_same_prefix =
@@ -136,7 +137,7 @@ pub fn resource_index(resource: &Resource) -> usize {
     RESOURCES.iter().position(has_same_prefix).unwrap_or(0)
 }
 
-/// The resource and place of a stored key.
+/// Parses a store key into its resource, cache index and object key.
 fn parse_storage_key(key: &str) -> Option<(&'static Resource, usize, Key)> {
     let rest = key.strip_prefix(ROOT)?;
     let (index, suffix) = RESOURCES.iter().enumerate().find_map(|(index, candidate)| {
@@ -153,7 +154,7 @@ fn parse_storage_key(key: &str) -> Option<(&'static Resource, usize, Key)> {
 }
 
 impl WatchCache {
-    /// Takes in what the store has applied. `at` is this member's own time.
+    /// Applies a store event. `observed_at` is this member's monotonic time.
     pub fn apply(&self, watch_event: WatchEvent, observed_at: Duration) {
         match watch_event {
             WatchEvent::List { revision, kvs } => self.replace(revision, &kvs, observed_at),
@@ -163,7 +164,7 @@ impl WatchCache {
                     revision = revision.max(event.kv.mod_revision);
                     changed.extend(self.apply_event(event, observed_at));
                 }
-                // Only now: changes of one revision are seen together.
+                // Publish last, so that all changes of a revision become visible together.
                 self.revision.send_replace(revision);
                 for (index, revision) in changed {
                     self.notifiers[index].send_replace(revision);
@@ -199,7 +200,7 @@ impl WatchCache {
         self.revision.send_replace(revision);
     }
 
-    /// Takes in one change; the place of its shelf and its revision, if it is one of an object.
+    /// Applies one event. Returns the resource index and revision if it changed an object.
     fn apply_event(&self, event: &Event, observed_at: Duration) -> Option<(usize, Revision)> {
         let text = std::str::from_utf8(&event.kv.key).ok()?;
         let (_, index, key) = parse_storage_key(text)?;
@@ -240,25 +241,25 @@ impl WatchCache {
         Some((index, revision))
     }
 
-    /// Every change up to this revision is in it.
+    /// Returns the revision up to which the cache is complete.
     #[must_use]
     pub fn revision(&self) -> Revision {
         *self.revision.borrow()
     }
 
-    /// Waits until every change up to a revision is in it.
+    /// Waits until the cache has reached `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut receiver = self.revision.subscribe();
-        // It never closes before the hub goes.
+        // The channel cannot close, because `self` owns the sender.
         let _ = receiver.wait_for(|current| *current >= revision).await;
     }
 
-    /// Follows the revision.
+    /// Subscribes to the cache revision.
     pub(crate) fn revisions(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()
     }
 
-    /// The revision of the last change of any of these kinds.
+    /// Returns the revision of the last change to any of `resources`.
     #[must_use]
     pub fn latest_revision(&self, resources: &[&Resource]) -> Revision {
         resources
@@ -268,14 +269,14 @@ impl WatchCache {
             .unwrap_or(0)
     }
 
-    /// One object as it is now.
+    /// Returns the current state of an object.
     #[must_use]
     pub fn object(&self, resource: &Resource, namespace: &str, name: &str) -> Option<Arc<Object>> {
         let resource_cache = self.resources[resource_index(resource)].read();
         resource_cache.objects.get(&Key::new(namespace, name)).cloned()
     }
 
-    /// All objects of a kind, of one namespace if one is given.
+    /// Returns all objects of a resource in `namespace`, or in all namespaces if it is empty.
     #[must_use]
     pub fn objects(&self, resource: &Resource, namespace: &str) -> Vec<Arc<Object>> {
         let resource_cache = self.resources[resource_index(resource)].read();
@@ -289,9 +290,9 @@ impl WatchCache {
             .collect()
     }
 
-    /// Everything that is there, and from where to read on.
+    /// Returns a change log cursor, the cache revision and all objects.
     pub(crate) fn snapshot(&self) -> (Cursor, Revision, Vec<Arc<Object>>) {
-        // First: what comes in meanwhile is read again as news, which does no harm.
+        // Take the cursor first. Concurrent changes are then replayed as deltas, which is harmless.
         let cursor = {
             let log = self.log.read();
             let length = u64::try_from(log.changes.len()).unwrap_or(0);
@@ -303,7 +304,7 @@ impl WatchCache {
         (cursor, self.revision(), objects.collect())
     }
 
-    /// What happened since.
+    /// Returns the changes since `cursor` and advances it.
     pub(crate) fn deltas(&self, cursor: &mut Cursor) -> Deltas {
         let log = self.log.read();
         if log.epoch != cursor.epoch || cursor.next < log.first {
@@ -316,7 +317,7 @@ impl WatchCache {
         Deltas::Changes(changes)
     }
 
-    /// Follows the changes of a kind after a revision.
+    /// Watches a resource for changes after the given revision.
     #[must_use]
     pub fn watch(self: &Arc<Self>, resource: &Resource, after: Revision) -> Watch {
         let index = resource_index(resource);
@@ -326,7 +327,7 @@ impl WatchCache {
     }
 }
 
-/// Where a reader of all changes is.
+/// A position in the change log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor {
     next: u64,
@@ -338,12 +339,12 @@ fn decode(kv: &KeyValue, observed_at: Duration) -> Option<(usize, Key, Object)> 
     let (resource, index, key) = parse_storage_key(text)?;
     let object = Object::decode(resource, &key, kv, observed_at);
     if object.is_none() {
-        tracing::warn!(key = text, "what is stored there is no object; it is left alone");
+        tracing::warn!(key = text, "ignoring stored value that is not a valid object");
     }
     Some((index, key, object?))
 }
 
-/// A reader of one kind's changes.
+/// A watch on one resource.
 #[derive(Debug)]
 pub struct Watch {
     cache: Arc<WatchCache>,
@@ -353,13 +354,13 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits for changes; never returns none. Cancel safe.
+    /// Waits for at least one change. Cancel safe.
     ///
     /// # Errors
-    /// [`TooOld`] when they are no longer held.
+    /// Returns [`TooOld`] if the next changes were evicted.
     pub async fn next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
         loop {
-            // The hub lives as long as this one.
+            // The channel cannot close, because the watch keeps the cache alive.
             let _ = self.notifier.changed().await;
             self.notifier.borrow_and_update();
             let changes = self.try_next()?;
@@ -369,12 +370,12 @@ impl Watch {
         }
     }
 
-    /// What is there already.
+    /// Returns the available changes without waiting.
     ///
     /// # Errors
-    /// As [`Watch::next`].
+    /// Same as [`Watch::next`].
     pub fn try_next(&mut self) -> Result<Vec<Arc<Change>>, TooOld> {
-        // Before the shelf: what is in it up to here is whole.
+        // Read the revision before locking, so that all changes up to it are present.
         let cache_revision = self.cache.revision();
         let resource_cache = self.cache.resources[self.index].read();
         if resource_cache.floor > self.after {
@@ -388,7 +389,7 @@ impl Watch {
         Ok(changes)
     }
 
-    /// Everything of the kind up to this revision has been delivered by the last call.
+    /// Returns the revision up to which all changes have been delivered.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.after

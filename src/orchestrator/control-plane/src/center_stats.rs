@@ -1,4 +1,4 @@
-//! How much runs in which center.
+//! Node and pod counts per center.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,17 @@ use crate::{
     resources::{nodes, pods},
 };
 
-/// What runs in one center.
+/// Node and pod counts of one center.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CenterStats {
-    /// Nodes that are ready.
+    /// Number of ready nodes.
     pub nodes: u32,
-    /// Pods that run on its nodes, ready ones or not.
+    /// Number of active pods on the center's nodes, regardless of readiness.
     pub pods: u32,
 }
 
-/// Every center that has nodes, by its name; empty for nodes that do not say where they stand.
+/// Returns the counts of every center that has nodes. Nodes without a zone label are counted under
+/// the empty name.
 #[must_use]
 pub fn center_stats(cache: &WatchCache) -> BTreeMap<String, CenterStats> {
     let mut centers: BTreeMap<String, CenterStats> = BTreeMap::new();

@@ -1,6 +1,7 @@
-//! The controllers, each in a file of its own: what is there is brought closer to what is wanted.
+//! The built-in controllers, one per module.
 //!
-//! All are pure: `reconcile(object, world) -> writes`. The scheduler and the simulated nodes are controllers too.
+//! Each is a pure function, `reconcile(key, snapshot) -> writes`. The scheduler and the simulated
+//! nodes implement the same trait.
 
 mod autoscaler;
 mod bootstrap;
@@ -36,8 +37,8 @@ pub use workload::template_hash;
 
 use crate::{runtime::controller::Controller, settings::Settings};
 
-/// All controllers of a cluster, without scheduler, simulated nodes, [`NodeLifecycleController`] and [`CsrSigner`], which have needs of
-/// their own.
+/// Returns all controllers except the scheduler, the simulated nodes, [`NodeLifecycleController`]
+/// and [`CsrSigner`], which need additional dependencies.
 #[must_use]
 pub fn all(bootstrap: BootstrapController, settings: &Settings) -> Vec<Box<dyn Controller>> {
     vec![

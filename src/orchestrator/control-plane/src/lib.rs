@@ -1,25 +1,25 @@
-//! A thin Kubernetes-style orchestrator inside the store's process.
+//! A thin Kubernetes-compatible control plane that runs in the store's process.
 //!
 //! ```text
-//! kubectl --> api --> registry --> store (Raft) --applied--> hub --> api (watches), manager
-//!                        ^                                              |
-//!                        +------------- controllers, scheduler <--------+   on the leader alone
+//! kubectl --> API server --> registry --> store (Raft) --applied--> cache --> watches
+//!                               ^                                     |
+//!                               +------ controllers, scheduler <------+ (leader only)
 //! ```
 //!
-//! | module | holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `store` | what is needed of the store below; keys |
-//! | `hub`, `object` | the cache of a member: objects and their latest changes |
-//! | `registry`, `strategy` | reading and writing objects; the rules by verb |
-//! | `api`, `authn`, `rbac`, `authority` | the API server, who calls, who may |
-//! | `manager`, `controller`, `world` | runs controllers over one consistent state |
-//! | `controllers`, `scheduler` | the decisions: plain functions of that state |
-//! | `sim` | nodes that only pretend |
-//! | `tunnels` | ways to the real ones |
-//! | `census` | how much runs in which center |
+//! | `store` | the storage interface and key layout |
+//! | `cache`, `object` | the watch cache and its decoded objects |
+//! | `registry`, `strategy`, `admission` | object reads and writes; per-verb rules; admission |
+//! | `apiserver`, `authn`, `authz`, `ca` | API server, authentication, authorization, CA |
+//! | `runtime` | runs controllers against a consistent snapshot |
+//! | `controllers`, `scheduler` | reconcile logic, as pure functions of that snapshot |
+//! | `sim` | simulated nodes |
+//! | `tunnels` | reverse tunnels to node agents |
+//! | `center_stats` | node and pod counts per center |
 //!
-//! It knows no sockets, no TLS and no Raft: the program around it brings requests, a [`store::Store`] and word of
-//! whether this member leads.
+//! This crate does not depend on sockets, TLS or Raft. The host supplies requests, a
+//! [`store::Store`] and the leadership state.
 
 mod admission;
 pub mod apiserver;

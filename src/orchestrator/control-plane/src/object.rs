@@ -1,4 +1,4 @@
-//! An object as it is cached: its bytes, and what is looked at often.
+//! Cached objects: the stored JSON and frequently used fields in decoded form.
 
 use std::{cmp::Ordering, sync::Arc, time::Duration};
 
@@ -12,18 +12,18 @@ use tripod_kube_api::{
 };
 use tripod_storage::{KeyValue, Revision};
 
-/// What holds a claim that pods use, and a volume that is a claim's: new ones have it.
+/// Finalizer that protects a claim while pods use it. Added on create.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
-/// See [`PVC_PROTECTION_FINALIZER`].
+/// Finalizer that protects a volume while it is bound. Added on create.
 pub const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
 
-/// The label of nodes with their data center.
+/// Node label that names the node's data center.
 pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The field of rules about a pod's place that must hold.
+/// Field name of required affinity rules.
 pub const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
-/// Namespace and name; the namespace is empty for objects of the whole cluster.
+/// A namespace and name. The namespace is empty for cluster-scoped objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// The namespace.
@@ -33,7 +33,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// A key from its parts.
+    /// Creates a key.
     #[must_use]
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
@@ -49,85 +49,85 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// A port of a node: protocol, address, number.
+/// A host port: protocol, host IP and port number.
 pub type HostPort = (Box<str>, Box<str>, i64);
 
-/// One of an object's owners.
+/// An owner reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// Its uid.
+    /// The owner's UID.
     pub uid: Box<str>,
-    /// Its kind.
+    /// The owner's kind.
     pub kind: Box<str>,
-    /// Its name.
+    /// The owner's name.
     pub name: Box<str>,
-    /// It is the one that controls the object.
+    /// Whether the owner is the managing controller.
     pub is_controller: bool,
-    /// It must wait for the object to go, if it goes first.
+    /// Whether foreground deletion of the owner waits for this object (`blockOwnerDeletion`).
     pub blocks_deletion: bool,
 }
 
-/// An object in one version.
+/// An immutable version of an API object.
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// What it is.
+    /// The resource type.
     pub resource: &'static Resource,
-    /// Its place.
+    /// The namespace and name.
     pub key: Key,
-    /// The revision that wrote it.
+    /// The revision of the last modification.
     pub revision: Revision,
-    /// The JSON in the store, without its revision.
+    /// The stored JSON, without `resourceVersion`.
     pub raw: Bytes,
-    /// When this member saw it, by its own clock.
+    /// When this member observed this version, on its monotonic clock.
     pub observed_at: Duration,
-    /// Its uid.
+    /// `metadata.uid`.
     pub uid: Box<str>,
-    /// Its labels, in order.
+    /// Labels, sorted by key.
     pub labels: Box<[(Box<str>, Box<str>)]>,
-    /// Its owners.
+    /// Owner references.
     pub owners: Box<[Owner]>,
-    /// It is on its way out.
+    /// Whether `deletionTimestamp` is set.
     pub is_terminating: bool,
-    /// What must be done before it goes.
+    /// `metadata.finalizers`.
     pub finalizers: Box<[Box<str>]>,
-    /// Values of the fields that selectors may name, in the resource's order.
+    /// Values of the selectable fields, in the order that the resource declares them.
     fields: Box<[Box<str>]>,
-    /// More, if it is a pod.
+    /// Pod-specific fields, if the object is a pod.
     pub pod: Option<Box<PodInfo>>,
-    /// Where its revision goes into the bytes.
+    /// Offset in `raw` at which `resourceVersion` is inserted.
     splice_offset: Option<usize>,
 }
 
-/// What scheduler, endpoints and controllers ask of every pod.
+/// Pod fields that the scheduler and the controllers read frequently.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodInfo {
-    /// The node it is bound to; empty before.
+    /// The node name. Empty until the pod is bound.
     pub node: Box<str>,
     /// `status.phase`.
     pub phase: Phase,
-    /// Its condition `Ready` is true.
+    /// Whether the `Ready` condition is true.
     pub is_ready: bool,
-    /// Since when, in seconds since 1970.
+    /// When the pod became ready, in Unix seconds.
     pub ready_since: i64,
-    /// When it was made, in seconds since 1970.
+    /// Creation time in Unix seconds.
     pub created_at: i64,
-    /// Its restarts, all containers together.
+    /// Total restart count of all containers.
     pub restarts: i64,
-    /// Its address; empty before it has one.
+    /// The pod IP. Empty until assigned.
     pub ip: Box<str>,
-    /// What it requests of its node.
+    /// Effective resource requests.
     pub requests: ResourceList,
-    /// Its priority.
+    /// `spec.priority`.
     pub priority: i64,
-    /// Ports of the node that it takes.
+    /// Host ports that the pod uses.
     pub host_ports: Box<[HostPort]>,
-    /// Whom it wants away: the required terms of its anti-affinity.
+    /// Required pod anti-affinity terms.
     pub anti_affinity_terms: Box<[Value]>,
 }
 
-/// Where a pod is in its life.
+/// The lifecycle phase of a pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "Kubernetes' own names")]
+#[expect(missing_docs, reason = "named after the Kubernetes pod phases")]
 pub enum Phase {
     #[default]
     Pending,
@@ -138,28 +138,28 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// It has ended for good.
+    /// Returns whether the phase is `Succeeded` or `Failed`.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)
     }
 }
 
-/// Amounts of what nodes have and pods want.
+/// Compute resource quantities, such as a node's capacity or a pod's requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResourceList {
-    /// Processor time, in thousandths of a core.
+    /// CPU in millicores.
     pub cpu_milli: i64,
     /// Bytes of memory.
     pub memory: i64,
-    /// Bytes of local disk.
+    /// Bytes of ephemeral storage.
     pub storage: i64,
-    /// Everything else by name.
+    /// All other resources, by name.
     pub extended: Box<[(Box<str>, i64)]>,
 }
 
 impl ResourceList {
-    /// Of a map such as `limits` or `allocatable`.
+    /// Parses a resource map such as `limits` or `allocatable`.
     #[must_use]
     pub fn from_value(map: &Value) -> Self {
         let mut resources = Self::default();
@@ -178,7 +178,7 @@ impl ResourceList {
         resources
     }
 
-    /// Combines each amount with that of another.
+    /// Combines two lists element-wise with `op`.
     #[must_use]
     pub fn combine(&self, other: &Self, op: impl Fn(i64, i64) -> i64) -> Self {
         let mut extended: Vec<(Box<str>, i64)> = self.extended.to_vec();
@@ -196,7 +196,7 @@ impl ResourceList {
         }
     }
 
-    /// How much of another resource there is.
+    /// Returns the quantity of an extended resource, or zero if it is absent.
     #[must_use]
     pub fn extended_amount(&self, name: &str) -> i64 {
         self.extended
@@ -205,8 +205,8 @@ impl ResourceList {
             .map_or(0, |(_, amount)| *amount)
     }
 
-    /// What a pod has of `requests` or `limits`: its containers together, or an init container that wants more before
-    /// them.
+    /// Returns a pod's effective `requests` or `limits`: the larger of the containers' sum and the
+    /// peak during initialization, plus overhead.
     #[must_use]
     pub fn from_pod_spec(spec: &Value, kind: &str) -> Self {
         let mut running = Self::default();
@@ -277,7 +277,7 @@ impl PodInfo {
     }
 }
 
-/// Where the value of a field stands that selectors may name. Two are not called what they are.
+/// Maps a field selector name to its path in the object, resolving aliases.
 fn selector_field_path(field: &'static str, value: &Value) -> &'static str {
     match field {
         "status.successful" => "status.succeeded",
@@ -288,7 +288,7 @@ fn selector_field_path(field: &'static str, value: &Value) -> &'static str {
 }
 
 impl Object {
-    /// Reads a pair of the store; `None` if its value is no object.
+    /// Decodes a stored key-value pair. Returns `None` if the value is not an API object.
     #[must_use]
     pub fn decode(
         resource: &'static Resource,
@@ -335,13 +335,13 @@ impl Object {
         })
     }
 
-    /// The whole object, with its revision.
+    /// Parses the full object and sets its `resourceVersion`.
     #[must_use]
     pub fn value(&self) -> Value {
         with_revision(&self.raw, self.revision)
     }
 
-    /// Writes it as clients see it at a revision.
+    /// Appends the object's JSON to `out`, with `revision` as the `resourceVersion`.
     pub fn write_at(&self, revision: Revision, out: &mut Vec<u8>) {
         let Some((before, after)) =
             self.splice_offset.and_then(|offset| self.raw.split_at_checked(offset))
@@ -357,7 +357,7 @@ impl Object {
         out.extend_from_slice(after);
     }
 
-    /// A label.
+    /// Returns the value of a label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         let index = self.labels.binary_search_by(|(existing, _)| {
@@ -367,7 +367,7 @@ impl Object {
         index.ok().map(|index| &*self.labels[index].1)
     }
 
-    /// The value of a field that selectors may name; `None` for any other field.
+    /// Returns the value of a selectable field, or `None` if the field is not selectable.
     #[must_use]
     pub fn field(&self, path: &str) -> Option<&str> {
         match path {
@@ -379,13 +379,14 @@ impl Object {
         self.fields.get(index).map(|value| &**value)
     }
 
-    /// The owner that controls it.
+    /// Returns the controlling owner.
     #[must_use]
     pub fn controller(&self) -> Option<&Owner> {
         self.owners.iter().find(|owner| owner.is_controller)
     }
 
-    /// It was deleted for good, and waits for whoever has a finalizer on it: to delete it again changes nothing.
+    /// Returns whether only finalizers delay the object's removal, so that deleting it again has no
+    /// effect.
     #[must_use]
     pub fn is_blocked_by_finalizers(&self) -> bool {
         self.is_terminating
@@ -393,7 +394,7 @@ impl Object {
             && self.value()["metadata"]["deletionGracePeriodSeconds"] == 0
     }
 
-    /// What is known of it as a pod; an empty pod's for anything else.
+    /// Returns the pod fields, or defaults if the object is not a pod.
     #[must_use]
     pub fn pod(&self) -> &PodInfo {
         static EMPTY: std::sync::LazyLock<PodInfo> = std::sync::LazyLock::new(PodInfo::default);
@@ -401,7 +402,7 @@ impl Object {
     }
 }
 
-/// The place behind `"metadata":{` of an object; none where it stands otherwise.
+/// Returns the offset after the top-level `"metadata":{`, if it appears in exactly that form.
 fn metadata_offset(json: &[u8]) -> Option<usize> {
     const NAME: &[u8] = b"\"metadata\":{";
     let (mut depth, mut in_string, mut offset) = (0_u32, false, 0);
@@ -421,7 +422,7 @@ fn metadata_offset(json: &[u8]) -> Option<usize> {
     None
 }
 
-/// Stored JSON as a value, with the revision that clients see.
+/// Parses stored JSON and sets its `resourceVersion`.
 #[must_use]
 pub fn with_revision(raw: &[u8], revision: Revision) -> Value {
     let mut value: Value = serde_json::from_slice(raw).unwrap_or_default();

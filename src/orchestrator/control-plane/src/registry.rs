@@ -1,10 +1,10 @@
-//! Reading and writing objects: what the API server does for its callers and the controllers do for themselves.
+//! Object reads and writes, shared by the API server and the controllers.
 //!
 //! Invariants:
-//! - every write compares the revision it was decided on, in one transaction with all that belongs to it (a service's
-//!   addresses, a namespace's first objects);
-//! - whoever writes for the leader names his term, and the store refuses it in any other;
-//! - an update that changes nothing writes nothing.
+//! - every write is conditional on the revision that it was computed from, and is atomic with its
+//!   related writes (a Service's allocations, a namespace's default objects);
+//! - the leader's writes carry its term, and the store rejects them in any other term;
+//! - a no-op update writes nothing.
 
 mod key_locks;
 pub mod members;
@@ -39,52 +39,52 @@ use crate::{
     strategy::{DeleteAction, DeleteOptions, Subresource},
 };
 
-/// Kinds that may take more of a quota than they had.
+/// Kinds whose quota usage can grow on update.
 const CHARGED_ON_UPDATE: [&str; 2] = ["PersistentVolumeClaim", "Service"];
-/// Attempts of a write that others overtake.
+/// Maximum attempts of a write that conflicts with concurrent writes.
 const ATTEMPTS_MAX: usize = 100;
-/// Letters behind a generated name.
+/// Length of the random suffix of a generated name.
 const NAME_SUFFIX_LEN: usize = 5;
-/// Longest start of a generated name.
+/// Maximum length of the `generateName` prefix.
 const NAME_PREFIX_MAX: usize = 58;
-/// The ConfigMap in every namespace with the authority of this cluster.
+/// Name of the ConfigMap that publishes the cluster CA in every namespace.
 pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
-/// etcd's number of "equal" in a comparison.
+/// etcd's `Compare.CompareResult.EQUAL`.
 const EQUAL: i32 = 0;
 
-/// See the module. Cheap to clone.
+/// Validated access to API objects in the store. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Registry {
-    /// The cache beside the store.
+    /// The watch cache.
     pub cache: Arc<WatchCache>,
     store: Arc<dyn Store>,
-    /// Time and chance.
+    /// The clock and random number source.
     pub env: Arc<dyn Environment>,
     /// The cluster's settings.
     pub settings: Arc<Settings>,
-    /// The certificate of the cluster's authority, PEM.
+    /// The PEM-encoded cluster CA certificate.
     pub ca_certificate: Arc<str>,
     term: Option<u64>,
     key_locks: KeyLocks,
     correlator: EventCorrelator,
 }
 
-/// What became of a deletion.
+/// The result of a delete.
 #[derive(Clone, Debug)]
 pub enum DeleteOutcome {
-    /// The object is gone; this is its last state.
+    /// The object was removed. Holds its last state.
     Deleted(Value),
-    /// It is on its way, and this is its state.
+    /// The object is marked for deletion. Holds its current state.
     Terminating(Value),
 }
 
-/// What a deletion asks to be true.
+/// Conditions that must hold for a delete to proceed.
 #[derive(Clone, Debug, Default)]
 pub struct Preconditions {
-    /// The object's uid.
+    /// The expected UID.
     pub uid: Option<String>,
-    /// Its revision.
+    /// The expected revision.
     pub revision: Option<Revision>,
 }
 
@@ -107,7 +107,7 @@ fn read(key: &str) -> Range {
     Range { key: key.to_owned().into(), ..Range::default() }
 }
 
-/// Stored objects do not have their revision inside.
+/// Removes `resourceVersion`, which is not part of the stored value.
 pub(crate) fn without_revision(mut object: Value) -> Value {
     child_object_mut(&mut object, "metadata").remove("resourceVersion");
     object
@@ -120,7 +120,7 @@ fn set_revision(mut object: Value, revision: Revision) -> Value {
 }
 
 impl Registry {
-    /// A registry over a store and its cache.
+    /// Creates a registry over a store and its cache.
     #[must_use]
     pub fn new(
         cache: Arc<WatchCache>,
@@ -133,13 +133,13 @@ impl Registry {
         Self { cache, store, env, settings, ca_certificate, term: None, key_locks, correlator }
     }
 
-    /// The same, on behalf of the leader of a term.
+    /// Returns a registry whose writes succeed only in `term`.
     #[must_use]
     pub fn fenced(&self, term: u64) -> Self {
         Self { term: Some(term), ..self.clone() }
     }
 
-    /// The store below.
+    /// Returns the underlying store.
     #[must_use]
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
@@ -150,10 +150,10 @@ impl Registry {
         Ok(found.kvs.pop())
     }
 
-    /// An object as it is now.
+    /// Returns an object, using a linearizable read.
     ///
     /// # Errors
-    /// [`Status`].
+    /// Returns `NotFound` or a storage error.
     pub async fn get(
         &self,
         resource: &Resource,
@@ -165,7 +165,8 @@ impl Registry {
         Ok(with_revision(&kv.value, kv.mod_revision))
     }
 
-    /// From the cache where it has the object, else from the store: the cache may lag behind who just wrote.
+    /// Returns an object from the cache. Falls back to the store, since the cache may lag behind a
+    /// recent create.
     pub(crate) async fn get_cached(
         &self,
         resource: &Resource,
@@ -178,10 +179,10 @@ impl Registry {
         }
     }
 
-    /// Makes a new object; with `dry_run` only says how it would be.
+    /// Creates an object. With `dry_run`, returns the result without storing it.
     ///
     /// # Errors
-    /// [`Status`]; then nothing was written, except after `Timeout`.
+    /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn create(
         &self,
         resource: &'static Resource,
@@ -196,7 +197,7 @@ impl Registry {
             meta.remove("namespace");
         }
         if resource.is_namespaced {
-            // Before anything else is said of the object.
+            // Namespace errors take precedence over admission and validation errors.
             self.active_namespace_revision(resource, namespace, text(&object, "metadata.name"))
                 .await?;
         }
@@ -233,17 +234,17 @@ impl Registry {
                 return Ok(set_revision(object, revision));
             }
         }
-        let reason = "others are always faster; try again";
+        let reason = "create repeatedly conflicted with concurrent writes; retry the request";
         Err(Status::conflict(resource, text(&object, "metadata.name"), reason))
     }
 
-    /// A name that begins with what `generateName` says.
+    /// Generates a random name from a `generateName` prefix.
     pub(crate) fn generate_name(&self, prefix: &str) -> String {
         let truncated: String = prefix.chars().take(NAME_PREFIX_MAX).collect();
         format!("{truncated}{}", name_suffix(self.env.random(), NAME_SUFFIX_LEN))
     }
 
-    /// Writes a new object, if its name is free; `None` if something else has changed meanwhile.
+    /// Stores a new object if its name is unused. Returns `None` on a retryable conflict.
     async fn insert(
         &self,
         resource: &'static Resource,
@@ -286,7 +287,7 @@ impl Registry {
         Ok(None)
     }
 
-    /// The revision of a namespace that takes new objects.
+    /// Returns the revision of a namespace. Fails if it is missing or terminating.
     async fn active_namespace_revision(
         &self,
         resource: &Resource,
@@ -310,7 +311,8 @@ impl Registry {
         Ok(text(&found, "metadata.resourceVersion").parse().unwrap_or(0))
     }
 
-    /// What is in every namespace from its first moment: pods can be made at once.
+    /// Returns the objects created together with a namespace, so that it can admit pods
+    /// immediately.
     fn default_namespace_objects(&self, namespace: &str) -> [TxnOp; 2] {
         let object = |resource: &'static Resource, name: &str, mut object: Value| {
             object["metadata"] = json!({ "name": name, "namespace": namespace });
@@ -324,11 +326,11 @@ impl Registry {
         ]
     }
 
-    /// Changes an object: `change` makes the new one of the present one, again when others were faster. With a
-    /// revision in what it makes, the object must still be at it.
+    /// Updates an object. `change` maps the current object to the new one and is called again on
+    /// conflict. A `resourceVersion` in its result is a precondition.
     ///
     /// # Errors
-    /// [`Status`]; then nothing was written, except after `Timeout`.
+    /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn update(
         &self,
         resource: &'static Resource,
@@ -367,7 +369,7 @@ impl Registry {
                 return Ok(set_revision(new, revision));
             }
             let should_delete = strategy::should_delete_after_update(resource, &old, &new);
-            // What else is counted does not grow.
+            // The quota usage of other kinds cannot grow.
             let quota_ops =
                 if subresource == Subresource::Main && CHARGED_ON_UPDATE.contains(&resource.kind) {
                     self.charge_quotas(resource, namespace, &old, &new).await?
@@ -382,8 +384,8 @@ impl Registry {
         Err(Status::modified(resource, name))
     }
 
-    /// The bytes of an object, their revision, and whether they are its newest version for certain: what the cache
-    /// knows may be older, which is good enough for a write that compares and for no other answer.
+    /// Returns an object's bytes, its revision and whether it was read from the store. A cached
+    /// copy may be stale, so it is only safe as the basis of a conditional write.
     async fn load(
         &self,
         key: &str,
@@ -395,7 +397,7 @@ impl Registry {
         Ok(self.read(key).await?.map(|kv| (kv.value, kv.mod_revision, true)))
     }
 
-    /// The object after a change, if it may be and is still at the revision that the change names.
+    /// Checks the `resourceVersion` precondition, then calls `prepare_update`.
     fn prepare_conditional_update(
         &self,
         resource: &'static Resource,
@@ -412,7 +414,7 @@ impl Registry {
         self.prepare_update(resource, name, old, desired, subresource)
     }
 
-    /// The object after a change, if it may be.
+    /// Applies the update strategy, defaults and validation. Returns the object to store.
     fn prepare_update(
         &self,
         resource: &'static Resource,
@@ -450,7 +452,7 @@ impl Registry {
         if errors.is_empty() { Ok(new) } else { Err(Status::invalid(resource, name, &errors)) }
     }
 
-    /// Writes or deletes what was at a revision; `None` if somebody was faster.
+    /// Replaces or deletes an object if it is still at `revision`. Returns `None` on conflict.
     async fn replace(
         &self,
         key: &str,
@@ -477,10 +479,10 @@ impl Registry {
         Ok(response.succeeded.then_some(revision))
     }
 
-    /// Deletes an object, or begins to.
+    /// Deletes an object or starts its graceful deletion.
     ///
     /// # Errors
-    /// [`Status`]; then nothing was written, except after `Timeout`.
+    /// Nothing is written on error, except that the outcome of a `Timeout` is unknown.
     pub async fn delete(
         &self,
         resource: &'static Resource,
@@ -522,7 +524,7 @@ impl Registry {
     /// Binds a pod to a node.
     ///
     /// # Errors
-    /// [`Status`]: `Conflict` if it has one already or is on its way out.
+    /// Returns `Conflict` if the pod is already bound or is terminating.
     pub async fn bind(
         &self,
         namespace: &str,
@@ -555,7 +557,7 @@ impl Registry {
     }
 }
 
-/// Why a pod cannot get a node.
+/// Returns the reason if a pod cannot be bound.
 fn bind_conflict(pod: &Value, name: &str, uid: &str) -> Option<String> {
     let assigned = text(pod, "spec.nodeName");
     if !uid.is_empty() && uid != text(pod, "metadata.uid") {

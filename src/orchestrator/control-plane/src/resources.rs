@@ -2,10 +2,10 @@
 
 use tripod_kube_api::kinds::{Resource, find_by_kind};
 
-/// A stored kind by its name, for those who name it in code.
+/// Returns the resource of a built-in kind.
 ///
 /// # Panics
-/// For a kind that is not served: a mistake in this crate.
+/// Panics if the kind is not served, which is a programming error.
 #[must_use]
 pub fn kind(api_version: &str, kind: &str) -> &'static Resource {
     find_by_kind(api_version, kind).expect("the kind is served")

@@ -1,7 +1,8 @@
-//! The scheduler: a node for every pod.
+//! The scheduler, a pure function from pods and nodes to bindings.
 //!
-//! Pure: pods and nodes in, bindings out. Pods are placed by priority, then age, each with those before it counted; a pod
-//! that fits nowhere drives out others of less priority, or says why it waits, in Kubernetes' words.
+//! Pods are scheduled by priority, then by age, and each decision accounts for the earlier ones. A
+//! pod that fits no node preempts lower-priority pods or is marked unschedulable with a
+//! Kubernetes-compatible message.
 
 pub mod affinity;
 pub mod filter;
@@ -34,16 +35,16 @@ use crate::{
 };
 
 const SCHEDULER_NAME: &str = "default-scheduler";
-/// Pods placed in one step.
+/// Maximum number of pods bound per reconcile.
 const BIND_BATCH_MAX: usize = 512;
-/// Pods told in one step why they wait.
+/// Maximum number of pods marked unschedulable per reconcile.
 const FAILURE_REPORTS_MAX: usize = 128;
 /// JSON size above which a pod is scheduled in small batches, because each write holds a parsed copy.
 const LARGE_POD_BYTES: usize = 32 << 10;
 /// Number of writes in a plan after which large pods wait for the next pass.
 const LARGE_POD_BATCH: usize = 8;
 
-/// See the module.
+/// The controller that binds pending pods to nodes.
 #[derive(Debug)]
 pub struct Scheduler;
 
@@ -51,7 +52,7 @@ fn singleton_key() -> Key {
     Key::new("", "all")
 }
 
-/// It waits for a node, and for this scheduler.
+/// Returns whether a pod is waiting to be scheduled by this scheduler.
 fn is_pending(pod: &Object) -> bool {
     let info = pod.pod();
     info.node.is_empty()
@@ -75,7 +76,7 @@ impl Controller for Scheduler {
                 let needs_node = change.new.as_ref().is_some_and(|pod| is_pending(pod));
                 let frees_resources =
                     change.new.as_ref().is_none_or(|pod| pod.pod().phase.is_terminal());
-                // Somebody else has placed it: others may want to be near.
+                // A pod created with `nodeName` may satisfy the affinity of pending pods.
                 let is_prebound = change.old.is_none() && !object.pod().node.is_empty();
                 needs_node || frees_resources || is_prebound
             }
@@ -91,7 +92,7 @@ impl Controller for Scheduler {
             return Plan::default();
         }
         pending.sort_by_key(|pod| {
-            // Others have left for some of them.
+            // Nominated pods go first, since they already preempted others.
             let is_nominated =
                 pod.field("status.nominatedNodeName").is_some_and(|node| !node.is_empty());
             let info = pod.pod();
@@ -101,7 +102,7 @@ impl Controller for Scheduler {
         let mut plan = Plan::default();
         let (mut bound, mut reported) = (0, 0);
         let mut preempted = BTreeSet::new();
-        // Pods of one template that fit nowhere fail alike; those behind have no more priority.
+        // Equivalent pods fail in the same way, because later pods never have a higher priority.
         let mut unschedulable: BTreeMap<(String, bool), String> = BTreeMap::new();
         for pod in pending {
             if bound == BIND_BATCH_MAX {
@@ -153,7 +154,7 @@ impl Controller for Scheduler {
                         unschedulable.insert(class, message);
                         continue;
                     };
-                    // Its place is kept: those who come after it have no more priority.
+                    // Reserve the resources. Later pods never have a higher priority.
                     nodes.add_pod(pod, candidate.node_index);
                     let node = &nodes.infos[candidate.node_index].name;
                     for victim in candidate.victims.iter().filter(|victim| !victim.is_terminating) {
@@ -178,7 +179,7 @@ impl Controller for Scheduler {
     }
 }
 
-/// Ends a pod for one of higher priority, and says so.
+/// Deletes `victim` in favor of `pod` and records the preemption.
 fn preempt(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan) {
     let mut value = victim.value();
     let text = format!("Preempted by pod {} on node {node}", pod.uid);
@@ -189,7 +190,8 @@ fn preempt(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan)
     plan.writes.push(Write::delete(victim));
 }
 
-/// Says in the pod why it waits, and where it will run when others have left; how many were told.
+/// Sets a pod's `Unschedulable` condition and nominated node. Returns 1 if it planned a write,
+/// otherwise 0.
 fn report_unschedulable(
     pod: &Arc<Object>,
     value: Value,

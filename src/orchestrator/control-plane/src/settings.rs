@@ -1,22 +1,22 @@
-//! What a cluster is told once: its address plan, its names, and where time and chance come from.
+//! Cluster settings, such as CIDRs and the DNS domain, and the injected clock and random source.
 
 use std::{fmt::Debug, net::Ipv4Addr, str::FromStr, time::Duration};
 
 use ipnet::Ipv4Net;
 use tripod_kube_api::time;
 
-/// Time and chance, as arguments: tests choose them.
+/// A clock and a random number source, replaceable in tests.
 pub trait Environment: Debug + Send + Sync {
-    /// Time since the beginning of 1970.
+    /// Returns the time since the Unix epoch.
     fn unix_time(&self) -> Duration;
-    /// A number that nobody can guess.
+    /// Returns an unpredictable random number.
     fn random(&self) -> u64;
 }
 
-/// Letters and digits of generated names: none that form words, as in Kubernetes.
+/// Alphabet of generated names. As in Kubernetes, it cannot form words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// A few letters from a number: the ends of generated names.
+/// Encodes `number` as a name suffix of `count` characters.
 #[must_use]
 pub fn name_suffix(mut number: u64, count: usize) -> String {
     let mut text = String::with_capacity(count);
@@ -29,25 +29,25 @@ pub fn name_suffix(mut number: u64, count: usize) -> String {
 }
 
 impl dyn Environment {
-    /// Whole seconds since 1970.
+    /// Returns the Unix time in seconds.
     #[must_use]
     pub fn now(&self) -> i64 {
         i64::try_from(self.unix_time().as_secs()).unwrap_or(i64::MAX)
     }
 
-    /// Microseconds since 1970.
+    /// Returns the Unix time in microseconds.
     #[must_use]
     pub fn now_micro(&self) -> i64 {
         i64::try_from(self.unix_time().as_micros()).unwrap_or(i64::MAX)
     }
 
-    /// The present time with microseconds, as events have it.
+    /// Returns the current time formatted as a Kubernetes `MicroTime`.
     #[must_use]
     pub fn micro_time(&self) -> String {
         time::format_micro(self.now_micro())
     }
 
-    /// A fresh uid.
+    /// Generates a random UUID.
     #[must_use]
     pub fn uid(&self) -> String {
         let (high, low) = (self.random(), self.random());
@@ -62,13 +62,13 @@ impl dyn Environment {
     }
 }
 
-/// A range of IPv4 addresses.
+/// An IPv4 CIDR block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet(Ipv4Net);
 
-/// Text that is no range.
+/// The string is not a valid IPv4 CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no range of IPv4 addresses such as 10.96.0.0/16")]
+#[error("{0:?} is not an IPv4 CIDR such as 10.96.0.0/16")]
 pub struct ParseSubnetError(String);
 
 impl FromStr for Subnet {
@@ -87,31 +87,31 @@ impl std::fmt::Display for Subnet {
 }
 
 impl Subnet {
-    /// How many addresses it has.
+    /// Returns the number of addresses.
     #[must_use]
     pub fn size(self) -> u32 {
         1_u32.checked_shl(32 - u32::from(self.0.prefix_len())).unwrap_or(u32::MAX)
     }
 
-    /// The address at a place.
+    /// Returns the address at `index`.
     #[must_use]
     pub fn nth(self, index: u32) -> Ipv4Addr {
         Ipv4Addr::from(self.0.network().to_bits().wrapping_add(index))
     }
 
-    /// It has the address.
+    /// Returns whether the subnet contains `address`.
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
         self.0.contains(&address)
     }
 
-    /// They have addresses in common.
+    /// Returns whether the two subnets share any address.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
-    /// A part of it with so many bits; `None` behind the last one.
+    /// Returns the subnet at `index` when split by `prefix_len`, or `None` if it is out of range.
     #[must_use]
     pub fn subnet(self, prefix_len: u8, index: u32) -> Option<Self> {
         let count = 1_u32
@@ -125,19 +125,19 @@ impl Subnet {
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Addresses of pods; each node has a part.
+    /// The pod CIDR, which is split among the nodes.
     pub pods: Subnet,
-    /// Addresses of services.
+    /// The service CIDR.
     pub services: Subnet,
-    /// Ports that services may open on every node.
+    /// The NodePort range.
     pub node_ports: std::ops::RangeInclusive<u16>,
-    /// The domain of names inside the cluster.
+    /// The cluster DNS domain.
     pub domain: String,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        let subnet = |text: &str| text.parse().expect("it is a range");
+        let subnet = |text: &str| text.parse().expect("default CIDRs are valid");
         Self {
             pods: subnet("10.244.0.0/16"),
             services: subnet("10.96.0.0/16"),
@@ -148,13 +148,13 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Where the API server answers inside the cluster: the first address of the services.
+    /// Returns the cluster IP of the API server: the first address of the service CIDR.
     #[must_use]
     pub fn api_address(&self) -> Ipv4Addr {
         self.services.nth(1)
     }
 
-    /// Where names are resolved inside the cluster.
+    /// Returns the cluster IP of the DNS service.
     #[must_use]
     pub fn dns_address(&self) -> Ipv4Addr {
         self.services.nth(10)
@@ -167,7 +167,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A clock that stands and numbers that count.
+    /// A fixed clock and a deterministic number sequence.
     #[derive(Debug, Default)]
     pub(crate) struct FakeEnvironment(pub(crate) AtomicU64);
 

@@ -1,7 +1,8 @@
-//! Simulated nodes: they run nothing and say that they do, so that a newcomer sees a whole cluster at once.
+//! Simulated nodes, which report pods as running without starting containers. They let new users
+//! try a complete cluster immediately.
 //!
-//! Whoever looks can tell: by the nodes' names, role, version and runtime, and by what their pods' logs say. Once a
-//! real node is ready, simulated ones that nobody asked for give their pods to it.
+//! Their names, role, version, runtime and pod logs identify them as simulated. Once a real node is
+//! ready, their pods move to it, unless simulation was explicitly requested.
 
 mod command;
 mod lifecycle;
@@ -25,52 +26,53 @@ use crate::{
     strategy::{DeleteOptions, Subresource},
 };
 
-/// What the names of simulated nodes begin with; no real one may be called so.
+/// Name prefix reserved for simulated nodes.
 pub const PREFIX: &str = "simulated-";
-/// The label that they have.
+/// Label that marks a node as simulated.
 pub const LABEL: &str = "tripod.io/simulated";
-/// Why nothing can be run in such a pod.
-pub const NO_CONTAINER: &str = "this pod is on a simulated node: there is no container. Run 'tripod node' on a machine with containerd for real ones";
-/// Time that a simulated container takes to start: from this on, a little more for each.
+/// Error message for exec, attach and port-forward on a simulated pod.
+pub const NO_CONTAINER: &str = "this pod is on a simulated node: there is no container. Run 'tripod node' on a machine \
+ with containerd to add a real node";
+/// Minimum startup time of a simulated pod. Each pod adds its own jitter.
 const START_DELAY_MIN: Duration = Duration::from_millis(500);
 const START_JITTER_MS: u64 = 2500;
-/// Time that it takes to end.
+/// Time that a simulated pod takes to terminate.
 const STOP_DELAY: Duration = Duration::from_millis(300);
 
-/// A pod of a simulated node.
+/// Returns whether a pod is bound to a simulated node.
 #[must_use]
 pub fn is_simulated(pod: &Value) -> bool {
     text(pod, "spec.nodeName").starts_with(PREFIX)
 }
 
-/// What its log says.
+/// Returns the log of a simulated pod.
 #[must_use]
 pub fn placeholder_log(pod: &Value) -> String {
     let started = text(pod, "status.startTime");
     format!("{started} simulated by Tripod: no container runs here\n")
 }
 
-/// Where a simulated node stands.
+/// The name and location of a simulated node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SimulatedNode {
-    /// Its name, without [`PREFIX`].
+    /// The node name without [`PREFIX`].
     pub name: String,
-    /// Its city.
+    /// The site, used as the region label.
     pub site: String,
-    /// Its data center.
+    /// The data center, used as the zone label.
     pub center: String,
 }
 
-/// See the module.
+/// The controller that manages simulated nodes and their pods.
 #[derive(Clone, Debug)]
 pub struct NodeSimulator {
-    /// The nodes.
+    /// The nodes to simulate.
     pub nodes: Vec<SimulatedNode>,
-    /// Somebody asked for them: they stay beside real ones.
+    /// Whether simulation was explicitly requested. If so, the nodes remain when real ones join.
     pub is_explicit: bool,
 }
 
-/// A number of an object that never changes, for drawn times.
+/// Returns a stable hash of the object's UID, used for jitter.
 fn uid_hash(object: &Object) -> u64 {
     object.uid.bytes().fold(17, |sum: u64, byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
@@ -108,14 +110,14 @@ fn build_node(spec: &SimulatedNode, now: Now) -> Value {
     })
 }
 
-/// An address that no machine has: of the range for documentation.
+/// Returns an address in the documentation range, which no real machine uses.
 fn node_address(spec: &SimulatedNode) -> String {
     let number = spec.name.bytes().fold(7_u8, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte));
     format!("192.0.2.{}", number.clamp(1, 254))
 }
 
 impl NodeSimulator {
-    /// There is a real node that takes pods.
+    /// Returns whether a ready real node supersedes the simulated ones.
     fn is_replaced(&self, snapshot: &Snapshot) -> bool {
         let is_real = |node: &&std::sync::Arc<Object>| {
             node.label(LABEL).is_none()
@@ -132,7 +134,7 @@ impl NodeSimulator {
     fn reconcile_node(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let spec = self.nodes.iter().find(|spec| key.name.strip_prefix(PREFIX) == Some(&spec.name));
         match (spec, snapshot.get(nodes(), key)) {
-            // Even while the real ones rest: their pods wait for them.
+            // Do not recreate the node while real nodes exist, even if they are not ready.
             (Some(_), None)
                 if !self.is_explicit
                     && snapshot.all(nodes()).any(|node| node.label(LABEL).is_none()) =>
@@ -149,7 +151,7 @@ impl NodeSimulator {
                 if !self.is_replaced(snapshot) {
                     return ensure_lease(key, snapshot);
                 }
-                // What has ended, and what belongs to this very node, goes with it.
+                // Finished pods and daemon pods are deleted with the node.
                 if !snapshot.pods_on(&key.name).any(|pod| is_movable(pod)) {
                     return vec![Write::delete(node)].into();
                 }
@@ -160,7 +162,7 @@ impl NodeSimulator {
                 }
                 Plan::default()
             }
-            // It was simulated once, and is no longer asked for.
+            // A simulated node that is no longer configured.
             (None, Some(node)) if node.label(LABEL).is_some() => vec![Write::delete(node)].into(),
             _ => Plan::default(),
         }
@@ -223,7 +225,7 @@ impl NodeSimulator {
     }
 }
 
-/// A lease as nodes have one. Nobody looks whether it is renewed.
+/// Creates the node's Lease. It is never renewed, because simulated nodes are not monitored.
 fn ensure_lease(node: &Key, snapshot: &Snapshot) -> Plan {
     const LEASE_NAMESPACE: &str = "kube-node-lease";
     let mut plan = Plan::default();
@@ -244,13 +246,13 @@ fn ensure_lease(node: &Key, snapshot: &Snapshot) -> Plan {
     plan
 }
 
-/// A pod that can go on elsewhere.
+/// Returns whether a pod can be rescheduled to another node.
 fn is_movable(pod: &Object) -> bool {
     let is_daemon = pod.controller().is_some_and(|owner| &*owner.kind == "DaemonSet");
     !pod.pod().phase.is_terminal() && !is_daemon
 }
 
-/// A pod that has never run anywhere, as before it had a node.
+/// Resets a pod to its unscheduled state.
 fn unbind(mut pod: Value) -> Value {
     meta::child_object_mut(&mut pod, "spec").remove("nodeName");
     let class = pod["status"]["qosClass"].clone();
@@ -267,20 +269,20 @@ impl Controller for NodeSimulator {
         let old_pod = change.old.as_ref().filter(|before| before.pod.is_some());
         let old_node = old_pod.map_or("", |before| &before.pod().node);
         if let Some(key) = key_if_kind(change, pods()) {
-            // The node may go with its last pod.
+            // The node may be deleted once its last pod has moved.
             let node_key = old_node.starts_with(PREFIX).then(|| Key::new("", old_node));
             let is_on_simulated = change.object().pod().node.starts_with(PREFIX);
             return is_on_simulated.then_some(key).into_iter().chain(node_key).collect();
         }
         let Some(node) = key_if_kind(change, nodes()) else {
-            // The first objects of a cluster bring the first nodes.
+            // Creation of the `default` namespace triggers creation of the nodes.
             let is_first = change.object().resource.kind == "Namespace"
                 && &*change.object().key.name == "default";
             return if is_first { self.node_keys().collect() } else { Vec::new() };
         };
         let mut keys = vec![node];
         if change.object().label(LABEL).is_none() {
-            // A real node: everything simulated may have to go there.
+            // A real node changed, so simulated pods may need to move.
             keys.extend(self.node_keys());
             let simulated_pods =
                 snapshot.all(pods()).filter(|pod| pod.pod().node.starts_with(PREFIX));

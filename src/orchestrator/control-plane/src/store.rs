@@ -1,4 +1,4 @@
-//! What the orchestrator needs of the store below it. The program around both implements it over its own client.
+//! The storage interface of the orchestrator. The host implements it on top of its store client.
 
 use std::fmt::Debug;
 
@@ -9,27 +9,27 @@ use tripod_storage::{
     command::{Event, Range, RangeResponse, Txn, TxnResponse},
 };
 
-/// Why the store did not do something.
+/// An error from the store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The revision asked for is compacted.
+    /// The requested revision has been compacted.
     #[error("the revision is compacted")]
     Compacted,
-    /// The revision asked for is still to come.
+    /// The requested revision is newer than the store's.
     #[error("the revision is in the future")]
     Future,
-    /// The request is too large for the log.
+    /// The request exceeds the size limit of the Raft log.
     #[error("the object is too large for the store")]
     TooLarge,
-    /// The write was decided in a term that is over; it was not made.
-    #[error("another member leads now")]
+    /// The write was fenced to an earlier term and was not applied.
+    #[error("leadership moved to another member")]
     StaleTerm,
-    /// There is no quorum, no space or no time; with `unknown` the write may have been made.
+    /// The store has no quorum, is out of space or timed out.
     #[error("{reason}")]
     Unavailable {
-        /// The store's words.
+        /// The store's error message.
         reason: String,
-        /// Whether it was made is not known.
+        /// Whether the write may have been applied anyway.
         outcome_unknown: bool,
     },
 }
@@ -42,23 +42,24 @@ impl From<StoreError> for Status {
             }
             StoreError::Future => Self::timeout("Too large resource version"),
             StoreError::TooLarge => Self::bad_request("etcdserver: request is too large"),
-            StoreError::StaleTerm => Self::unavailable("another member leads now"),
+            StoreError::StaleTerm => Self::unavailable("leadership moved to another member"),
             StoreError::Unavailable { reason, outcome_unknown: true } => Self::timeout(reason),
             StoreError::Unavailable { reason, outcome_unknown: false } => Self::unavailable(reason),
         }
     }
 }
 
-/// The store, as one thread sees it.
+/// A per-thread handle to the key-value store.
 pub trait Store: Debug + Send + Sync {
-    /// Reads a range; with `fresh` nothing acknowledged before is missing.
+    /// Reads a range. A `linearizable` read reflects all previously acknowledged writes.
     fn range(
         &self,
         range: Range,
         linearizable: bool,
     ) -> BoxFuture<'static, Result<(Revision, RangeResponse), StoreError>>;
 
-    /// Compares and writes in one step; with a term only while the member that decided it leads in it.
+    /// Runs a transaction. If `term` is set, it is applied only while this member leads in that
+    /// term.
     fn txn(
         &self,
         txn: Txn,
@@ -66,30 +67,30 @@ pub trait Store: Debug + Send + Sync {
     ) -> BoxFuture<'static, Result<(Revision, TxnResponse), StoreError>>;
 }
 
-/// What comes next of everything below a prefix.
+/// An update from a watch on a key prefix.
 #[derive(Clone, Debug)]
 pub enum WatchEvent {
-    /// All of it, at a revision; what is not in it is gone.
+    /// A full listing that replaces all previous state.
     List {
-        /// The revision.
+        /// The revision of the listing.
         revision: Revision,
-        /// In key order.
+        /// All key-value pairs, in key order.
         kvs: Vec<KeyValue>,
     },
-    /// Changes since, in order, whole revisions.
+    /// Subsequent changes in order. A revision is never split.
     Events(Vec<Event>),
 }
 
-/// Follows everything below [`ROOT`].
+/// A watch on all keys under [`ROOT`].
 pub trait Source {
-    /// What comes next; `None` once the store has stopped.
+    /// Returns the next update, or `None` once the store has stopped.
     fn next(&mut self) -> BoxFuture<'_, Option<WatchEvent>>;
 }
 
-/// Everything of the orchestrator lies below it.
+/// The prefix of all orchestrator keys.
 pub const ROOT: &str = "/registry/";
 
-/// The key of an object, as a Kubernetes API server has it.
+/// Returns an object's store key, using the kube-apiserver layout.
 #[must_use]
 pub fn object_key(resource: &Resource, namespace: &str, name: &str) -> String {
     if resource.is_namespaced {
@@ -99,7 +100,7 @@ pub fn object_key(resource: &Resource, namespace: &str, name: &str) -> String {
     }
 }
 
-/// What all objects of a resource, or of one namespace of it, begin with.
+/// Returns the key prefix of a resource, limited to `namespace` unless it is empty.
 #[must_use]
 pub fn key_prefix(resource: &Resource, namespace: &str) -> String {
     let namespace_part = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };

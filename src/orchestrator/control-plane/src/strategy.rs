@@ -1,7 +1,7 @@
-//! What happens to an object on its way into the store, by verb: pure functions of the old and the new one.
+//! Create, update and delete strategies, as pure functions of the old and new object.
 //!
-//! Kubernetes calls these rules strategies. A user writes `spec`, whoever runs things writes `status`; the server
-//! alone writes uid, times and generation.
+//! Users write `spec`, and controllers and agents write `status`. Only the server sets the UID,
+//! timestamps and generation.
 
 use serde_json::{Map, Value, json};
 use tripod_kube_api::{
@@ -10,34 +10,34 @@ use tripod_kube_api::{
     time,
 };
 
-/// Finalizer of an object that waits for its dependents to go.
+/// Finalizer that delays deletion until the dependents are deleted.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// Finalizer of an object whose dependents are to stay.
+/// Finalizer that delays deletion until the dependents are orphaned.
 pub const ORPHAN: &str = "orphan";
 
-/// Which part of an object a request may change.
+/// The part of an object that an update may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subresource {
     /// Everything but `status`.
     Main,
-    /// `status` alone.
+    /// Only `status`.
     Status,
     /// A CertificateSigningRequest's approval.
     Approval,
-    /// A namespace's own finalizers.
+    /// A namespace's `spec.finalizers`.
     Finalize,
-    /// Containers that somebody adds to a running pod to look into it.
+    /// A pod's ephemeral containers.
     EphemeralContainers,
-    /// Everything: for controllers alone, never for a request.
+    /// The entire object. Available only to controllers, never to API requests.
     All,
 }
 
-/// Kinds whose `status` is a subresource: what users write there is not taken.
+/// Returns whether `status` is a subresource, and is thus ignored in writes to the main resource.
 fn has_status(resource: &Resource) -> bool {
     resource.has_subresource("status")
 }
 
-/// Kinds that count changes of their `spec`.
+/// Returns whether the kind maintains `metadata.generation`.
 fn has_generation(resource: &Resource) -> bool {
     const KINDS: &[&str] = &[
         "Pod",
@@ -56,7 +56,7 @@ fn has_generation(resource: &Resource) -> bool {
     KINDS.contains(&resource.kind)
 }
 
-/// Gives a new object what the server decides. `now` in seconds since 1970.
+/// Sets the server-managed fields of a new object. `now` is in Unix seconds.
 pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     let meta = child_object_mut(object, "metadata");
     for field in [
@@ -98,7 +98,8 @@ pub fn create(resource: &Resource, object: &mut Value, uid: &str, now: i64) {
     set_type(resource, object);
 }
 
-/// A Job selects its pods by its own uid, unless somebody has chosen. Its name must be known.
+/// Generates a Job's selector from its UID, unless `manualSelector` is set. The name must already
+/// be set.
 pub fn generate_job_selector(job: &mut Value) {
     if job["spec"]["manualSelector"] == true {
         return;
@@ -114,7 +115,7 @@ pub fn generate_job_selector(job: &mut Value) {
         labels.insert(format!("batch.kubernetes.io/{key}"), value.clone());
         labels.insert(key.to_owned(), value);
     }
-    // A Job without labels has those of its pods.
+    // A Job without labels inherits those of its pod template.
     let labels = if user_labels.is_empty() { labels.clone() } else { user_labels };
     let meta = child_object_mut(job, "metadata");
     if meta.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty) {
@@ -128,7 +129,7 @@ fn set_type(resource: &Resource, object: &mut Value) {
     fields.insert("kind".to_owned(), resource.kind.into());
 }
 
-/// How a pod fares when its node runs short, from requests and limits.
+/// Computes a pod's QoS class from its requests and limits.
 fn qos_class(spec: &Value) -> &'static str {
     let containers = || items(spec, "containers").chain(items(spec, "initContainers"));
     let quantities = |container: &Value, kind: &str| {
@@ -152,7 +153,7 @@ fn qos_class(spec: &Value) -> &'static str {
     }
 }
 
-/// What an update makes of the stored object: the part that the request may change comes from `new`.
+/// Returns the object to store, with `subresource` taken from `new` and the rest from `old`.
 #[must_use]
 pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Subresource) -> Value {
     let keep = |new: &mut Value, field: &str| match old.get(field) {
@@ -180,11 +181,11 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
             if !status.is_null() {
                 new["status"] = status;
             }
-            // Only who applies says who has what.
+            // Only server-side apply passes `managedFields` here.
             if !meta["managedFields"].is_null() {
                 new["metadata"]["managedFields"] = meta["managedFields"].clone();
             }
-            // Who writes a status may mark the object too.
+            // A Node status update may also change labels and annotations.
             for field in ["labels", "annotations"] {
                 if resource.kind == "Node" && !meta[field].is_null() {
                     new["metadata"][field] = meta[field].clone();
@@ -228,7 +229,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
         meta.insert("generateName".to_owned(), value.clone());
     }
     meta.remove("resourceVersion");
-    // Empty is the same as missing, and clients expect the latter.
+    // Clients expect empty lists and maps to be omitted.
     meta.retain(|_, value| {
         !value.as_array().is_some_and(Vec::is_empty)
             && !value.as_object().is_some_and(Map::is_empty)
@@ -241,7 +242,7 @@ pub fn update(resource: &Resource, old: &Value, mut new: Value, subresource: Sub
     new
 }
 
-/// Something besides metadata and status differs.
+/// Returns whether anything other than metadata and status differs.
 fn spec_changed(old: &Value, new: &Value) -> bool {
     let content = |object: &Value| {
         let mut rest = object.as_object().cloned().unwrap_or_default();
@@ -253,27 +254,27 @@ fn spec_changed(old: &Value, new: &Value) -> bool {
     content(old) != content(new)
 }
 
-/// How a deletion is asked for.
+/// Options of a delete request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// Seconds that a pod has to end; `None`: as it says itself.
+    /// Grace period in seconds. `None` uses the pod's `terminationGracePeriodSeconds`.
     pub grace_s: Option<i64>,
-    /// What becomes of dependents: `Background`, `Foreground` or `Orphan`; `None`: as the kind has it.
+    /// Propagation policy: `Background`, `Foreground` or `Orphan`. `None` uses the kind's default.
     pub propagation: Option<String>,
 }
 
-/// What a deletion does now.
+/// The storage operation that a delete request results in.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DeleteAction {
-    /// The object goes.
+    /// Remove the object.
     Remove,
-    /// It stays in this form until somebody has finished.
+    /// Store this version, which waits for the grace period or for finalizers.
     Mark(Value),
-    /// It is on its way already, and nothing changes.
+    /// The object is already terminating and needs no write.
     Unchanged,
 }
 
-/// Decides what a deletion does. `now` in seconds since 1970.
+/// Determines the effect of a delete request. `now` is in Unix seconds.
 #[must_use]
 pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i64) -> DeleteAction {
     let mut new = old.clone();
@@ -297,7 +298,7 @@ pub fn delete(resource: &Resource, old: &Value, options: &DeleteOptions, now: i6
     if new == *old { DeleteAction::Unchanged } else { DeleteAction::Mark(new) }
 }
 
-/// Seconds that an object has to end: only pods that run somewhere need any.
+/// Returns the grace period in seconds. Only bound, non-terminal pods have one.
 fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i64 {
     if resource.kind != "Pod" {
         return 0;
@@ -308,7 +309,7 @@ fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i6
     }
     let default_s = old["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
     let requested = options.grace_s.unwrap_or(default_s).max(0);
-    // An object on its way can only be hurried.
+    // The grace period of a terminating object can only be shortened.
     match old["metadata"]["deletionGracePeriodSeconds"].as_i64() {
         Some(existing) if options.grace_s.is_none() => existing,
         Some(existing) => requested.min(existing),
@@ -317,7 +318,7 @@ fn grace_period(resource: &Resource, old: &Value, options: &DeleteOptions) -> i6
 }
 
 fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions) {
-    // These two leave their pods behind unless something is said, as in Kubernetes.
+    // As in Kubernetes, these kinds orphan their pods by default.
     let orphans_by_default = ["Job", "ReplicationController"].contains(&resource.kind);
     let finalizer = match options.propagation.as_deref() {
         Some("Foreground") => Some(FOREGROUND),
@@ -338,7 +339,8 @@ fn set_propagation(resource: &Resource, new: &mut Value, options: &DeleteOptions
     }
 }
 
-/// Whether an object that is on its way may go after this update.
+/// Returns whether this update removes the last finalizer of a terminating object with no grace
+/// period left.
 #[must_use]
 pub fn should_delete_after_update(resource: &Resource, old: &Value, new: &Value) -> bool {
     let had_finalizers = items(old, "metadata.finalizers").next().is_some()
@@ -349,7 +351,7 @@ pub fn should_delete_after_update(resource: &Resource, old: &Value, new: &Value)
     is_terminating(new) && has_no_finalizers && had_finalizers && grace == 0
 }
 
-/// A pod's `spec` with the node it is bound to, and the condition that says so.
+/// Sets a pod's `nodeName` and its `PodScheduled` condition.
 pub fn bind(pod: &mut Value, node: &str, now: i64) {
     child_object_mut(pod, "spec").insert("nodeName".to_owned(), node.into());
     child_object_mut(pod, "status").remove("nominatedNodeName");
@@ -360,7 +362,7 @@ pub fn bind(pod: &mut Value, node: &str, now: i64) {
     );
 }
 
-/// Fields without those that the server writes: what two writers may agree on.
+/// Returns the object without the fields that the server changes on every write, for comparisons.
 #[must_use]
 pub fn without_server_fields(object: &Value) -> Map<String, Value> {
     let mut rest = object.as_object().cloned().unwrap_or_default();
@@ -422,7 +424,7 @@ mod tests {
     fn bound_pods_get_grace_period() {
         let running = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 30}});
         let DeleteAction::Mark(marked) = delete(pods(), &running, &options(None, None), 0) else {
-            panic!("it has 30 s")
+            panic!("expected a grace period of 30 s")
         };
         assert_eq!(marked["metadata"]["deletionTimestamp"], "1970-01-01T00:00:30Z");
         assert_eq!(delete(pods(), &marked, &options(None, None), 9), DeleteAction::Unchanged);
@@ -441,19 +443,19 @@ mod tests {
         let DeleteAction::Mark(marked) =
             delete(deployments(), &object, &options(None, Some("Foreground")), 0)
         else {
-            panic!("it waits")
+            panic!("expected a terminating object")
         };
         let mut finalized = marked.clone();
         finalized["metadata"]["finalizers"] = json!([]);
         assert!(should_delete_after_update(deployments(), &marked, &finalized));
         assert!(
             matches!(delete(jobs(), &object, &options(None, None), 0), DeleteAction::Mark(_)),
-            "jobs leave their pods"
+            "Jobs orphan their pods by default"
         );
         let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}});
         let DeleteAction::Mark(marked) = delete(namespaces(), &namespace, &options(None, None), 0)
         else {
-            panic!("it waits")
+            panic!("expected a terminating namespace")
         };
         assert_eq!(marked["status"]["phase"], "Terminating");
     }

@@ -1,6 +1,8 @@
-//! A cluster in memory for tests: controllers take their turns one at a time, and every write is seen at once.
+//! An in-memory cluster for tests. Reconciles run one at a time, and writes are visible
+//! immediately.
 //!
-//! The registry's rules by verb hold; there is no validation, no runtime and no time but what a test says.
+//! The create, update and delete strategies apply. There is no validation and no runtime, and time
+//! advances only when the test advances it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,14 +28,14 @@ use crate::{
     strategy::{DeleteAction, DeleteOptions, Subresource},
 };
 
-/// Steps after which a cluster that finds no rest is a failure.
+/// Maximum number of reconciles before the cluster is considered not to converge.
 const STEPS_MAX: usize = 3_000;
 
-/// A write that others made impossible meanwhile.
+/// A write conflicted with a concurrent change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Conflict;
 
-/// See the module.
+/// A deterministic harness that runs controllers against a snapshot.
 pub(crate) struct TestCluster {
     pub(crate) snapshot: Snapshot,
     pub(crate) now: Now,
@@ -57,7 +59,7 @@ impl TestCluster {
         }
     }
 
-    /// Stores a new object; its key.
+    /// Stores a new object and returns its key.
     pub(crate) fn create(
         &mut self,
         resource: &'static Resource,
@@ -87,21 +89,19 @@ impl TestCluster {
             strategy::generate_job_selector(&mut object);
         }
         let key = Key::new(namespace, text(&object, "metadata.name"));
-        assert!(self.snapshot.get(resource, &key).is_none(), "{key} is there already");
+        assert!(self.snapshot.get(resource, &key).is_none(), "{key} already exists");
         self.put(resource, &key, Some(object));
         key
     }
 
-    /// Replaces or removes an object, and tells the controllers.
+    /// Replaces or removes an object and notifies the controllers.
     fn put(&mut self, resource: &'static Resource, key: &Key, value: Option<Value>) {
         self.revision += 1;
         let new = value.map(|mut value| {
             child_object_mut(&mut value, "metadata").remove("resourceVersion");
             let (value, mod_revision) = (value.to_string().into(), self.revision);
             let kv = KeyValue { value, mod_revision, ..KeyValue::default() };
-            Arc::new(
-                Object::decode(resource, key, &kv, self.now.monotonic).expect("it is an object"),
-            )
+            Arc::new(Object::decode(resource, key, &kv, self.now.monotonic).expect("valid object"))
         });
         let old = self.snapshot.get(resource, key).cloned();
         if old.is_none() && new.is_none() {
@@ -123,7 +123,7 @@ impl TestCluster {
         }
     }
 
-    /// Another leader begins: it looks at everything, and knows no timers.
+    /// Simulates a leader change: clears all timers and resyncs every object.
     pub(crate) fn restart(&mut self) {
         (self.queue, self.timers) = Default::default();
         let objects: Vec<Arc<Object>> = self.snapshot.all_objects().cloned().collect();
@@ -136,20 +136,20 @@ impl TestCluster {
         }
     }
 
-    /// Changes an object as its owner would.
+    /// Edits an object as a user would.
     pub(crate) fn edit(
         &mut self,
         resource: &'static Resource,
         key: &Key,
         change: impl FnOnce(&mut Value),
     ) {
-        let mut value = self.snapshot.get(resource, key).expect("it is there").value();
+        let mut value = self.snapshot.get(resource, key).expect("object exists").value();
         change(&mut value);
         self.write(Write::Update { resource, subresource: Subresource::Main, object: value })
-            .expect("nobody is faster");
+            .expect("no concurrent writes");
     }
 
-    /// Makes one write of a controller.
+    /// Performs a controller write.
     pub(crate) fn write(&mut self, write: Write) -> Result<(), Conflict> {
         match write {
             Write::Create { resource, namespace, object } => {
@@ -200,7 +200,7 @@ impl TestCluster {
                 else {
                     return Ok(());
                 };
-                assert!(existing.pod().node.is_empty(), "{key} has a node already");
+                assert!(existing.pod().node.is_empty(), "{key} is already bound");
                 let mut pod = existing.value();
                 strategy::bind(&mut pod, &node, self.now.seconds);
                 self.put(pods(), &key, Some(pod));
@@ -209,7 +209,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// What a controller wants to do next, chosen by a number, and the controller's place; `None` if all are content.
+    /// Reconciles the queued item selected by `choice`. Returns the controller index and plan, or
+    /// `None` if the queue is empty.
     pub(crate) fn reconcile_next(&mut self, choice: usize) -> Option<(usize, Plan)> {
         let due: Vec<_> = self
             .timers
@@ -228,34 +229,35 @@ impl TestCluster {
             self.timers.insert(item.clone(), self.now.monotonic + delay);
         }
         if !plan.writes.is_empty() {
-            // As the manager does: what was decided may have been a step, or have failed.
+            // Requeue like the manager does, since the plan may be an intermediate step or may
+            // fail.
             self.queue.insert(item.clone());
         }
         Some((item.0, plan))
     }
 
-    /// Lets the controllers work until they are content.
+    /// Runs the controllers until the queue is empty.
     pub(crate) fn run_until_idle(&mut self) {
         let mut last = Vec::new();
         for _ in 0..STEPS_MAX {
             let Some((_, plan)) = self.reconcile_next(0) else { return };
             last.clone_from(&plan.writes);
             for write in plan.writes {
-                // The controller looks again.
+                // The item is already requeued, so conflicts are retried.
                 let _ = self.write(write);
             }
         }
-        panic!("the controllers find no rest: {last:?}");
+        panic!("controllers did not converge: {last:?}");
     }
 
     pub(crate) fn advance(&mut self, time: Duration) {
         self.now.monotonic += time;
-        self.now.seconds += i64::try_from(time.as_secs()).expect("a short time");
+        self.now.seconds += i64::try_from(time.as_secs()).expect("duration fits in i64");
     }
 
-    /// Does a node agent's work: a pod that runs and is ready, or not.
+    /// Marks a pod as running with the given readiness, as its agent would.
     pub(crate) fn set_ready(&mut self, key: &Key, is_ready: bool) {
-        let mut pod = self.snapshot.get(pods(), key).expect("the pod is there").value();
+        let mut pod = self.snapshot.get(pods(), key).expect("pod exists").value();
         pod["status"]["phase"] = "Running".into();
         let status = if is_ready { "True" } else { "False" };
         let timestamp = tripod_kube_api::time::format(self.now.seconds);
@@ -268,28 +270,28 @@ impl TestCluster {
             subresource: Subresource::Status,
             object: pod,
         })
-        .expect("nobody is faster");
+        .expect("no concurrent writes");
     }
 
-    /// Ends a pod for good.
+    /// Moves a pod to a terminal phase.
     pub(crate) fn finish_pod(&mut self, key: &Key, phase: &str) {
-        let mut pod = self.snapshot.get(pods(), key).expect("the pod is there").value();
+        let mut pod = self.snapshot.get(pods(), key).expect("pod exists").value();
         pod["status"]["phase"] = phase.into();
         self.write(Write::Update {
             resource: pods(),
             subresource: Subresource::Status,
             object: pod,
         })
-        .expect("nobody is faster");
+        .expect("no concurrent writes");
     }
 
-    /// Removes what is on its way out, as an agent does when the containers have ended.
+    /// Deletes a pod with no grace period, as an agent does after the containers have stopped.
     pub(crate) fn force_delete_pod(&mut self, key: &Key) {
         let options =
             DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
-        let uid = self.snapshot.get(pods(), key).expect("the pod is there").uid.to_string();
+        let uid = self.snapshot.get(pods(), key).expect("pod exists").uid.to_string();
         self.write(Write::Delete { resource: pods(), key: key.clone(), uid, options })
-            .expect("nobody is faster");
+            .expect("no concurrent writes");
     }
 
     pub(crate) fn pods(&self) -> Vec<Arc<Object>> {

@@ -1,7 +1,8 @@
-//! Ways to the nodes: each agent dials the members, so that no node has to listen.
+//! Reverse tunnels to the nodes. Agents dial the members, so nodes need no listening port.
 //!
-//! An agent keeps one connection to every member: its tunnel. A request goes there as a line of JSON that has an id. The
-//! agent dials once more with that id, says in one line whether it can, and from then on that connection carries bytes.
+//! Each agent keeps one tunnel connection to every member. A member sends a request over it as a
+//! JSON line with an ID. The agent then opens a new connection with that ID, sends a one-line
+//! response, and uses the connection as a raw byte stream.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,52 +18,52 @@ use tokio::{
 };
 use tripod_kube_api::meta::text;
 
-/// Time between two signs of life; an agent takes silence for the end.
+/// Interval between keepalives. An agent considers a tunnel without them broken.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for a line to leave this machine.
+/// Timeout for writing one line to a tunnel.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for an agent to find this member; it looks more often.
+/// How long to wait for an agent's tunnel. This exceeds the agent's reconnect interval.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time for an agent to dial and to say whether it can.
+/// How long to wait for an agent to dial back and respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Requests that wait to be written to one tunnel.
+/// Maximum number of queued requests per tunnel.
 const REQUESTS_MAX: usize = 64;
-/// Longest first line of an agent, in bytes.
+/// Maximum length of an agent's response line.
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// Bytes on their way through this member, in each direction of a stream.
+/// Buffer size for each direction of a stream.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A connection to an agent that has said yes.
+/// A byte stream to an agent that accepted the request.
 pub type TunnelStream = BufReader<DuplexStream>;
 
-/// Why there is no connection to a container.
+/// A failure to open a stream to a container.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The agent does not answer.
-    #[error("the agent of node {0} does not answer: it does not run, or cannot reach this member")]
+    /// The node's agent did not respond.
+    #[error("agent of node {0} is not responding: it is not running or cannot reach this member")]
     Unreachable(String),
-    /// The agent says why it cannot.
+    /// The agent rejected the request with this message.
     #[error("{0}")]
     Rejected(String),
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The tunnel of each node, with its number.
+    /// Each node's tunnel and its generation.
     nodes: BTreeMap<String, (u64, mpsc::Sender<String>)>,
-    /// Who waits for which connection, of which node.
+    /// Streams waiting for the agent to dial back, by ID, with the expected node.
     pending: BTreeMap<String, (String, oneshot::Sender<DuplexStream>)>,
 }
 
-/// The tunnels that end at this member.
+/// The agent tunnels connected to this member.
 #[derive(Debug, Default)]
 pub struct Tunnels {
     state: Mutex<State>,
-    /// How many tunnels have come so far.
+    /// Incremented for every new tunnel.
     generations: watch::Sender<u64>,
 }
 
-/// The place of a tunnel among all; given up when dropped, if no newer one has taken it.
+/// Unregisters a tunnel on drop, unless a newer one has replaced it.
 struct Registration<'a> {
     tunnels: &'a Tunnels,
     node: &'a str,
@@ -79,7 +80,7 @@ impl Drop for Registration<'_> {
     }
 }
 
-/// Somebody waits for a connection; when dropped, nobody does.
+/// Removes a pending stream on drop.
 struct PendingGuard<'a> {
     tunnels: &'a Tunnels,
     id: &'a str,
@@ -92,7 +93,7 @@ impl Drop for PendingGuard<'_> {
 }
 
 impl Tunnels {
-    /// Sends requests through a node's tunnel until it breaks or a newer one takes its place.
+    /// Forwards requests over a node's tunnel until it fails or is replaced.
     pub async fn serve(&self, node: &str, io: impl AsyncRead + AsyncWrite + Unpin) {
         let (sender, mut requests) = mpsc::channel::<String>(REQUESTS_MAX);
         let mut generation = 0;
@@ -101,9 +102,9 @@ impl Tunnels {
             generation = *generations;
             self.state.lock().nodes.insert(node.to_owned(), (generation, sender));
         });
-        // Dropped before `requests`: who finds the tunnel can send.
+        // Dropped before `requests`, so a registered tunnel always has an open channel.
         let _registration = Registration { tunnels: self, node, generation };
-        tracing::debug!(node, "a node has a tunnel to this member");
+        tracing::debug!(node, "node tunnel connected");
         let (mut reader, mut writer) = tokio::io::split(io);
         let writing = async {
             loop {
@@ -123,12 +124,13 @@ impl Tunnels {
         };
         tokio::select! {
             () = writing => {}
-            // An agent says nothing here: this is the end.
+            // Agents never write to the tunnel, so any read result means that it is closed.
             _ = reader.read_u8() => {}
         }
     }
 
-    /// Joins a connection that an agent has dialed with whoever waits for it; returns when both have ended.
+    /// Connects an agent's dial-back connection to the pending stream `id`. Returns when both sides
+    /// are closed.
     pub async fn deliver(&self, node: &str, id: &str, mut io: impl AsyncRead + AsyncWrite + Unpin) {
         let pending = {
             let mut state = self.state.lock();
@@ -137,19 +139,19 @@ impl Tunnels {
             if is_expected { state.pending.remove(id) } else { None }
         };
         let Some((_, pending)) = pending else { return };
-        // It may be wanted on another thread, where this connection cannot go.
+        // The waiter may be on another thread, and `io` is not `Send`.
         let (mut local, remote) = duplex(BUFFER_BYTES);
         if pending.send(remote).is_ok() {
-            // However it ended, both ends are closed now.
+            // Both ends are closed afterward, whatever the result.
             let _ = copy_bidirectional_with_sizes(&mut local, &mut io, BUFFER_BYTES, BUFFER_BYTES)
                 .await;
         }
     }
 
-    /// Has a node's agent open a stream; `id` names it and must be new.
+    /// Requests a stream from a node's agent. `id` must be unique.
     ///
     /// # Errors
-    /// [`Error`], by the agent or about it.
+    /// Fails if the agent is unreachable or rejects the request.
     pub async fn open(
         &self,
         node: &str,
@@ -180,14 +182,14 @@ impl Tunnels {
         }
     }
 
-    /// The way to a node, as soon as there is one.
+    /// Waits until `node` has a tunnel and returns its request sender.
     async fn wait_for_tunnel(&self, node: &str) -> mpsc::Sender<String> {
         let mut generations = self.generations.subscribe();
         loop {
             if let Some((_, tunnel)) = self.state.lock().nodes.get(node) {
                 return tunnel.clone();
             }
-            // Its sender lives as long as we do.
+            // The channel cannot close, because `self` owns the sender.
             let _ = generations.changed().await;
         }
     }
@@ -201,7 +203,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// An agent at the other end of a tunnel: answers each request with a line, then with what it is sent.
+    /// A fake agent that responds to each request with `handshake` and then echoes the stream.
     async fn agent(
         tunnels: Arc<Tunnels>,
         node: &'static str,
@@ -223,7 +225,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Connects such an agent.
+    /// Connects a fake agent.
     pub(crate) fn connect(tunnels: &Arc<Tunnels>, node: &'static str, handshake: &'static str) {
         let (local, remote) = duplex(1024);
         let server = Arc::clone(tunnels);
@@ -235,7 +237,7 @@ pub(crate) mod tests {
     async fn relays_bytes_in_both_directions() {
         let tunnels = Arc::<Tunnels>::default();
         let client = Arc::clone(&tunnels);
-        // The agent comes only after somebody asks for it.
+        // The agent connects only after the stream was requested.
         let opened =
             tokio::spawn(async move { client.open("n", "1", json!({ "kind": "log" })).await });
         while tunnels.state.lock().pending.is_empty() {
@@ -263,7 +265,7 @@ pub(crate) mod tests {
         connect(&tunnels, "mad", "what?\n");
         let unreachable = tunnels.open("mad", "2", json!({})).await.unwrap_err();
         assert_eq!(unreachable, Error::Unreachable("mad".to_owned()));
-        // A client that goes before the agent has come.
+        // A client that gives up before the agent connects.
         assert!(
             timeout(Duration::from_millis(1), tunnels.open("other", "3", json!({}))).await.is_err()
         );
@@ -293,7 +295,7 @@ pub(crate) mod tests {
         assert_eq!(end.read_u8().await.unwrap(), b'{');
         let (mut local, foreign) = duplex(64);
         tunnels.deliver("thief", "1", foreign).await;
-        assert_eq!(local.read(&mut [0]).await.unwrap(), 0, "it is closed");
-        assert!(tunnels.state.lock().pending.contains_key("1"), "and its owner still waits");
+        assert_eq!(local.read(&mut [0]).await.unwrap(), 0, "the connection is closed");
+        assert!(tunnels.state.lock().pending.contains_key("1"), "the stream is still pending");
     }
 }

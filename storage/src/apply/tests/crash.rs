@@ -1,4 +1,4 @@
-//! What a crash leaves: the state as of the mark, and with the log after it the same state.
+//! Crash recovery: the stored state plus log replay must equal the state before the crash.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::{
     snapshot::{Header, Importer},
 };
 
-/// What happens between commands.
+/// A background action between two commands.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Nothing,
@@ -40,7 +40,7 @@ fn small_options() -> Options {
     Options { cache_bytes: 3000, events_max: 8, events_bytes_max: 4000, quota_bytes: 0 }
 }
 
-/// A member: its log, its engine, its state machine, and a flush at some stage.
+/// A simulated member, with an optional in-progress flush.
 struct Member {
     engine: Arc<MemoryEngine>,
     machine: StateMachine,
@@ -80,7 +80,7 @@ impl Member {
         }
     }
 
-    /// Loses what the engine had not synced and everything in memory; replays the log.
+    /// Discards memory and unsynced engine writes, then replays the log.
     fn crash(&mut self) {
         self.flush = None;
         self.engine.crash();
@@ -155,7 +155,7 @@ proptest! {
         let mut during = during.into_iter();
         while let Some(chunk) = export.next_chunk(&member.machine).unwrap() {
             importer.add_chunk(&chunk).unwrap();
-            // The exporting member goes on meanwhile.
+            // The member keeps applying commands during the export.
             for (command, step) in during.by_ref().take(4) {
                 member.apply(command);
                 member.step(if matches!(step, Step::Crash) { Step::Nothing } else { step });
@@ -195,7 +195,7 @@ fn incremental_hash_ignores_concurrent_changes() {
         machine.delete(&format!("k{}", steps % 40), "");
         let revision = machine.revision() - 5;
         machine.apply_ok(Command::Compact(Compact { revision }));
-        assert!(!machine.compact_step(1000).unwrap(), "pruning waits");
+        assert!(!machine.compact_step(1000).unwrap(), "pruning is paused during a hash");
         machine.flush(&*engine);
     };
     assert_eq!((got, steps), (want, 29));
@@ -204,7 +204,7 @@ fn incremental_hash_ignores_concurrent_changes() {
     assert_eq!(machine.keys_count(), 40 - 23, "deletes below the compact revision are gone");
 }
 
-/// A longer life with real block sizes: many keys, compactions, sparse blocks to merge.
+/// Runs a long workload with real block sizes: many keys, compactions and sparse blocks to merge.
 fn run_long_workload(engine: Arc<dyn Engine>, reopen: impl Fn(Arc<dyn Engine>) -> Arc<dyn Engine>) {
     let options = Options { cache_bytes: 30_000, ..options() };
     let mut machine = StateMachine::open(Arc::clone(&engine), options.clone()).unwrap();
@@ -286,21 +286,21 @@ fn merging_leaves_few_blocks_and_no_stale_rows() {
     assert_eq!(machine.get(&all()).count, 401);
     let rows = engine.scan((std::ops::Bound::Unbounded, std::ops::Bound::Unbounded), 999).unwrap();
     assert!(rows.len() < 15, "{} rows", rows.len());
-    assert!(rows.iter().all(|(key, _)| key[0] != crate::keys::DEAD), "all lists are used up");
+    assert!(rows.iter().all(|(key, _)| key[0] != crate::keys::DEAD), "all dead sets are removed");
     assert_eq!(
         machine.store.history.blocks.len(),
         rows.len() - 3,
-        "format, mark, compact revision"
+        "format, applied state, compact revision"
     );
 }
 
-/// What one compaction has left to rewrite is rewritten while the next one drops more: whenever the power goes, all that
-/// is alive is there, and nothing that was deleted.
+/// Blocks from one compaction are rewritten while the next one prunes. A crash at any point must
+/// preserve all live keys and resurrect no deleted ones.
 #[test]
 fn compaction_can_overlap_previous_rewrite() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
-    // The first change of each block is one that stays.
+    // The first change of each block stays live.
     let name = |i: i64| match i % 32 {
         0 => format!("once/{i}"),
         1 => format!("again/{i}"),
@@ -326,7 +326,7 @@ fn compaction_can_overlap_previous_rewrite() {
     };
     compact(&mut machine, 0);
     machine.flush(&*engine);
-    // Once a change of each block is dropped early in the pass, and once many all the time.
+    // First prune one change per block early in the pass, then many throughout it.
     for step in [256, 32] {
         for i in (1..20_000).step_by(step) {
             machine.put(&name(i), "w");
@@ -335,8 +335,8 @@ fn compaction_can_overlap_previous_rewrite() {
     }
 }
 
-/// Large values beside small ones that stay, and much that is overwritten: what is dead leaves the disk, and the count of
-/// what is alive is right.
+/// Mixes large overwritten values with small live ones. Dead data must be reclaimed and the live
+/// size must stay accurate.
 #[test]
 fn reclaims_dead_data_of_any_size() {
     let engine = Arc::new(MemoryEngine::default());
@@ -354,7 +354,7 @@ fn reclaims_dead_data_of_any_size() {
         }
     }
     let blocks = machine.store.history.blocks.len();
-    assert!(blocks < 500, "removed as fast as it is made: {blocks}");
+    assert!(blocks < 500, "block removal must keep up with writes: {blocks}");
     while machine.pending_maintenance() > 0 {
         machine.flush(&*engine);
     }
@@ -375,7 +375,7 @@ fn rejects_unknown_format_and_invalid_rows() {
     let cases: [Case; 5] = [
         ("format", crate::keys::FORMAT_ROW, Some(&[99])),
         ("no format", crate::keys::FORMAT_ROW, None),
-        ("mark", crate::keys::LAST_APPLIED_ROW, Some(&[1])),
+        ("applied state", crate::keys::LAST_APPLIED_ROW, Some(&[1])),
         ("compact revision", crate::keys::COMPACT_ROW, Some(&[1])),
         ("interrupted", crate::keys::IMPORTING_ROW, Some(&[])),
     ];

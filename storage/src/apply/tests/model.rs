@@ -1,5 +1,5 @@
-//! The state machine against a deliberately naive model: a list of all versions, searched from
-//! the front for everything, copied whole to try a transaction.
+//! Checks the state machine against a deliberately naive model: a list of all versions that is
+//! scanned linearly and cloned to try a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,7 @@ impl Model {
         }
     }
 
-    /// Live pairs at `revision`; what the running command wrote counts at `Revision::MAX`.
+    /// Returns the live pairs at `revision`. `Revision::MAX` includes the current command's writes.
     fn live(&self, revision: Revision) -> BTreeMap<Bytes, KeyValue> {
         let mut live = BTreeMap::new();
         for change in self.changes.iter().filter(|change| change.main <= revision) {
@@ -59,7 +59,7 @@ impl Model {
         self.live(Revision::MAX)
     }
 
-    /// Revision that headers show while a command runs.
+    /// Returns the revision reported in response headers while a command runs.
     fn header_revision(&self) -> Revision {
         self.changes.last().map_or(self.revision, |change| change.main.max(self.revision))
     }
@@ -231,7 +231,8 @@ impl Model {
                 self.check_lease(put)?;
             }
         }
-        // Try it all on a copy: a kept part may have been deleted on the way.
+        // Dry-run on a copy: an earlier delete may remove a key that `ignore_value` or
+        // `ignore_lease` needs.
         let mut copy = self.clone();
         for op in &flat {
             match op {
@@ -342,7 +343,7 @@ impl Model {
         self.current().into_values().filter(|kv| kv.lease == id).map(|kv| kv.key).collect()
     }
 
-    /// Events of every revision from `from` on that compaction keeps.
+    /// Returns the uncompacted events starting at revision `from`.
     fn events(&self, from: Revision) -> Vec<Event> {
         let mut events = Vec::new();
         for (i, change) in self.changes.iter().enumerate() {
@@ -376,7 +377,7 @@ impl Model {
         events
     }
 
-    /// Everything a client can see of `machine` is what the model says.
+    /// Asserts that all client-visible state of `machine` matches the model.
     pub(super) fn check(&self, machine: &StateMachine) {
         assert_eq!(machine.revision(), self.revision);
         assert_eq!(machine.compact_revision(), self.compact_revision);
@@ -404,7 +405,7 @@ impl Model {
         let mut next = from;
         while next <= machine.revision() {
             let page = machine.history(&everything, next, 3, true).unwrap().unwrap();
-            assert!(page.next > next, "history goes on");
+            assert!(page.next > next, "paging must make progress");
             events.extend(page.events);
             next = page.next;
         }
@@ -553,8 +554,7 @@ fn any_txn() -> impl Strategy<Value = Txn> {
     txn(op.boxed())
 }
 
-/// Any command; of keys written twice only those that validation lets through, so that most
-/// transactions do something.
+/// Generates an arbitrary command, weighted toward writes and transactions.
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let alarm = (any::<bool>(), 1_u64..3).prop_map(|(activate, member_id)| Command::Alarm {
         action: if activate { AlarmAction::Activate } else { AlarmAction::Deactivate },
@@ -598,7 +598,7 @@ proptest! {
             let want = model.apply(&command);
             let got = machine.apply_one(command.clone());
             prop_assert_eq!(got, want, "{:?}", command);
-            // At most one each: many small blocks, values out of memory, half-done pruning.
+            // Interleave single steps to get many small blocks, evicted values and partial pruning.
             match i % 5 {
                 1 => machine.flush(&*engine),
                 3 => drop(machine.compact_step(2).unwrap()),
@@ -610,7 +610,7 @@ proptest! {
         }
         model.check(&machine);
         if let Some((_, from)) = listener.filter(|_| keeps_all) {
-            prop_assert!(machine.recent_events(from, 1).is_some(), "who listens misses nothing");
+            prop_assert!(machine.recent_events(from, 1).is_some(), "a listener must not miss events");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a range finds, in which order, how much of it, and at which revision.
+//! Range requests: bounds, sorting, limits and revisions.
 
 use super::*;
 
@@ -96,7 +96,8 @@ fn sort_target_without_order_sorts_only_fetched_keys() {
     machine.put("a", "again");
     let by_mod = Range { sort_target: 3, ..all() };
     assert_eq!(machine.get_formatted(&by_mod), ["b=b@3", "c=c@4", "d=d@5", "a=again@6"]);
-    // Three pairs in key order, sorted, cut to two; with an order all four are sorted.
+    // Without an order, `limit + 1` pairs are fetched by key, sorted and truncated. With one, all
+    // are sorted.
     let response = machine.get(&Range { limit: 1, ..by_mod.clone() });
     assert_eq!(
         (format_kv(&response.kvs[0]).as_str(), response.more, response.count),

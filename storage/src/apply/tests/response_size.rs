@@ -1,13 +1,13 @@
-//! How much the reads of a transaction and the previous values of a delete may answer. Source: etcd
-//! 3.6.14, whose cost of a transaction overlooked what is nested; etcd issues 12342 and 12678 (memory of
-//! large reads).
+//! Response size limits for transactions and for deletes with `prev_kv`. Sources: etcd 3.6.14
+//! (transaction cost ignored nested operations); etcd issues 12342 and 12678 (memory use of large
+//! reads).
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::mvcc::response_size::{TXN_RESPONSE_BYTES_MAX, may_be_large};
 
-/// What a pair counts beside its data.
+/// Fixed overhead counted per key-value pair.
 const PAIR_BYTES: u64 = 160;
 
 fn read(range: Range) -> TxnOp {
@@ -18,8 +18,8 @@ fn nested(depth: usize, op: TxnOp) -> TxnOp {
     (0..depth).fold(op, |op, _| TxnOp::Txn(Txn { success: vec![op], ..Txn::default() }))
 }
 
-/// A machine that holds `cache_bytes` of values in memory, with `keys` values of `bytes` each, all
-/// flushed, so that the rest is in its engine alone.
+/// Creates a state machine with `keys` flushed values of `bytes` each. Values beyond `cache_bytes`
+/// exist only in the engine.
 fn populated_machine(cache_bytes: u64, keys: usize, bytes: usize) -> StateMachine {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let options = Options { cache_bytes, ..options() };
@@ -38,7 +38,7 @@ fn populated_machine(cache_bytes: u64, keys: usize, bytes: usize) -> StateMachin
 
 #[test]
 fn rejects_oversized_txn_response_deterministically() {
-    // 3 MiB of data: 85 reads of them are less than 256 MiB, 86 are more.
+    // With 3 MiB of data, 85 full reads fit in 256 MiB and 86 do not.
     let (keys, bytes) = (48, 64 << 10);
     let reads_max = usize::try_from(TXN_RESPONSE_BYTES_MAX).unwrap() / (keys * (bytes + 4 + 160));
     let put = TxnOp::Put(put("new", "1"));
@@ -48,7 +48,7 @@ fn rejects_oversized_txn_response_deterministically() {
         success.push(put.clone());
         Txn { success, ..Txn::default() }
     };
-    // Whatever a member has in memory, it decides alike.
+    // The result must not depend on the cache size.
     for cache_bytes in [0, 1 << 20, 1 << 30] {
         let mut machine = populated_machine(cache_bytes, keys, bytes);
         for (reads, depth, fits) in [
@@ -70,10 +70,10 @@ fn rejects_oversized_txn_response_deterministically() {
                 );
             }
         }
-        // Of reads alone, which take no log entry, too.
+        // The limit also applies to read-only transactions, which bypass the log.
         let txn = Txn { success: vec![read(all()); reads_max + 1], ..Txn::default() };
         assert_eq!(machine.read_txn(&txn).unwrap(), Err(Rejected::ResponseTooLarge));
-        // What is not taken does not count, and neither do counts.
+        // The branch not taken and count-only ranges do not count toward the limit.
         let not_taken =
             Txn { success: vec![], failure: vec![read(all()); reads_max + 1], ..Txn::default() };
         assert!(machine.read_txn(&not_taken).unwrap().is_ok());
@@ -101,7 +101,7 @@ fn prev_kvs_count_toward_txn_response_limit() {
             txn(reads_max, TxnOp::Put(Put { prev_kv: true, ..put("k000", "new") })),
         ];
         for txn in rejected {
-            // One pair is too much where the reads alone come close.
+            // With the reads just under the limit, one more pair exceeds it.
             let mut txn = txn;
             txn.success.insert(0, read(Range { limit: 37, ..range("k", "l") }));
             assert_eq!(machine.apply_err(Command::Txn(txn)), Rejected::ResponseTooLarge);
@@ -122,7 +122,7 @@ fn delete_with_oversized_response_deletes_nothing() {
     assert_eq!(machine.revision(), revision, "something was deleted");
     let Response::DeleteRange(part) = machine.apply_ok(delete_op("k000", "k002")) else { panic!() };
     assert_eq!((part.deleted, part.prev_kvs.len()), (2, 2));
-    // Without the values, and of what is left, as much as there is.
+    // Without `prev_kv` there is no limit.
     let Response::DeleteRange(rest) = machine.apply_ok(Command::DeleteRange(delete("k", "l")))
     else {
         panic!()
@@ -163,7 +163,8 @@ fn any_range() -> impl Strategy<Value = Range> {
     )
 }
 
-/// A few keys of different lengths, changed, deleted, and in the engine.
+/// Creates a state machine with a few flushed values of different sizes, some overwritten or
+/// deleted.
 fn small_machine(cache_bytes: u64) -> StateMachine {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let mut machine =
@@ -177,8 +178,7 @@ fn small_machine(cache_bytes: u64) -> StateMachine {
 }
 
 proptest! {
-    /// The bytes counted before are those answered afterwards, options, revisions of the past and
-    /// values outside of memory included.
+    /// The estimate matches the response for any options, past revisions and uncached values.
     #[test]
     fn txn_estimate_matches_response(
         ranges in prop::collection::vec(any_range(), 1..4),
@@ -198,7 +198,6 @@ proptest! {
         prop_assert_eq!(machine.txn_response_bytes(&txn).unwrap(), Ok(want));
     }
 
-    /// The same for previous values.
     #[test]
     fn delete_estimate_matches_response(
         key in prop::sample::select(vec!["a", "b", "c", "\0"]),
@@ -217,7 +216,7 @@ proptest! {
         let Response::DeleteRange(response) = machine.apply_ok(Command::DeleteRange(delete)) else { panic!() };
         let pairs = response.prev_kvs.iter();
         let want = pairs.map(|kv| PAIR_BYTES + (kv.key.len() + kv.value.len()) as u64).sum();
-        // One key on its own is never long, so nothing is counted.
+        // A single-key delete cannot exceed the limit, so it is not measured.
         prop_assert_eq!(estimate, Ok(if end.is_empty() && !in_txn { 0 } else { want }));
     }
 }

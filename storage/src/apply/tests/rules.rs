@@ -1,5 +1,5 @@
-//! One test for each rule of the key space. Source of the rules: etcd 3.5.1, measured, and later
-//! etcd where the two differ.
+//! One test per keyspace rule. The rules follow the observed behavior of etcd 3.5.1, or of later
+//! releases where they differ.
 
 use super::*;
 
@@ -114,14 +114,14 @@ fn compares_follow_etcd_on_present_and_missing_keys() {
         ("unknown target is not greater", compare("k", Unknown, GREATER), false),
         ("missing key: numbers are 0", compare("no", Version(0), EQUAL), true),
         ("missing key: mod below 1", compare("no", Mod(1), LESS), true),
-        ("missing key: value never", compare("no", Value(b("")), EQUAL), false),
-        ("missing key: value not even unequal", compare("no", Value(b("x")), NOT_EQUAL), false),
+        ("missing key: value equal is false", compare("no", Value(b("")), EQUAL), false),
+        ("missing key: value not equal is false", compare("no", Value(b("x")), NOT_EQUAL), false),
         ("missing key: value, unknown result", compare("no", Value(b("x")), 77), false),
     ];
     for (name, compare, want) in cases {
         assert_eq!(machine.txn(vec![compare], vec![], vec![]).succeeded, want, "{name}");
     }
-    assert_eq!(machine.revision(), 3, "compares take no revision");
+    assert_eq!(machine.revision(), 3, "compares do not bump the revision");
 }
 
 #[test]
@@ -135,10 +135,14 @@ fn range_compare_requires_all_keys_to_match() {
     let cases = [
         ("all match", range_compare("a", "d", version(1), EQUAL), true),
         ("from key", range_compare("b", "\0", version(2), LESS), true),
-        ("one does not", range_compare("a", "\0", CompareTarget::Value(b("a")), GREATER), false),
-        ("an empty range is one missing key", range_compare("x", "z", version(0), EQUAL), true),
         (
-            "and has no value",
+            "one key does not match",
+            range_compare("a", "\0", CompareTarget::Value(b("a")), GREATER),
+            false,
+        ),
+        ("empty range acts as a missing key", range_compare("x", "z", version(0), EQUAL), true),
+        (
+            "empty range has no value",
             range_compare("x", "z", CompareTarget::Value(b("")), NOT_EQUAL),
             false,
         ),
@@ -178,7 +182,7 @@ fn operations_share_one_revision_and_see_earlier_ones() {
             TxnOpResponse::Txn(_) => String::new(),
         })
         .collect();
-    // Headers inside show the old revision until something has changed.
+    // Nested headers report the old revision until the first write.
     assert_eq!(formatted, ["2", "2 a=0@2", "3", "3 a=1@3", "3 a=0@2", "3", "3"]);
     assert_eq!(machine.get_formatted(&all()), ["a=1@3", "b=1@3"]);
 }
@@ -213,7 +217,7 @@ fn failing_operation_aborts_whole_txn() {
         ("missing key", put_op(missing_key.clone()), Rejected::KeyNotFound),
         ("key before lease", put_op(both), Rejected::KeyNotFound),
         ("future revision", range_at(99), future.clone()),
-        ("its own revision is future", range_at(4), future.clone()),
+        ("the transaction's own revision", range_at(4), future.clone()),
         ("minus two is compacted", range_at(-2), Rejected::Compacted { compact_revision: -1 }),
         ("an empty operation", TxnOp::Empty, Rejected::KeyNotFound),
     ];
@@ -232,7 +236,7 @@ fn failing_operation_aborts_whole_txn() {
     }
     let txn = Txn { success: vec![range_at(99), put_op(missing_lease)], ..Txn::default() };
     assert_eq!(machine.apply_err(Command::Txn(txn)), Rejected::LeaseNotFound, "puts before ranges");
-    // -1 reads now as long as nothing was compacted.
+    // Revision -1 reads the current state until the first compaction.
     assert_eq!(machine.txn(vec![], vec![range_at(-1)], vec![]).responses.len(), 1);
     machine.apply_ok(Command::Compact(Compact { revision: 0 }));
     let txn = Txn { success: vec![range_at(-1)], ..Txn::default() };
@@ -283,13 +287,13 @@ fn buffers_events_only_with_listeners() {
     let engine = Arc::new(MemoryEngine::default());
     let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
     machine.put("a", "1");
-    assert!(machine.recent_events(2, 9).is_none(), "nobody listened");
+    assert!(machine.recent_events(2, 9).is_none(), "no listener was registered");
     assert!(machine.recent_events(3, 9).unwrap().is_empty());
     let listeners = [machine.listen(), machine.listen()];
     machine.put("a", "2");
     machine.delete("a", "");
     assert_eq!(machine.recent_events(3, 9).unwrap().len(), 2);
-    // An installed snapshot is another state, with the same listeners.
+    // Listeners survive a snapshot install.
     let new = StateMachine::open(Arc::new(MemoryEngine::default()), options()).unwrap();
     machine.replace(new, engine);
     machine.put("a", "3");
@@ -340,7 +344,7 @@ fn leases_track_keys_and_delete_them_on_revoke() {
     assert_eq!(machine.apply_ok(grant(7)), Response::LeaseGrant { id: 7, ttl_s: 60 });
     assert_eq!(machine.apply_err(grant(7)), Rejected::LeaseExists);
     machine.apply_ok(grant(-8));
-    assert_eq!(machine.revision(), 1, "grants take no revision");
+    assert_eq!(machine.revision(), 1, "grants do not bump the revision");
     let put_with_lease = |key: &str, lease| Command::Put(Put { lease, ..put(key, "v") });
     assert_eq!(machine.apply_err(put_with_lease("x", 9)), Rejected::LeaseNotFound);
     for key in ["c", "a", "b"] {
@@ -436,13 +440,13 @@ fn tombstone_at_compact_revision_is_visible_to_watchers() {
         while prune && machine.compact_step(1).unwrap() {}
         let page = machine.history(&everything, 4, 9, true).unwrap().unwrap();
         let events: Vec<_> = page.events.iter().map(format_event).collect();
-        assert_eq!(events, ["delete a=@4"], "what it replaced is compacted");
+        assert_eq!(events, ["delete a=@4"], "the previous version is compacted");
         let live = machine.recent_events(3, 9).unwrap();
         let live: Vec<_> = live.iter().map(|event| format_event(event)).collect();
         assert_eq!(
             live,
             ["put b=1@3", "delete a=@4 was a=1@2"],
-            "who listened sees what was compacted"
+            "listeners still see compacted events"
         );
         let rejected = machine.history(&everything, 3, 9, true).unwrap();
         assert_eq!(rejected, Err(Rejected::Compacted { compact_revision: 4 }));

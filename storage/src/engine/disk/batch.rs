@@ -1,10 +1,10 @@
-//! A batch as one row of the log.
+//! Encoding of a write batch as a log entry.
 //!
 //! ```text
 //! format u8 | generation | count | count times: key length | key | 0, or value length + 1 and crc32c u32 | values
 //! ```
-//! Numbers without a type are varints. The values lie one after the other at the end, so that one of
-//! them can be read, and checked, by itself.
+//! Numbers without a type are varints. Values are concatenated at the end so that each can be read
+//! and verified individually.
 
 use bytes::Bytes;
 
@@ -12,10 +12,10 @@ use crate::keys::{put_varint, take_varint};
 
 const FORMAT: u8 = 1;
 
-/// What a batch does to a key: its new value, `None` where it is removed.
+/// A key and its new value, or `None` for a delete.
 pub(super) type Change = (Vec<u8>, Option<Bytes>);
 
-/// Where a value lies in the payload of its row.
+/// The position and checksum of a value within the entry's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) offset: u32,
@@ -23,17 +23,17 @@ pub(super) struct Extent {
     pub(super) crc: u32,
 }
 
-/// The head of a row.
+/// The decoded header of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Batch<'a> {
-    /// The key space that it changes.
+    /// Generation of the keyspace that the batch changes.
     pub(super) generation: u64,
-    /// Each key once, with its new value.
+    /// Unique keys, with the extents of their new values.
     pub(super) changes: Vec<(&'a [u8], Option<Extent>)>,
 }
 
-/// The head of a row; the values follow it in the order of `changes`. With it comes where each value
-/// lies. `None` where the row would be longer than 4 GiB.
+/// Returns the encoded header and the extent of each value. The values must follow the header in
+/// the order of `changes`. Returns `None` if the entry would exceed 4 GiB.
 pub(super) fn encode(
     generation: u64,
     changes: &[Change],
@@ -66,9 +66,9 @@ pub(super) fn encode(
     Some((header, extents))
 }
 
-/// Reads a row back; the error says what is wrong with it.
+/// Decodes a batch from the payload of a log entry.
 pub(super) fn decode(payload: &[u8]) -> Result<Batch<'_>, String> {
-    parse(payload).ok_or_else(|| "it is no batch of the store".to_owned())
+    parse(payload).ok_or_else(|| "malformed write batch".to_owned())
 }
 
 fn parse(payload: &[u8]) -> Option<Batch<'_>> {

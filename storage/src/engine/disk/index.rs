@@ -1,7 +1,7 @@
-//! Where the value of each key lies: an ordered map that is made anew at every start.
+//! An ordered map from keys to value locations, rebuilt at every startup.
 //!
-//! Nothing in it is needed after the process ends, so it is never synced, and what a crash leaves of
-//! it is removed. Members keep it in sled, whose memory does not grow with the number of keys.
+//! The index is never synced, and leftovers from a crash are deleted. It is stored in sled so that
+//! memory use does not grow with the number of keys.
 
 use std::{fmt, fs, io, ops::Bound, path::PathBuf, sync::Arc};
 
@@ -9,10 +9,10 @@ use bytes::Bytes;
 
 use crate::Error;
 
-/// Where a value lies, and what it must be.
+/// The location and checksum of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Location {
-    /// Row of the log.
+    /// Index of the log entry.
     pub(super) entry: u64,
     /// Segment file and offset in it.
     pub(super) segment: u64,
@@ -51,14 +51,14 @@ impl Location {
     }
 }
 
-/// A key with its new place; `None` where it is removed.
+/// A key and its new location, or `None` if it was deleted.
 pub(super) type IndexUpdate = (Vec<u8>, Option<Location>);
 
-/// The places of one key space. One writer, many readers.
+/// The index of one keyspace. Supports one writer and many readers.
 pub(super) trait Index: fmt::Debug + Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Location>, Error>;
 
-    /// Up to `limit` keys in ascending order. The range is none of those that hold nothing.
+    /// Returns up to `limit` keys in order. The range must not be empty or inverted.
     fn scan(
         &self,
         range: (Bound<&[u8]>, Bound<&[u8]>),
@@ -67,30 +67,30 @@ pub(super) trait Index: fmt::Debug + Send + Sync {
 
     fn last_at_or_below(&self, key: &[u8]) -> Result<Option<(Bytes, Location)>, Error>;
 
-    /// All of them become visible at once.
+    /// Applies `changes` atomically.
     fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error>;
 }
 
-/// Makes the index of each key space.
+/// Creates and removes the index of each keyspace.
 pub(super) trait Indexes: fmt::Debug + Send + Sync {
-    /// An empty one.
+    /// Creates an empty index.
     fn create(&self, generation: u64) -> Result<Arc<dyn Index>, Error>;
 
-    /// Nobody needs it any more.
+    /// Removes an index that is no longer used.
     fn remove(&self, generation: u64) -> Result<(), Error>;
 }
 
-/// Memory for sled's pages, in bytes: places of some 50,000 keys.
+/// Size of sled's page cache, enough for about 50,000 keys.
 const CACHE_BYTES: u64 = 4 << 20;
 const SEGMENT_BYTES: usize = 512 << 10;
-/// One collection frees up to 512 objects; a write leaves a few behind.
+/// Each collection frees up to 512 objects, and each write retires a few.
 const WRITES_PER_COLLECTION: usize = 64;
-/// Two advances of the epoch make garbage free for collection.
+/// Garbage can be collected only after the epoch has advanced twice.
 const COLLECTIONS_MIN: usize = 8;
-/// What folders of indexes are called.
+/// Name prefix of index directories.
 const PREFIX: &str = "index-";
 
-/// All indexes in one sled store, a tree each.
+/// A sled database with one tree per index.
 pub(super) struct SledIndexes {
     db: sled::Db,
 }
@@ -103,8 +103,9 @@ impl fmt::Debug for SledIndexes {
 }
 
 impl SledIndexes {
-    /// Makes a store in a new folder of `dir`, and removes those of former lives. `salt` makes its name
-    /// one that no other has: sled removes its folder some time after the last handle is gone.
+    /// Creates a database in a new subdirectory of `dir` and removes those of earlier runs. `salt`
+    /// makes the name unique, because sled deletes its directory asynchronously after the last
+    /// handle is dropped.
     pub(super) fn open(dir: &str, salt: u64) -> Result<Self, Error> {
         let path = PathBuf::from(dir).join(format!("{PREFIX}{salt:016x}"));
         remove_stale_indexes(dir).map_err(|source| Error::Io {
@@ -127,7 +128,7 @@ fn remove_stale_indexes(dir: &str) -> io::Result<()> {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PREFIX) {
             match fs::remove_dir_all(entry.path()) {
-                // Its former owner, in this process, removes it at this moment.
+                // A previous sled instance in this process is removing it concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             }
@@ -167,14 +168,14 @@ impl fmt::Debug for SledIndex {
 
 fn decode_location(bytes: &[u8]) -> Result<Location, Error> {
     Location::decode(bytes).ok_or_else(|| Error::Corrupt {
-        subject: "the index of the store".to_owned(),
-        detail: "a place is malformed; a restart makes it anew".to_owned(),
+        subject: "the store index".to_owned(),
+        detail: "malformed location (a restart rebuilds the index)".to_owned(),
     })
 }
 
 fn decode_pair(pair: sled::Result<(sled::IVec, sled::IVec)>) -> Result<(Bytes, Location), Error> {
     let (key, value) = pair.map_err(engine_error("read the index"))?;
-    // Copied: a sled slice may hold on to the whole page it comes from.
+    // Copy the key, because a sled slice can keep its whole page alive.
     Ok((Bytes::copy_from_slice(&key), decode_location(&value)?))
 }
 
@@ -196,8 +197,9 @@ impl Index for SledIndex {
         self.0.range::<&[u8], _>(..=key).next_back().map(decode_pair).transpose()
     }
 
-    /// sled leaves what it replaced to `crossbeam-epoch`, which collects a little at every 128th
-    /// operation. A batch counts as one however large it is, so this collects, too.
+    /// sled frees replaced data through `crossbeam-epoch`, which collects a little on every 128th
+    /// operation. A batch of any size counts as one operation, so this method also collects
+    /// explicitly.
     fn write(&self, changes: &[IndexUpdate]) -> Result<(), Error> {
         let mut batch = sled::Batch::default();
         for (key, location) in changes {

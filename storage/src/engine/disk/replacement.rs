@@ -1,11 +1,11 @@
-//! A whole state that takes the place of another one.
+//! Atomic replacement of the engine's contents.
 
 use std::sync::Arc;
 
 use super::{DiskEngine, Engine, Replacement};
 use crate::Error;
 
-/// A key space on its way to be the one in use.
+/// A staged keyspace that becomes active on commit.
 pub(super) struct DiskReplacement<'a> {
     engine: &'a DiskEngine,
     staged: Arc<DiskEngine>,
@@ -36,7 +36,7 @@ impl Drop for DiskReplacement<'_> {
             let store = &self.engine.store;
             let result = store.discard(&mut store.writer(), self.staged.keyspace().generation);
             if let Err(error) = result {
-                tracing::warn!(%error, "a state that is not needed cannot be removed");
+                tracing::warn!(%error, "failed to discard staged keyspace");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The store on a disk that fails on demand, against a model: after any fault a start finds what was
-//! synced or something newer that was, whole.
+//! Model-based fault injection tests. After any fault, the store must reopen in the last synced
+//! state or in a complete later one.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::disk::{FaultDisk, Faults};
 
-/// Places in memory: sled cannot run on a [`FaultDisk`].
+/// An in-memory index, because sled cannot run on a [`FaultDisk`].
 #[derive(Debug, Default)]
 struct MapIndex(RwLock<BTreeMap<Vec<u8>, Location>>);
 
@@ -60,7 +60,7 @@ impl Indexes for MapIndexes {
     }
 }
 
-/// Small enough that short histories fill segments and move rows.
+/// Small enough that short histories fill segments and trigger garbage collection.
 const SMALL: Sizes = Sizes { segment_bytes: 16 << 10, garbage_bytes: 8 << 10 };
 
 fn open(disk: &FaultDisk) -> Result<DiskEngine, Error> {
@@ -89,7 +89,7 @@ enum Step {
     Defragment,
     Kill,
     PowerLoss,
-    /// A power cut, and another while the store is being opened.
+    /// A power loss, followed by another during recovery.
     DoublePowerLoss {
         nth: u64,
     },
@@ -135,7 +135,7 @@ struct Harness {
     states: Vec<Pairs>,
     /// Makes values of the same length distinguishable.
     serial: u64,
-    /// Faults that struck, power cuts, states found that were not the newest.
+    /// Counts of triggered faults, power losses, and recoveries to an older state.
     fault_counts: [u32; 3],
 }
 
@@ -150,7 +150,7 @@ impl Harness {
         self.states.last().cloned().unwrap_or_default()
     }
 
-    /// Makes a batch of `writes` and does the same to `pairs`.
+    /// Builds a batch from `writes` and applies it to `pairs`.
     fn batch(&mut self, writes: &Writes, pairs: &mut Pairs) -> WriteBatch {
         let mut batch = WriteBatch::default();
         for &(key, len) in writes {
@@ -168,7 +168,8 @@ impl Harness {
         batch
     }
 
-    /// Calls the store; the call may have reached the disk even if it fails. True where it did not.
+    /// Runs an operation and returns true on success. A failed operation may still have reached the
+    /// disk.
     fn call(&mut self, state: Pairs, call: impl FnOnce(&DiskEngine) -> Result<(), Error>) -> bool {
         self.states.push(state);
         let engine = self.engine.as_ref().unwrap();
@@ -176,8 +177,8 @@ impl Harness {
             return true;
         }
         self.fault_counts[0] += 1;
-        assert!(engine.sync().is_err(), "a failed store goes on");
-        // Half of the time the machine goes too.
+        assert!(engine.sync().is_err(), "the store must stay failed");
+        // Lose power as well in half of the cases.
         let lose_power = self.serial.is_multiple_of(2);
         self.stop(lose_power);
         self.reopen();
@@ -199,7 +200,8 @@ impl Harness {
         let engine = open(&self.disk).unwrap();
         let actual = all_pairs(&engine);
         let index = self.states.iter().rposition(|state| *state == actual);
-        let index = index.unwrap_or_else(|| panic!("found what never was: {:?}", actual.keys()));
+        let index = index
+            .unwrap_or_else(|| panic!("recovered a state that never existed: {:?}", actual.keys()));
         if index + 1 < self.states.len() {
             self.fault_counts[2] += 1;
         }
@@ -268,7 +270,7 @@ impl Harness {
         }
     }
 
-    /// What is read is the newest state, unless the power has failed unseen.
+    /// Asserts that reads return the newest state, unless a power loss makes them fail.
     fn check(&self) {
         if let Some(engine) = &self.engine
             && let Ok(pairs) = engine.scan((Bound::Unbounded, Bound::Unbounded), usize::MAX)
@@ -297,7 +299,7 @@ proptest! {
     }
 }
 
-/// The histories above are worth something only if faults strike in them.
+/// Checks that the generated histories really trigger faults.
 #[test]
 fn random_histories_trigger_faults() {
     use proptest::{

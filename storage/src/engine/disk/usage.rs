@@ -1,24 +1,24 @@
-//! How much of each row of the log is still of use, and when rows are worth moving.
+//! Tracks the live data in each log entry, to drive garbage collection.
 
 use std::collections::VecDeque;
 
-/// One row of the log.
+/// Space usage of one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryUsage {
-    /// The key space that it changes.
+    /// Generation of the keyspace that the entry changes.
     pub(super) generation: u64,
-    /// All bytes of it.
+    /// Total size of the entry.
     pub(super) bytes: u64,
-    /// Pairs that no later row has replaced or removed.
+    /// Number of pairs not overwritten or deleted by a later entry.
     pub(super) live_pairs: u32,
-    /// Bytes of those.
+    /// Size of the live pairs.
     live_bytes: u64,
 }
 
-/// The rows that the log holds, by number.
+/// Space usage of all entries in the log.
 #[derive(Debug, Default)]
 pub(super) struct LogUsage {
-    /// Number of the first.
+    /// Index of the first entry.
     first: u64,
     entries: VecDeque<EntryUsage>,
     bytes: u64,
@@ -26,28 +26,28 @@ pub(super) struct LogUsage {
 }
 
 impl LogUsage {
-    /// No rows; the next one is `first`.
+    /// Creates an empty tracker whose next entry has index `first`.
     pub(super) fn starting_at(first: u64) -> Self {
         Self { first, ..Self::default() }
     }
 
-    /// Number of the next row.
+    /// Returns the index of the next entry.
     pub(super) fn next_index(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// Bytes of all rows.
+    /// Returns the total size of all entries.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The row [`LogUsage::next`] is there now, without any pair yet.
+    /// Adds the entry at [`LogUsage::next_index`], initially with no live pairs.
     pub(super) fn push(&mut self, generation: u64, bytes: u64) {
         self.bytes += bytes;
         self.entries.push_back(EntryUsage { generation, bytes, live_pairs: 0, live_bytes: 0 });
     }
 
-    /// Row `number`, if it is there.
+    /// Returns the usage of entry `index`, if it exists.
     pub(super) fn get(&self, index: u64) -> Option<EntryUsage> {
         let offset = usize::try_from(index.checked_sub(self.first)?).ok()?;
         self.entries.get(offset).copied()
@@ -58,7 +58,8 @@ impl LogUsage {
         self.entries.get_mut(offset)
     }
 
-    /// A pair of `bytes` lies in row `number`; false where there is no such row.
+    /// Records a live pair of size `bytes` in entry `index`. Returns false if the entry does not
+    /// exist.
     pub(super) fn add_live(&mut self, index: u64, bytes: u64) -> bool {
         let Some(entry) = self.get_mut(index) else { return false };
         entry.live_pairs += 1;
@@ -67,7 +68,7 @@ impl LogUsage {
         true
     }
 
-    /// A pair of `bytes` in row `number` is replaced or removed.
+    /// Records that a pair of size `bytes` in entry `index` was overwritten or deleted.
     pub(super) fn remove_live(&mut self, index: u64, bytes: u64) {
         let Some(entry) = self.get_mut(index) else { return };
         entry.live_pairs = entry.live_pairs.saturating_sub(1);
@@ -75,7 +76,7 @@ impl LogUsage {
         self.live_bytes = self.live_bytes.saturating_sub(bytes);
     }
 
-    /// Nothing in the rows of `generation` is of use any more.
+    /// Marks all entries of `generation` as dead.
     pub(super) fn discard(&mut self, generation: u64) {
         for entry in self.entries.iter_mut().filter(|entry| entry.generation == generation) {
             self.live_bytes = self.live_bytes.saturating_sub(entry.live_bytes);
@@ -83,12 +84,12 @@ impl LogUsage {
         }
     }
 
-    /// The oldest row with its number.
+    /// Returns the index and usage of the oldest entry.
     pub(super) fn oldest(&self) -> Option<(u64, EntryUsage)> {
         self.entries.front().map(|entry| (self.first, *entry))
     }
 
-    /// Forgets the oldest rows as far as they are of no use; the number of the last one forgotten.
+    /// Removes leading dead entries and returns the index of the last one removed.
     pub(super) fn pop_dead(&mut self) -> Option<u64> {
         let mut last = None;
         while let Some(entry) = self.entries.front().filter(|entry| entry.live_pairs == 0) {
@@ -100,7 +101,7 @@ impl LogUsage {
         last
     }
 
-    /// More than half of the bytes and `waste_bytes` are of no use: the oldest rows are worth moving.
+    /// Returns true if garbage exceeds live data by more than `garbage_bytes`.
     pub(super) fn needs_gc(&self, garbage_bytes: u64) -> bool {
         self.bytes > 2 * self.live_bytes + garbage_bytes
     }
@@ -121,14 +122,18 @@ mod tests {
         assert!(!usage.add_live(8, 1) && !usage.add_live(4, 1));
         usage.remove_live(6, 40);
         usage.remove_live(6, 30);
-        assert_eq!(usage.pop_dead(), None, "an older one is in use");
+        assert_eq!(usage.pop_dead(), None, "an older entry is still live");
         usage.remove_live(5, 40);
         usage.remove_live(5, 30);
         assert_eq!(usage.pop_dead(), Some(6));
         assert_eq!((usage.oldest().unwrap().0, usage.next_index(), usage.bytes()), (7, 8, 100));
         usage.push(1, 10);
         usage.discard(0);
-        assert_eq!((usage.pop_dead(), usage.next_index()), (Some(8), 9), "the new one has no pair");
+        assert_eq!(
+            (usage.pop_dead(), usage.next_index()),
+            (Some(8), 9),
+            "the new entry has no live pairs"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Bytes that changed on disk: found and named, never repaired by forgetting.
+//! Corruption must be detected and reported, never repaired by dropping data.
 
 use super::*;
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// The same files on another disk, some changed on the way.
+/// Copies all files to a new disk, passing each through `modify`.
 fn copy(disk: &FaultDisk, modify: impl Fn(&str, &mut Vec<u8>)) -> FaultDisk {
     let copy = FaultDisk::new(99);
     for name in disk.list().unwrap() {
@@ -23,7 +23,7 @@ fn copy(disk: &FaultDisk, modify: impl Fn(&str, &mut Vec<u8>)) -> FaultDisk {
     copy
 }
 
-/// A log of several segments, every row in a drain of its own.
+/// Creates a log of several segments, with a sync after every entry.
 fn sample() -> FaultDisk {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
@@ -48,7 +48,7 @@ fn bit_flip_is_reported_and_never_drops_synced_entry() {
     let all = indexes(&open(&copy(&disk, |_, _| ())).unwrap());
     let offsets = (100..16_000).rev();
     let last_bytes = disk.contents(segments[segments.len() - 1]).unwrap();
-    // The last drain is one row of 1024 bytes; behind it all is zero.
+    // The last batch is one 1024-byte entry, followed by zeros.
     let end = offsets.clone().find(|&pos| last_bytes[pos] != 0).unwrap();
     let last_batch = end.next_multiple_of(8) - 1024;
 
@@ -77,7 +77,7 @@ fn bit_flip_is_reported_and_never_drops_synced_entry() {
             }
         }
     }
-    // Only unused bytes of a header page, padding, and the space behind a seal may change unseen.
+    // Only flips in header padding, record padding or the space after a seal may go undetected.
     assert!(detected > 2 * harmless, "{detected} found, {harmless} harmless");
 }
 
@@ -93,8 +93,11 @@ fn watermark_detects_corruption_in_last_batch() {
         }
     });
     let error = open(&corrupted).unwrap_err();
-    assert!(matches!(error, Error::Corrupt { .. }), "an answer may have depended on it: {error}");
-    // After a power cut the mark may be an old one, or gone.
+    assert!(
+        matches!(error, Error::Corrupt { .. }),
+        "the entry may have been acknowledged: {error}"
+    );
+    // After a power loss, the watermark may be stale or missing.
     corrupted.remove(watermark::FILE).unwrap();
     assert_eq!(open(&corrupted).unwrap().bounds(), Some((1, 39)));
 }
@@ -159,8 +162,8 @@ fn detects_swapped_segments() {
     assert!(error.contains("header belongs to segment 2"), "{error}");
 }
 
-/// Rows 1 (synced), then 2, 3 and 4 (written without a sync) of one sector or more each, of
-/// which row 2 never reached the disk.
+/// Simulates a torn write: entry 1 is synced, and of the batch with entries 2 to 4, entry 2 never
+/// reached the disk.
 fn torn(with_later_batch: bool) -> FaultDisk {
     let disk = FaultDisk::new(1);
     let mut wal = open(&disk).unwrap();
@@ -188,7 +191,7 @@ fn torn_batch_is_truncated_permanently() {
     let disk = torn(false);
     let mut wal = open(&disk).unwrap();
     assert_eq!(wal.bounds(), Some((1, 1)));
-    // A row of the same size: what was row 3 would now follow it without a seam.
+    // Append an entry of the same size, so that the stale entry 3 lines up with it.
     fill(&mut wal, 2, 2, 1000);
     wal.sync().unwrap();
     drop(wal);
@@ -213,7 +216,7 @@ fn read_detects_corruption_after_open() {
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
 }
 
-/// CVE-2020-15106: a reader that took a length for granted.
+/// CVE-2020-15106: the reader trusted a length field.
 #[test]
 fn rejects_forged_length() {
     let disk = sample();
@@ -228,9 +231,9 @@ fn rejects_forged_length() {
     }
 }
 
-/// CVE-2020-15112: whoever can write a file can make a right checksum, too. A row that does not
-/// follow the one before is corruption; whatever else is claimed is judged without a panic and
-/// without believing a length.
+/// CVE-2020-15112: an attacker with write access can also forge checksums. A noncontiguous entry
+/// must be reported as corruption. Other forged fields must not cause a panic, and lengths must not
+/// be trusted.
 #[test]
 fn handles_forged_headers_with_valid_checksums() {
     let disk = sample();
@@ -258,7 +261,7 @@ fn handles_forged_headers_with_valid_checksums() {
                 assert!(matches!(opened, Err(Error::Corrupt { .. })), "{name} {pos}: {forged:?}");
                 entries += 1;
             } else {
-                // No panic, and rows that follow each other or an error that names the place.
+                // Expect either an error or ordered entries, but no panic.
                 if let Ok(wal) = opened {
                     assert!(indexes(&wal).is_sorted(), "{name} {pos}: {forged:?}");
                 }
@@ -266,10 +269,10 @@ fn handles_forged_headers_with_valid_checksums() {
             }
         }
     }
-    assert!(entries > 100 && others > 100, "{entries} and {others} forgeries prove nothing");
+    assert!(entries > 100 && others > 100, "too few forgeries: {entries} and {others}");
 }
 
-/// Every record of every segment: file, place and header.
+/// Returns the file name, offset and header of every record.
 fn records(disk: &FaultDisk) -> Vec<(String, usize, Header)> {
     let mut headers = Vec::new();
     for name in disk.list().unwrap().into_iter().filter(|name| name.ends_with(".wal")) {
@@ -290,7 +293,7 @@ fn segment_header(bytes: &[u8]) -> (u64, RecordCodec) {
     decode_segment_header(raw, bytes.len() as u64).unwrap()
 }
 
-/// Puts another header in place, with a checksum over it and over as much as it claims and there is.
+/// Overwrites a record header, with a checksum over as much of the claimed payload as exists.
 fn forge(bytes: &mut [u8], pos: usize, forged: Header) {
     let (_, codec) = segment_header(bytes);
     let start = pos + RECORD_HEADER_BYTES;
@@ -300,6 +303,6 @@ fn forge(bytes: &mut [u8], pos: usize, forged: Header) {
     let mut encoded = Vec::new();
     codec.encode(Header { len, ..forged }, &[&payload], &mut encoded);
     bytes[pos..start].copy_from_slice(&encoded[..RECORD_HEADER_BYTES]);
-    // Beyond the file no checksum can be right.
+    // If the length exceeds the file, no checksum can match.
     bytes[pos + 4..pos + 8].copy_from_slice(&forged.len.to_le_bytes());
 }

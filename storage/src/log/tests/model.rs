@@ -1,5 +1,5 @@
-//! Random histories with power cuts: what is found at an open is a prefix of what was called,
-//! and never less than what was synced.
+//! Model-based fault injection tests. The recovered log must be a prefix of the operations
+//! performed and include everything that was synced.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +24,11 @@ enum Step {
     },
     Write,
     Sync,
-    /// Shut and open without a sync.
+    /// Close and reopen without a sync.
     Reopen,
     Kill,
     PowerLoss,
-    /// A power cut, and another while the log is being opened.
+    /// A power loss, followed by another during recovery.
     DoublePowerLoss {
         nth: u64,
     },
@@ -64,7 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a log should hold.
+/// The expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct LogState {
     entries: BTreeMap<u64, Vec<u8>>,
@@ -78,7 +78,7 @@ impl LogState {
         last.or(self.purged.as_ref().map(|(index, _)| *index)).map_or(1, |last| last + 1)
     }
 
-    /// Rows as index:serial/bytes.
+    /// Formats the state, with entries as `index:serial/bytes`.
     fn summary(&self) -> String {
         let entry = |(index, entry): (&u64, &Vec<u8>)| {
             format!("{index}:{}/{}", entry.first().copied().unwrap_or_default(), entry.len())
@@ -106,9 +106,9 @@ struct Harness {
     wal: Option<Wal>,
     /// Every state since the last sync; the first is durable.
     states: Vec<LogState>,
-    /// Makes rows of the same index distinguishable.
+    /// Distinguishes entries with the same index.
     serial: u64,
-    /// Faults that struck, power cuts, states found that were not the newest.
+    /// Counts of triggered faults, power losses, and recoveries to an older state.
     fault_counts: [u32; 3],
 }
 
@@ -123,14 +123,14 @@ impl Harness {
         self.states.last().cloned().unwrap_or_default()
     }
 
-    /// Calls the log; the call may have reached the disk even if it fails.
+    /// Runs an operation. A failed operation may still have reached the disk.
     fn call(&mut self, state: LogState, call: impl FnOnce(&mut Wal) -> Result<(), Error>) {
         self.states.push(state);
         let failed = call(self.wal.as_mut().unwrap()).is_err();
         if failed {
             self.fault_counts[0] += 1;
-            assert!(self.wal.as_mut().unwrap().sync().is_err(), "a failed log goes on");
-            // Half of the time the machine goes too.
+            assert!(self.wal.as_mut().unwrap().sync().is_err(), "the log must stay failed");
+            // Lose power as well in half of the cases.
             let lose_power = self.serial.is_multiple_of(2);
             self.stop(lose_power);
             self.reopen();
@@ -150,13 +150,13 @@ impl Harness {
     fn reopen(&mut self) {
         let wal = match open(&self.disk) {
             Ok(wal) => wal,
-            Err(error) => panic!("does not open: {}", error_chain(&error)),
+            Err(error) => panic!("failed to reopen: {}", error_chain(&error)),
         };
         let recovered = LogState::from_wal(&wal);
         let index = self.states.iter().rposition(|state| *state == recovered);
         let index = index.unwrap_or_else(|| {
             panic!(
-                "found what never was: {}\nof {} states, the newest {}",
+                "recovered a state that never existed: {}\nnewest of {} states: {}",
                 recovered.summary(),
                 self.states.len(),
                 self.newest().summary()
@@ -215,7 +215,7 @@ impl Harness {
                 self.wal = None;
                 self.disk.set_faults(Faults::default());
                 if self.disk.list().is_err() {
-                    // The power failed unseen, while a segment was made ahead.
+                    // Power was lost during preallocation, which reports no error.
                     self.stop(true);
                 }
                 self.reopen();
@@ -270,7 +270,7 @@ proptest! {
     }
 }
 
-/// The histories above are worth something only if faults strike in them.
+/// Checks that the generated histories really trigger faults.
 #[test]
 fn random_histories_trigger_faults() {
     use proptest::{

@@ -26,7 +26,7 @@ fn nest(success: Vec<TxnOp>, failure: Vec<TxnOp>) -> TxnOp {
 fn check(success: Vec<TxnOp>) -> Result<(), ValidationError> {
     let new_txn = |success, failure| Txn { compare: vec![], success, failure };
     let result = txn(&new_txn(success.clone(), vec![]), TXN_OPS_MAX);
-    // A branch that is not taken is checked all the same.
+    // Both branches are validated the same way.
     assert_eq!(txn(&new_txn(vec![], success), TXN_OPS_MAX), result);
     result
 }
@@ -88,7 +88,7 @@ fn detects_duplicate_keys_like_etcd() {
             Ok(()),
         ),
         (
-            "deep inside",
+            "deeply nested",
             vec![nest(vec![nest(vec![], vec![put_op("k")])], vec![]), put_op("k")],
             duplicate,
         ),
@@ -179,7 +179,7 @@ fn only_top_level_ranges_are_read_only() {
     assert!(!is_read_only(&txn(vec![nest(vec![get("a")], vec![])], vec![])));
 }
 
-/// etcd 3.6.14: what was nested did not count.
+/// etcd 3.6.14: nested operations were not counted.
 #[test]
 fn quota_counts_costlier_branch_including_nested() {
     let txn = |success, failure| {

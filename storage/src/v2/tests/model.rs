@@ -1,4 +1,4 @@
-//! Random changes on the tree and on a naive list of nodes: the same answers and contents.
+//! Applies random changes to the tree and to a naive model, and compares results and contents.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ struct ModelNode {
     expires: Option<i64>,
 }
 
-/// All nodes in a list; every question is a search through it.
+/// A flat list of nodes, searched linearly.
 #[derive(Clone, Debug, Default)]
 struct Model {
     nodes: Vec<ModelNode>,
@@ -187,7 +187,7 @@ fn to_model_node(view: &NodeView) -> ModelNode {
     }
 }
 
-/// The contents as listings show them; keys of the test are not hidden.
+/// Returns all nodes from a recursive listing. The test uses no hidden keys.
 fn contents(tree: &Tree) -> Vec<ModelNode> {
     fn walk(view: &NodeView, all: &mut Vec<ModelNode>) {
         for node in &view.nodes {

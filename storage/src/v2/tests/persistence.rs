@@ -15,7 +15,7 @@ use crate::{
     snapshot::Importer,
 };
 
-/// Everything a client could see of the tree.
+/// Returns all client-visible state of the tree.
 fn visible_state(machine: &StateMachine) -> (u64, u64, Event, Vec<Event>, u64, Option<i64>) {
     let tree = machine.v2();
     let events = tree.history.events.values().map(|event| Event::clone(event)).collect();
@@ -36,7 +36,7 @@ fn copy_via_snapshot(machine: &mut StateMachine) -> StateMachine {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let mut importer = Importer::new(Arc::clone(&engine)).unwrap();
     let mut export = machine.export();
-    // What comes after the export began is not in it.
+    // A write after the export starts must not be included.
     apply(machine, &Change::Write(set("/after", "1")));
     while let Some(chunk) = export.next_chunk(machine).unwrap() {
         importer.add_chunk(&chunk).unwrap();
@@ -64,9 +64,9 @@ fn check_persistence(engine: Arc<dyn Engine>) {
     assert_eq!(
         visible_state(&copy_via_snapshot(&mut machine)),
         before,
-        "a snapshot is of its beginning"
+        "a snapshot excludes later writes"
     );
-    assert_eq!(machine.revision(), 2, "no v2 write takes a revision");
+    assert_eq!(machine.revision(), 2, "v2 writes do not bump the revision");
 }
 
 #[test]

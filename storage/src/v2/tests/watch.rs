@@ -1,10 +1,10 @@
-//! Which events a watcher gets, from the past and as they happen.
+//! Delivery of past and live events to v2 watchers.
 
 use std::task::{Context, Poll, Waker};
 
 use super::*;
 
-/// What a watcher has now.
+/// Drains the events queued for a watcher.
 fn drain(watch: &Watch) -> Vec<String> {
     let context = &mut Context::from_waker(Waker::noop());
     let mut events = Vec::new();
@@ -20,7 +20,7 @@ fn drain(watch: &Watch) -> Vec<String> {
     }
 }
 
-/// (watched, recursive, stream), writes, what arrives.
+/// ((path, recursive, stream), writes, expected events)
 type Case<'a> = ((&'a str, bool, bool), Vec<Write>, &'a [&'a str]);
 
 #[test]
@@ -42,8 +42,8 @@ fn watch_events_match_etcd() {
         (("/w/_x", true, true), vec![set("/w/_x/y", "1")], &["set /w/_x/y=1@5/5"]),
         (("/", true, true), vec![set("/a", "1"), set("/_b", "1")], &["set /a=1@5/5"]),
         (("/", false, true), vec![set("/a", "1")], &[]),
-        // The end of a parent is told to watchers of what was there below it, once; to streams
-        // of the removed node itself twice.
+        // Deleting a directory notifies watchers of its descendants once, and streaming watchers of
+        // the directory itself twice.
         (
             ("/seed/x", false, false),
             vec![delete("/seed", true, true)],
@@ -107,7 +107,11 @@ fn replays_history_from_wait_index() {
     }
     let stream = tree.watch(b"/a", false, true, 4).unwrap();
     tree.write(&set("/a", "3")).unwrap();
-    assert_eq!(drain(&stream), ["set /a=1@4/4"], "as etcd: one event of the past, then silence");
+    assert_eq!(
+        drain(&stream),
+        ["set /a=1@4/4"],
+        "as in etcd, a stream from a past index gets only one event"
+    );
 }
 
 #[test]
@@ -160,7 +164,7 @@ fn closes_slow_and_orphaned_watchers_and_limits_count() {
     assert_eq!(tree.stats().watchers, WATCHERS_MAX);
     drop(watches);
     assert_eq!(tree.stats().watchers, 0);
-    assert!(!tree.watchers.has_watchers(), "nothing is left of them");
+    assert!(!tree.watchers.has_watchers(), "dropped watchers are unregistered");
 
     let orphan = tree.watch(b"/a", false, false, 0).unwrap();
     drop(tree);

@@ -1,6 +1,8 @@
-//! The kube crate against Kubernetes' API: client, server-side apply, watcher, reflector and controller runtime.
+//! Smoke test for the kube crate: client, server-side apply, watcher, reflector and controller
+//! runtime.
 //!
-//! Usage: `KUBECONFIG=FILE kube-smoke [IMAGE]`, or without the variable inside a cluster. IMAGE is one that its nodes can run.
+//! Usage: `KUBECONFIG=FILE kube-smoke [IMAGE]`; omit the variable when running in a cluster. The
+//! cluster's nodes must be able to run IMAGE.
 
 use std::{error::Error, pin::pin, sync::Arc, time::Duration};
 
@@ -16,7 +18,7 @@ use kube::{
 };
 use serde_json::json;
 
-/// For all of it.
+/// Timeout for the whole test.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MANAGER: &str = "kube-smoke";
 
@@ -38,7 +40,7 @@ async fn smoke() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Objects in typed form: made, changed, applied, refused, deleted.
+/// Checks create, update, conflicts, apply and delete with typed objects.
 async fn check_crud(client: &Client) -> Result<(), Box<dyn Error>> {
     let maps: Api<ConfigMap> = Api::default_namespaced(client.clone());
     let map: ConfigMap =
@@ -68,7 +70,7 @@ async fn check_crud(client: &Client) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A reflector of pods, fed by a streaming list, while a Deployment makes some.
+/// Runs a pod reflector on a streaming list while a Deployment creates pods.
 async fn check_reflector(client: &Client) -> Result<tokio::task::JoinHandle<()>, Box<dyn Error>> {
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
     let (reader, writer) = reflector::store();
@@ -112,7 +114,7 @@ async fn check_reflector(client: &Client) -> Result<tokio::task::JoinHandle<()>,
     Ok(task)
 }
 
-/// A controller that keeps a ConfigMap beside each Deployment, and makes it again when somebody deletes it.
+/// Runs a controller that maintains one ConfigMap per Deployment and recreates it after deletion.
 async fn check_controller(client: &Client) -> Result<(), Box<dyn Error>> {
     async fn reconcile(
         deployment: Arc<Deployment>,
@@ -152,7 +154,7 @@ async fn check_controller(client: &Client) -> Result<(), Box<dyn Error>> {
     let scale = json!({ "spec": { "replicas": 1 } });
     deployments.patch_scale("kube", &PatchParams::default(), &Patch::Merge(scale)).await?;
     wait_for_replicas("1").await?;
-    // Foreground: what it owns goes before it.
+    // Foreground deletion removes the dependents before the owner.
     deployments.delete("kube", &DeleteParams::foreground()).await?;
     running.abort();
     let mut updates = pin!(watcher::watch_object(deployments, "kube"));

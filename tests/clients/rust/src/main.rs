@@ -1,8 +1,8 @@
-//! The etcd-client crate against a cluster: put, get, delete, txn, lease, lock, election,
-//! watch, members.
+//! Smoke test for the etcd-client crate: put, get, delete, txn, lease, lock, election, watch and
+//! member list.
 //!
-//! Usage: etcd-client-smoke URL[,URL...], with `SMOKE_CA`, `SMOKE_CERT`, `SMOKE_KEY`, `SMOKE_USER` and
-//! `SMOKE_PASSWORD` in the environment where TLS and users are on
+//! Usage: etcd-client-smoke URL[,URL...]. Set `SMOKE_CA`, `SMOKE_CERT` and `SMOKE_KEY` for TLS, and
+//! `SMOKE_USER` and `SMOKE_PASSWORD` for authentication.
 
 use std::{env, error::Error, fs, time::Duration};
 
@@ -70,7 +70,7 @@ async fn smoke() -> Result<(), Box<dyn Error>> {
     let campaign = client.campaign("rs/elect", "me", lease).await?;
     let leader = client.leader("rs/elect").await?;
     assert_eq!(leader.kv().map(|kv| kv.value()), Some(&b"me"[..]));
-    let key = campaign.leader().ok_or("a leader has a key")?.clone();
+    let key = campaign.leader().ok_or("missing leader key")?.clone();
     client.resign(Some(ResignOptions::new().with_leader(key))).await?;
     assert!(client.leader("rs/elect").await.is_err());
 

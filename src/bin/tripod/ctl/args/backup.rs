@@ -8,13 +8,13 @@ use super::Positional;
 pub(in crate::ctl) enum SnapshotCommand {
     /// Save a snapshot of one server into FILE
     Save(FileName),
-    /// Hash, revision and size of a snapshot file
+    /// Show the hash, revision and size of a snapshot file
     Status(FileName),
-    /// Make a new member's data directory from a snapshot file
+    /// Create a member data directory from a snapshot file
     Restore(RestoreArgs),
 }
 
-/// One file. How many there are is told as etcdctl tells it.
+/// A file argument. The command checks the argument count, to match etcdctl's error messages.
 #[derive(Clone, Debug, Args)]
 pub(in crate::ctl) struct FileName {
     #[arg(value_name = "FILE")]
@@ -25,37 +25,37 @@ pub(in crate::ctl) struct FileName {
 pub(in crate::ctl) struct MirrorArgs {
     #[command(flatten)]
     pub(in crate::ctl) destination: Positional,
-    /// What to mirror; default everything
+    /// Key prefix to mirror; empty mirrors all keys
     #[arg(long, default_value = "")]
     pub(in crate::ctl) prefix: String,
-    /// Prefix at the destination; default the same
+    /// Key prefix at the destination; empty uses --prefix
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_prefix: String,
-    /// Without the prefix at the destination
+    /// Strip the prefix from keys at the destination
     #[arg(long)]
     pub(in crate::ctl) no_dest_prefix: bool,
-    /// Copy nothing and follow changes from this revision on
+    /// Skip the initial copy and mirror changes starting at this revision
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub(in crate::ctl) rev: i64,
-    /// Operations in one transaction at the destination
+    /// Maximum number of operations per destination transaction
     #[arg(long, default_value_t = 128)]
     pub(in crate::ctl) max_txn_ops: u64,
-    /// User at the destination as NAME:PASSWORD, or NAME with --dest-password
+    /// Destination credentials as NAME:PASSWORD, or NAME with --dest-password
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_user: String,
-    /// Password of --dest-user
+    /// Password for --dest-user
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_password: String,
-    /// Authorities of the destination's certificates
+    /// CA bundle for verifying the destination's certificate
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_cacert: String,
     /// Client certificate for the destination
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_cert: String,
-    /// Private key of --dest-cert
+    /// Private key for --dest-cert
     #[arg(long, default_value = "")]
     pub(in crate::ctl) dest_key: String,
-    /// Speak cleartext to the destination
+    /// Use plaintext for the destination connection
     #[arg(long, default_value = "true")]
     pub(in crate::ctl) dest_insecure_transport: bool,
 }
@@ -64,19 +64,19 @@ pub(in crate::ctl) struct MirrorArgs {
 pub(in crate::ctl) struct RestoreArgs {
     #[command(flatten)]
     pub(in crate::ctl) file: FileName,
-    /// Directory to make; default NAME.etcd
+    /// Data directory to create; empty uses NAME.etcd
     #[arg(long, default_value = "")]
     pub(in crate::ctl) data_dir: String,
-    /// Directory that the member will have its log in; default inside the data directory
+    /// WAL directory; empty places the WAL in the data directory
     #[arg(long, default_value = "")]
     pub(in crate::ctl) wal_dir: String,
     /// The new member's name
     #[arg(long, default_value = "default")]
     pub(in crate::ctl) name: String,
-    /// Members of the new cluster, as NAME=URL separated by commas
+    /// Members of the new cluster, as comma-separated NAME=URL pairs
     #[arg(long, default_value = "default=http://localhost:2380")]
     pub(in crate::ctl) initial_cluster: String,
-    /// Has no effect: nothing is mapped
+    /// Ignored; Tripod does not memory-map its data
     #[arg(long, default_value_t = 0, hide = true)]
     pub(in crate::ctl) initial_memory_map_size: u64,
     /// Token of the new cluster
@@ -85,13 +85,13 @@ pub(in crate::ctl) struct RestoreArgs {
     /// The new member's peer URLs
     #[arg(long, default_value = "http://localhost:2380")]
     pub(in crate::ctl) initial_advertise_peer_urls: String,
-    /// Restore a file without checksum, such as a copied member/snap/db
+    /// Allow a file without a checksum, such as a copy of member/snap/db
     #[arg(long)]
     pub(in crate::ctl) skip_hash_check: bool,
-    /// Raise the revision by this much, so that it never falls behind what clients have seen
+    /// Increase the revision by this amount, so that clients never see it go backward
     #[arg(long, default_value_t = 0)]
     pub(in crate::ctl) bump_revision: u64,
-    /// Count everything up to the raised revision as compacted; goes with --bump-revision
+    /// Mark history up to the bumped revision as compacted; requires --bump-revision
     #[arg(long)]
     pub(in crate::ctl) mark_compacted: bool,
 }

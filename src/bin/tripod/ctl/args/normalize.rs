@@ -1,8 +1,8 @@
-//! What was typed, and what the environment adds, in the order and spelling that clap reads.
+//! Normalizes etcdctl-style arguments and environment variables for clap.
 //!
-//! etcdctl takes Go's `--switch=false`, flags of a command before its name, and each flag of all
-//! commands as a variable `ETCDCTL_FLAG`; an empty variable counts as unset, one that cannot be
-//! read as well.
+//! etcdctl accepts Go-style `--switch=false`, subcommand flags before the subcommand name, and an
+//! `ETCDCTL_<FLAG>` variable for each global flag. Empty and invalid variables are treated as
+//! unset.
 
 use std::ffi::{OsStr, OsString};
 
@@ -12,19 +12,19 @@ use clap::{
 
 use super::Ctl;
 
-/// What a variable's name begins with.
+/// Prefix of the environment variables that set global flags.
 const ENV_PREFIX: &str = "ETCDCTL_";
 
-/// Go's truth values.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn go_bool(text: &str) -> Result<bool, &'static str> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        _ => Err("neither true nor false"),
+        _ => Err("expected true or false"),
     }
 }
 
-/// Lets a switch have a value behind `=`, as in Go; the last one counts.
+/// Lets a switch take an optional `=value`, as in Go. The last occurrence wins.
 fn allow_bool_value(switch: Arg) -> Arg {
     if !matches!(switch.get_action(), ArgAction::SetTrue) {
         return switch;
@@ -44,29 +44,29 @@ fn allow_bool_value(switch: Arg) -> Arg {
 }
 
 fn allow_bool_values(command: Command) -> Command {
-    // A command may be called by what tells it from the others.
+    // Accept any unambiguous prefix of a subcommand name.
     command.infer_subcommands(true).mut_args(allow_bool_value).mut_subcommands(allow_bool_values)
 }
 
-/// All commands and flags, for a program called `name`.
+/// Builds the command tree for a binary called `name`.
 pub(in crate::ctl) fn command(name: &'static str) -> Command {
     allow_bool_values(Ctl::command().name(name).bin_name(name))
 }
 
-/// Reads a line of input as `T`.
+/// Parses a line of input as `T`.
 ///
 /// # Errors
-/// clap's, for nobody to read.
+/// Returns clap's error, which is not meant for display.
 pub(in crate::ctl) fn parse_line<T: Parser>(
     words: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
     T::from_arg_matches(&allow_bool_values(T::command()).try_get_matches_from(words)?)
 }
 
-/// Reads `args` (without the program's name) behind the flags of the environment.
+/// Parses `args` (excluding the binary name), which take precedence over flags set in `env`.
 ///
 /// # Errors
-/// clap's: a question for help, or arguments that cannot be read.
+/// Returns clap's error for help requests and invalid arguments.
 pub(in crate::ctl) fn parse(
     bin_name: &'static str,
     args: &[OsString],
@@ -79,7 +79,7 @@ pub(in crate::ctl) fn parse(
     Ctl::from_arg_matches(&command.try_get_matches_from(argv)?)
 }
 
-/// The flags that variables stand for.
+/// Converts `ETCDCTL_*` variables to flags.
 fn env_flags(
     command: &Command,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -96,18 +96,18 @@ fn env_flags(
         };
         let mut arg = OsString::from(format!("--{flag}="));
         arg.push(&value);
-        // By itself, before a command that reads nothing.
+        // Validate the flag in isolation, using a subcommand that takes no arguments.
         let probe = [OsStr::new("ctl"), &arg, OsStr::new("version")];
         if command.clone().try_get_matches_from(probe).is_ok() {
             flags.push(arg);
         } else {
-            eprintln!("warning: {} has no value that --{flag} takes", name.display());
+            eprintln!("warning: ignoring {}: invalid value for --{flag}", name.display());
         }
     }
     flags
 }
 
-/// The flag `name` of a command or of those below it.
+/// Finds the flag `name` in `command` or its subcommands.
 fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     let has_name = |arg: &&Arg| {
         arg.get_long() == Some(name) || arg.get_short().is_some_and(|c| name == c.to_string())
@@ -116,7 +116,7 @@ fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     command.get_arguments().find(has_name).or_else(nested)
 }
 
-/// The subcommand of this name, or the only one whose name begins like that.
+/// Finds a subcommand by name or unambiguous prefix.
 fn find_subcommand<'a>(command: &'a Command, name: &str) -> Option<&'a Command> {
     let mut matches =
         command.get_subcommands().filter(|subcommand| subcommand.get_name().starts_with(name));
@@ -124,7 +124,7 @@ fn find_subcommand<'a>(command: &'a Command, name: &str) -> Option<&'a Command> 
     command.find_subcommand(name).or(unique)
 }
 
-/// Moves flags that stand before the names of commands behind the last name.
+/// Moves flags that precede subcommand names to after the last subcommand name.
 fn move_flags_after_subcommands(command: &Command, args: &[OsString]) -> Vec<OsString> {
     let (mut names, mut flags) = (Vec::new(), Vec::new());
     let mut current = command;

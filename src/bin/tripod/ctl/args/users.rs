@@ -1,4 +1,4 @@
-//! Commands about authentication, users and roles.
+//! Arguments of `auth`, `user` and `role`.
 
 use clap::Subcommand;
 
@@ -6,53 +6,53 @@ use super::{PermissionArgs, Positional};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::ctl) enum AuthCommand {
-    /// Switch authentication on
+    /// Enable authentication
     Enable(Positional),
-    /// Switch authentication off
+    /// Disable authentication
     Disable(Positional),
-    /// Whether it is on
+    /// Show whether authentication is enabled
     Status(Positional),
 }
 
 #[derive(Debug, Subcommand)]
 pub(in crate::ctl) enum UserCommand {
-    /// Add a user: NAME:PASSWORD, or NAME and be asked
+    /// Add a user, given as NAME:PASSWORD or as NAME to prompt for the password
     Add {
         #[command(flatten)]
         name: Positional,
-        /// Ask twice instead of reading standard input once
+        /// Prompt for the password; set to false to read it from standard input
         #[arg(long, default_value = "true")]
         interactive: bool,
         /// Password of the new user
         #[arg(long, default_value = "")]
         new_user_password: String,
-        /// Without a password: for certificates only
+        /// Create a user without a password, for certificate authentication only
         #[arg(long)]
         no_password: bool,
     },
     /// Remove a user
     Delete(Positional),
-    /// Roles of a user
+    /// Show a user's roles
     Get {
         #[command(flatten)]
         name: Positional,
-        /// Permissions of the roles too
+        /// Also show the permissions of each role
         #[arg(long)]
         detail: bool,
     },
-    /// All users
+    /// List all users
     List(Positional),
-    /// Change a password
+    /// Change a user's password
     Passwd {
         #[command(flatten)]
         name: Positional,
-        /// Ask twice instead of reading standard input once
+        /// Prompt for the password; set to false to read it from standard input
         #[arg(long, default_value = "true")]
         interactive: bool,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole(Positional),
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole(Positional),
 }
 
@@ -62,12 +62,12 @@ pub(in crate::ctl) enum RoleCommand {
     Add(Positional),
     /// Remove a role
     Delete(Positional),
-    /// Permissions of a role
+    /// Show a role's permissions
     Get(Positional),
-    /// All roles
+    /// List all roles
     List(Positional),
-    /// Let a role read, write or readwrite a key or range
+    /// Grant a role read, write or readwrite permission on a key or range
     GrantPermission(PermissionArgs),
-    /// Take that from it
+    /// Revoke a role's permission on a key or range
     RevokePermission(PermissionArgs),
 }

@@ -1,4 +1,4 @@
-//! Puts of many clients at once, at a pace, and how long they took.
+//! Generates a paced put workload from concurrent clients and records latencies.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,38 +17,38 @@ use super::super::{
     exit::Exit,
 };
 
-/// What is put.
+/// Workload parameters.
 pub(super) struct Load<'a> {
-    /// In front of all keys.
+    /// Key prefix.
     pub(super) prefix: &'a str,
-    /// Connections, each with one put at a time.
+    /// Number of connections, each with one put in flight.
     pub(super) clients: usize,
     pub(super) key_bytes: usize,
     pub(super) value_bytes: usize,
     pub(super) pace: Pace,
 }
 
-/// How fast, and how much.
+/// The rate and length of a workload.
 #[derive(Clone, Copy)]
 pub(super) enum Pace {
-    /// This many puts a second for this time. What the server is late with is not made up for.
+    /// A fixed rate for a fixed duration. Delayed puts are not made up with a burst.
     Rate { per_s: u32, duration: Duration },
-    /// This many puts, as fast as they go.
+    /// A fixed number of puts, without a rate limit.
     Count(u64),
 }
 
-/// How a load went.
+/// The results of a workload.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     latencies_s: Vec<f64>,
-    /// How often each error came.
+    /// Number of occurrences of each error.
     pub(super) errors: BTreeMap<String, u64>,
-    /// From the first put to the last answer.
+    /// Time from the first put to the last response.
     pub(super) elapsed: Duration,
 }
 
 impl Outcome {
-    /// Counts one put.
+    /// Records one put.
     pub(super) fn add(&mut self, latency: Duration, error: Option<String>) {
         match error {
             None => self.latencies_s.push(latency.as_secs_f64()),
@@ -60,17 +60,17 @@ impl Outcome {
         self.latencies_s.len() as f64
     }
 
-    /// Puts that succeeded, a second.
+    /// Returns successful puts per second.
     pub(super) fn throughput(&self) -> f64 {
         self.count() / self.elapsed.as_secs_f64().max(f64::EPSILON)
     }
 
-    /// The longest time of a put, in seconds.
+    /// Returns the maximum latency, in seconds.
     pub(super) fn slowest_s(&self) -> f64 {
         self.latencies_s.iter().copied().fold(0.0, f64::max)
     }
 
-    /// Standard deviation of the times, in seconds.
+    /// Returns the standard deviation of the latencies, in seconds.
     pub(super) fn stddev_s(&self) -> f64 {
         if self.latencies_s.is_empty() {
             return 0.0;
@@ -81,7 +81,7 @@ impl Outcome {
     }
 }
 
-/// What the clients share.
+/// State shared by the clients.
 struct Run<'a> {
     load: &'a Load<'a>,
     started: Instant,
@@ -92,10 +92,10 @@ struct Run<'a> {
     progress: RefCell<Progress>,
 }
 
-/// Puts a load over connections of its own, to the endpoints in turn.
+/// Runs the workload on dedicated connections, distributed round-robin across the endpoints.
 ///
 /// # Errors
-/// A flag that makes no client. What becomes of the puts is in the outcome.
+/// Fails if a client cannot be created. Failed puts are recorded in the outcome.
 pub(super) async fn put(
     session: &Session,
     global: &Global,
@@ -121,7 +121,7 @@ pub(super) async fn put(
     Ok(outcome)
 }
 
-/// Seconds or puts.
+/// Returns the length of the progress bar, in seconds or puts.
 fn run_length(pace: Pace) -> u64 {
     match pace {
         Pace::Rate { duration, .. } => duration.as_secs(),
@@ -130,7 +130,7 @@ fn run_length(pace: Pace) -> u64 {
 }
 
 impl Run<'_> {
-    /// One client's puts until the load is done.
+    /// Sends puts from one client until the workload is complete.
     async fn run_client(&self, client: &Client) {
         while let Some(number) = self.next_ticket().await {
             let request = PutRequest {
@@ -150,7 +150,8 @@ impl Run<'_> {
         }
     }
 
-    /// Waits for this client's turn to put; the number of the put, none once the load is done.
+    /// Waits until the next put is due and returns its sequence number, or `None` when the workload
+    /// is complete.
     async fn next_ticket(&self) -> Option<u64> {
         match self.load.pace {
             Pace::Count(count) if self.sent.get() >= count => return None,
@@ -170,7 +171,7 @@ impl Run<'_> {
     }
 }
 
-/// A key of its own for each put; neighbours in time are not neighbours in the key space.
+/// Returns a unique key for each put, scattering consecutive puts across the key space.
 fn key(prefix: &str, number: u64, bytes: usize) -> Vec<u8> {
     let mut key =
         format!("{prefix}{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into_bytes();

@@ -1,4 +1,4 @@
-//! Memory of a server's process, from its `/metrics`.
+//! Reads a server's memory usage from `/metrics`.
 
 use std::time::Duration;
 
@@ -14,17 +14,16 @@ use super::super::{
     exit::Exit,
 };
 
-/// The metric.
 const METRIC: &str = "process_resident_memory_bytes";
-/// Bytes of an answer that are read; a server's metrics have some hundred thousand.
+/// Maximum response size. A typical response is a few hundred kilobytes.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
-/// Time for question and answer.
+/// Timeout for the whole request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of memory that the process at `endpoint` has; none if it does not say.
+/// Returns the resident memory of the server at `endpoint`, or `None` if it is unavailable.
 ///
 /// # Errors
-/// Certificates of the flags that cannot be used.
+/// Fails if the TLS flags are invalid.
 pub(super) async fn resident_bytes(global: &Global, endpoint: &str) -> Result<Option<f64>, Exit> {
     let Address { secure, authority } = &Address::parse(endpoint, global);
     let connector = if *secure { Some(dial::connector(global, &[b"http/1.1"])?) } else { None };
@@ -51,12 +50,12 @@ async fn fetch_metrics(
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut bytes = Vec::new();
-    // A server that closes without a farewell has answered as well.
+    // Accept a response that ends without a TLS `close_notify`.
     let _ = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes).await;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The metric's value in Prometheus' text form.
+/// Extracts the metric's value from the Prometheus text format.
 fn parse_metric(text: &str) -> Option<f64> {
     let line = text.lines().find(|line| line.split(' ').next() == Some(METRIC))?;
     line.split(' ').nth(1)?.trim().parse().ok().filter(|bytes| *bytes > 0.0)

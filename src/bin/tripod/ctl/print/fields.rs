@@ -1,4 +1,4 @@
-//! One `"Name" : value` per line.
+//! The `fields` format: one `"Name" : value` per line.
 
 use std::fmt::{Display, Write as _};
 
@@ -10,7 +10,7 @@ use tripod::{
 use super::{Output, alarm_name, has_locations, permission_name, unsupported};
 use crate::ctl::{args::Format, exit::Exit, go::quote};
 
-/// Lines under construction.
+/// The output buffer.
 #[derive(Default)]
 struct Fields(String);
 
@@ -28,7 +28,7 @@ impl Fields {
         self.0.push('\n');
     }
 
-    /// A nested answer may have no header; etcdctl prints zeros for what it leaves out.
+    /// Nested responses may have no header. Like etcdctl, prints zeros for unset fields.
     fn header(&mut self, header: &Option<pb::ResponseHeader>) {
         let Some(header) = header else { return };
         self.field("ClusterID", header.cluster_id);
@@ -133,7 +133,7 @@ impl Fields {
     }
 }
 
-/// The answer as fields.
+/// Formats `output` as fields.
 pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     let mut fields = Fields::default();
     match output {
@@ -172,7 +172,7 @@ pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::Role(_, response) => {
             fields.header(&response.header);
             for permission in &response.perm {
-                // Two spaces, as etcdctl has it.
+                // etcdctl prints two spaces here.
                 let kind = format_args!(" {}", permission_name(permission.perm_type)).to_string();
                 fields.field("PermType", kind);
                 fields.quoted("Key", &permission.key);

@@ -1,5 +1,6 @@
-//! JSON as Go's encoder writes etcd's messages: proto names, zero values left out, numbers as
-//! numbers, bytes in base64. (Not the gateway's JSON, which writes 64-bit numbers as strings.)
+//! The `json` format, matching Go's encoding of etcd messages: proto field names, zero values
+//! omitted, unquoted numbers and base64 bytes. The JSON gateway differs in encoding 64-bit integers
+//! as strings.
 
 use std::fmt::Display;
 
@@ -12,10 +13,10 @@ use tripod::{
 use super::{EndpointHash, EndpointHealth, EndpointStatus, Output};
 use crate::ctl::go::json_string;
 
-/// One member of an object, absent if its value is left out.
+/// An encoded object field, or `None` if it is omitted.
 type Field = Option<String>;
 
-/// A member that is always there.
+/// Encodes a field that is never omitted.
 fn required(name: &str, json: impl Display) -> Field {
     Some(format!("\"{name}\":{json}"))
 }
@@ -53,7 +54,7 @@ fn object(fields: impl IntoIterator<Item = Field>) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-/// Ids as numbers, or as hexadecimal text.
+/// Whether IDs are encoded as numbers or as hexadecimal strings.
 #[derive(Clone, Copy)]
 struct IdFormat {
     hex: bool,
@@ -80,7 +81,7 @@ impl IdFormat {
     }
 
     fn member(self, member: &pb::Member) -> String {
-        // With --hex etcdctl 3.5 misspells one name; scripts may have learned it.
+        // With --hex, etcdctl 3.5 misspells this name, and scripts may depend on it.
         let client_urls = if self.hex { "clientURLS" } else { "clientURLs" };
         object([
             self.id("ID", member.id),
@@ -98,7 +99,7 @@ impl IdFormat {
     }
 }
 
-/// Numbers, as everywhere but in answers about members.
+/// Numeric IDs, used everywhere except in member responses.
 const DECIMAL: IdFormat = IdFormat { hex: false };
 
 fn pair(pair: &mvccpb::KeyValue) -> String {
@@ -166,7 +167,7 @@ fn watch(response: &pb::WatchResponse) -> String {
             optional_pair("prev_kv", &event.prev_kv),
         ])
     };
-    // A watcher the server never made has no list of events, which Go tells from an empty one.
+    // If watch creation failed, the event list is nil in Go, which encodes as null.
     let events = if response.canceled && response.created {
         "null".to_owned()
     } else {
@@ -182,7 +183,7 @@ fn watch(response: &pb::WatchResponse) -> String {
     ])
 }
 
-/// An answer whose header stands among its own members, as etcd's lease client has it.
+/// Encodes an object with the header fields inlined, as in etcd's lease client.
 fn with_inline_header(
     header: &Option<pb::ResponseHeader>,
     fields: impl IntoIterator<Item = Field>,
@@ -252,7 +253,7 @@ fn hash(entry: &EndpointHash) -> String {
     object([required("Endpoint", json_string(&entry.endpoint)), required("HashKV", hash)])
 }
 
-/// The answer as one line of JSON. `hex` writes the ids of members in hexadecimal.
+/// Formats `output` as one line of JSON. `hex` selects hexadecimal member IDs.
 pub(super) fn print(output: &Output<'_>, hex: bool) -> String {
     let ids = IdFormat { hex };
     let members = |header: &Option<pb::ResponseHeader>, members: &[pb::Member]| {

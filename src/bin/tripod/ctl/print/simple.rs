@@ -1,11 +1,11 @@
-//! The default form: what a person or a shell script wants.
+//! The default `simple` format, for humans and shell scripts.
 
 use tripod::etcd::proto::{authpb, etcdserverpb as pb, mvccpb};
 
 use super::{Output, Style, alarm_name, table};
 use crate::ctl::kv::prefix_end;
 
-/// Lines under construction; keys and values are any bytes.
+/// The output buffer. Keys and values may contain arbitrary bytes.
 struct Lines {
     out: Vec<u8>,
     style: Style,
@@ -125,7 +125,7 @@ impl Lines {
     }
 }
 
-/// A range as people read it.
+/// Formats a key range for display.
 pub(super) fn range(key: &[u8], range_end: &[u8]) -> Vec<u8> {
     match range_end {
         [0] => [b"[", key, b", <open ended>"].concat(),
@@ -133,7 +133,7 @@ pub(super) fn range(key: &[u8], range_end: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The answer as lines.
+/// Formats `output` as plain lines.
 pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
     let mut lines = Lines { out: Vec::new(), style };
     let cluster = |header: &Option<pb::ResponseHeader>| {
@@ -163,7 +163,7 @@ pub(super) fn print(style: Style, output: &Output<'_>) -> Vec<u8> {
             let id = response.member.as_ref().map(|member| member.id).unwrap_or_default();
             let cluster = cluster(&response.header);
             let is_learner = response.member.as_ref().is_some_and(|member| member.is_learner);
-            // Since etcd 3.6; scripts wait for it.
+            // Added in etcd 3.6; scripts match on it.
             let role = if is_learner { "as learner " } else { "" };
             lines.line(format!("Member {id:16x} added {role}to cluster {cluster:16x}"));
         }

@@ -1,4 +1,4 @@
-//! Tables for people: members and endpoints only.
+//! The `table` format, for members, endpoints and snapshot status.
 
 use tripod::{config::duration, etcd::proto::etcdserverpb as pb};
 
@@ -11,7 +11,7 @@ pub(super) struct Table {
     pub(super) rows: Vec<Vec<String>>,
 }
 
-/// Columns of a list of members; the last two only where a member has a place.
+/// Member list columns. The last two appear only if a member has a center or site.
 static MEMBER_COLUMNS: [&str; 8] =
     ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER", "CENTER", "SITE"];
 
@@ -36,7 +36,7 @@ fn members(members: &[pb::Member]) -> Table {
     Table { header: &MEMBER_COLUMNS[..columns], rows: members.iter().map(row).collect() }
 }
 
-/// The answer as rows, if it is a list of members or endpoints.
+/// Converts `output` to a table, if it has a tabular form.
 pub(super) fn rows(output: &Output<'_>) -> Option<Table> {
     Some(match output {
         Output::MemberList(response) => members(&response.members),
@@ -114,7 +114,7 @@ pub(super) fn rows(output: &Output<'_>) -> Option<Table> {
     })
 }
 
-/// The answer with lines around it: headers in the middle, cells to the right.
+/// Formats `output` as a bordered table with centered headers and right-aligned cells.
 pub(super) fn print(output: &Output<'_>) -> Result<Vec<u8>, Exit> {
     let table = rows(output).ok_or_else(|| unsupported(Format::Table))?;
     let width = |text: &str| text.chars().count();

@@ -15,7 +15,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     })
 }
 
-/// How the header reads in JSON and as fields.
+/// Returns the expected JSON fields of the header.
 fn header_json(revision: i64) -> String {
     let revision = if revision == 0 { String::new() } else { format!("\"revision\":{revision},") };
     format!(
@@ -109,7 +109,7 @@ fn limited_range_with_binary_value() {
     assert_eq!(print_styled(hex, &output), "\\x6b\\x22\\x32\n\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
     let values = Style { format: Simple, hex: true, value_only: true };
     assert_eq!(print_styled(values, &output), "\\x62\\x69\\x6e\\x01\\xff\\x0a\n");
-    // Raw bytes reach the output as they are.
+    // Raw bytes are printed unmodified.
     let raw = Style { format: Simple, hex: false, value_only: true };
     assert_eq!(raw.print(&output).unwrap(), b"bin\x01\xff\n\n");
 }
@@ -245,7 +245,7 @@ fn members() -> pb::MemberListResponse {
     }
 }
 
-/// Only Tripod's members say so; etcd's answers keep etcdctl's form.
+/// Only Tripod members report a location, so output for etcd still matches etcdctl.
 #[test]
 fn member_list_shows_center_and_site() {
     let mut members = members();

@@ -1,19 +1,19 @@
-//! What a client may do for nothing: token buckets and the ping rule.
+//! Flood protection: rate limits for resets, pings and idle frames (frames that carry no request).
 
 use std::time::{Duration, Instant};
 
 use super::super::limits::{Limits, PING_STRIKES_MAX};
 
-/// Idle frames an answered stream gives back: some clients adjust windows with every call.
+/// Idle frame tokens refunded per response, since some clients adjust windows on every call.
 const IDLE_FRAMES_PER_RESPONSE: u32 = 4;
-/// Window updates that each frame sent allows: one of its stream, one of the connection.
+/// Window updates allowed per frame sent: one for the stream and one for the connection.
 const UPDATES_PER_FRAME: u32 = 2;
-/// Most of them that a client may save up.
+/// Maximum number of window update credits that a client can accumulate.
 const UPDATES_MAX: u32 = 1 << 16;
-/// Data sent that gives one idle frame back, in bytes.
+/// Bytes of sent data that refund one idle frame token.
 const BYTES_PER_IDLE_FRAME: usize = 4096;
 
-/// Tokens that come back with time, up to a burst.
+/// Refills at `per_s` tokens per second, up to `burst`.
 #[derive(Debug)]
 pub(super) struct TokenBucket {
     available: u32,
@@ -27,7 +27,7 @@ impl TokenBucket {
         Self { available: burst, burst, per_s, last_refill: now }
     }
 
-    /// Takes `cost` tokens; `false` when there are not enough.
+    /// Takes `cost` tokens. Returns `false` if there are not enough.
     fn take(&mut self, cost: u32, now: Instant) -> bool {
         if self.available < cost {
             let elapsed_ms = now.saturating_duration_since(self.last_refill).as_millis();
@@ -51,7 +51,7 @@ impl TokenBucket {
     }
 }
 
-/// Decides when a client has done too much that brings nothing.
+/// Detects clients that send too many unproductive frames.
 #[derive(Debug)]
 pub(super) struct FloodGuard {
     resets: TokenBucket,
@@ -59,15 +59,16 @@ pub(super) struct FloodGuard {
     ping_interval_min: Duration,
     ping_strikes: u32,
     last_ping: Option<Instant>,
-    /// Headers or data were sent since the last ping: clients measure with pings then.
+    /// Whether headers or data were sent since the last ping. Clients then ping to estimate
+    /// bandwidth.
     traffic: bool,
-    /// Data sent that has not given an idle frame back yet, in bytes.
+    /// Sent bytes not yet converted to idle frame tokens.
     sent_bytes: usize,
-    /// Window updates that are due for what was sent.
+    /// Number of window updates justified by sent frames.
     update_credits: u32,
 }
 
-/// The client must be told to calm down, with this text.
+/// A rate limit was exceeded. Holds the debug data of the `ENHANCE_YOUR_CALM` GOAWAY.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Flood(pub &'static str);
 
@@ -85,23 +86,24 @@ impl FloodGuard {
         }
     }
 
-    /// A stream ended before its answer: cancelled, refused or malformed (CVE-2023-44487).
+    /// Records a stream that was canceled, rejected or malformed before its response
+    /// (CVE-2023-44487).
     pub(super) fn on_reset(&mut self, now: Instant) -> Result<(), Flood> {
         if self.resets.take(1, now) { Ok(()) } else { Err(Flood("too_many_resets")) }
     }
 
-    /// A stream got its answer. Clients that work may also adjust windows and settings.
+    /// Records a completed response, which refunds tokens for resets and idle frames.
     pub(super) fn on_response(&mut self) {
         self.resets.refund(1);
         self.idle_frames.refund(IDLE_FRAMES_PER_RESPONSE);
     }
 
-    /// A frame that costs work and carries no request.
+    /// Charges for a frame that causes work but carries no request.
     pub(super) fn on_idle_frame(&mut self, cost: u32, now: Instant) -> Result<(), Flood> {
         if self.idle_frames.take(cost, now) { Ok(()) } else { Err(Flood("too_many_frames")) }
     }
 
-    /// Headers or `bytes` of data went out.
+    /// Records that headers or `bytes` of data were sent.
     pub(super) fn on_sent(&mut self, bytes: usize) {
         self.traffic = true;
         self.update_credits =
@@ -114,7 +116,7 @@ impl FloodGuard {
         }
     }
 
-    /// A window update on which nothing waits: free where it follows something sent.
+    /// Records a window update that unblocks nothing. It is free if it follows sent frames.
     pub(super) fn on_window_update(&mut self, now: Instant) -> Result<(), Flood> {
         match self.update_credits.checked_sub(1) {
             Some(credits) => {
@@ -125,8 +127,8 @@ impl FloodGuard {
         }
     }
 
-    /// A ping arrived. Pings after traffic are free; others may come once per interval, and
-    /// two violations in a row are forgiven.
+    /// Records a ping. Pings after traffic are always allowed. Otherwise one is allowed per
+    /// interval, and two consecutive violations are tolerated.
     pub(super) fn on_ping(&mut self, now: Instant) -> Result<(), Flood> {
         let last = self.last_ping.replace(now);
         if std::mem::take(&mut self.traffic) {

@@ -1,4 +1,4 @@
-//! What each frame of the client does.
+//! Handling of frames received from the client.
 
 use std::{rc::Rc, time::Instant};
 
@@ -13,7 +13,7 @@ use super::{
     stream::{ResponseClass, Stream},
 };
 
-/// A header block that goes on in CONTINUATION frames.
+/// A header block that is waiting for CONTINUATION frames.
 pub(super) struct PartialHeaders {
     stream: u32,
     end: bool,
@@ -21,18 +21,18 @@ pub(super) struct PartialHeaders {
     continuations: u32,
 }
 
-/// A header block that left the dynamic table alone, and its head.
+/// A header block that did not modify the dynamic table, and its decoded request head.
 pub(super) struct CachedHead {
     generation: u64,
     block: Box<[u8]>,
     head: Rc<RequestHead>,
 }
 
-/// Longest block worth remembering, in bytes.
+/// Maximum size of a cached header block.
 const CACHED_BLOCK_BYTES_MAX: usize = 256;
-/// Window updates below this many bytes are charged while they make us send in crumbs.
+/// Smaller window updates are rate limited, because they can force tiny DATA frames.
 const SMALL_WINDOW_UPDATE_BYTES: u32 = 256;
-/// Streams adjusted for the price of one idle frame when the client changes all windows.
+/// A change of the initial window costs one idle frame token per this many streams.
 const STREAMS_PER_CHARGE: usize = 64;
 
 const PROTOCOL: ErrorCode = ErrorCode::Protocol;
@@ -62,13 +62,13 @@ impl Core {
             kind::SETTINGS => self.recv_settings(head, payload, now).map(|()| None),
             kind::PING => self.recv_ping(head, payload, now).map(|()| None),
             kind::PRIORITY if head.stream == 0 => {
-                Err(ConnectionError(PROTOCOL, "priority of nothing"))
+                Err(ConnectionError(PROTOCOL, "PRIORITY on stream 0"))
             }
             kind::PRIORITY if head.length != 5 => {
                 self.guard.on_idle_frame(1, now)?;
                 self.stream_error(head.stream, FRAME_SIZE, now)
             }
-            kind::PUSH_PROMISE => Err(ConnectionError(PROTOCOL, "clients do not push")),
+            kind::PUSH_PROMISE => Err(ConnectionError(PROTOCOL, "PUSH_PROMISE from client")),
             kind::GOAWAY if head.stream != 0 || head.length < 8 => {
                 Err(ConnectionError(PROTOCOL, "bad goaway"))
             }
@@ -85,7 +85,7 @@ impl Core {
         now: Instant,
     ) -> Outcome<'i> {
         if head.stream.is_multiple_of(2) {
-            return Err(ConnectionError(PROTOCOL, "stream number must be odd"));
+            return Err(ConnectionError(PROTOCOL, "stream ID must be odd"));
         }
         let mut block = without_padding(head, payload)
             .ok_or(ConnectionError(PROTOCOL, "padding longer than the frame"))?;
@@ -110,7 +110,7 @@ impl Core {
     ) -> Outcome<'i> {
         let Some(mut partial) = self.partial_headers.take_if(|state| state.stream == head.stream)
         else {
-            return Err(ConnectionError(PROTOCOL, "continuation of nothing"));
+            return Err(ConnectionError(PROTOCOL, "unexpected CONTINUATION"));
         };
         partial.continuations += 1;
         partial.block.extend_from_slice(payload);
@@ -126,8 +126,8 @@ impl Core {
         Ok(None)
     }
 
-    /// A complete header block: a request, or trailers. Always decoded, since the tables of
-    /// both sides must stay equal whatever becomes of the stream.
+    /// Handles a complete block of request headers or trailers. It is always decoded, to keep the
+    /// HPACK tables in sync even if the stream is rejected.
     fn recv_header_block<'i>(
         &mut self,
         stream: u32,
@@ -152,7 +152,7 @@ impl Core {
         Ok(Some(Event::Data { stream, tag: state.tag, bytes: &[], end: true }))
     }
 
-    /// Decodes into `fields`; `false` when the list is too long.
+    /// Decodes a block into `fields`. Returns `false` if the header list is too large.
     fn decode(&mut self, block: &[u8]) -> Result<bool, ConnectionError> {
         self.fields.clear();
         self.generation_before = self.decoder.generation();
@@ -176,7 +176,7 @@ impl Core {
             return Ok(None);
         }
         if self.drain == Drain::Final {
-            return Ok(None); // above the GOAWAY's last stream: the client tries elsewhere
+            return Ok(None); // beyond the GOAWAY's last stream ID, so the client retries
         }
         self.last_stream = stream;
         let head = match cached_head {
@@ -220,8 +220,8 @@ impl Core {
         self.head_cache.iter().flatten().find(is_match).map(|entry| Rc::clone(&entry.head))
     }
 
-    /// Shares the head, and keeps it for equal blocks when it does not depend on this one's
-    /// place: the block was decoded just now without changing the table.
+    /// Wraps a newly decoded head in an `Rc`, and caches it if the block left the dynamic table
+    /// unchanged.
     fn cache_head(&mut self, block: &[u8], head: RequestHead) -> Rc<RequestHead> {
         let head = Rc::new(head);
         let generation = self.decoder.generation();
@@ -238,7 +238,7 @@ impl Core {
     fn recv_data<'i>(&mut self, head: FrameHeader, payload: &'i [u8], now: Instant) -> Outcome<'i> {
         let stream = head.stream;
         if stream == 0 || stream > self.last_stream && self.drain != Drain::Final {
-            return Err(ConnectionError(PROTOCOL, "data without a stream"));
+            return Err(ConnectionError(PROTOCOL, "DATA on idle stream"));
         }
         let bytes = without_padding(head, payload)
             .ok_or(ConnectionError(PROTOCOL, "padding longer than the frame"))?;
@@ -273,9 +273,9 @@ impl Core {
         Ok(Some(Event::Data { stream, tag, bytes, end }))
     }
 
-    /// Counts received bytes against the connection's window and gives them back at once: what
-    /// the streams hold is bounded by their own windows and by the owner's limits, and one
-    /// stream that nobody reads must not stop the others.
+    /// Charges received bytes to the connection window and releases them immediately. Buffering is
+    /// bounded by the stream windows and the caller's limits, and one unread stream must not block
+    /// the others.
     fn charge_connection(&mut self, length: usize) -> Result<(), ConnectionError> {
         self.receive_window -= signed(length);
         if self.receive_window < 0 {
@@ -294,12 +294,12 @@ impl Core {
 
     fn recv_reset<'i>(&mut self, head: FrameHeader, payload: &[u8], now: Instant) -> Outcome<'i> {
         if payload.len() != 4 {
-            return Err(ConnectionError(FRAME_SIZE, "reset of a wrong size"));
+            return Err(ConnectionError(FRAME_SIZE, "invalid RST_STREAM length"));
         }
         self.check_not_idle(head.stream)?;
         match self.drop_stream(head.stream) {
             Some(state) => {
-                // One that had an answer is how a client ends a watch.
+                // Resetting a stream after its response started is how clients cancel a watch.
                 if !state.head_sent {
                     self.guard.on_reset(now)?;
                 }
@@ -317,7 +317,7 @@ impl Core {
     ) -> Outcome<'i> {
         let increment = match (payload.len(), frame::read_u32(payload)) {
             (4, Some(word)) => word & 0x7fff_ffff,
-            _ => return Err(ConnectionError(FRAME_SIZE, "window update of a wrong size")),
+            _ => return Err(ConnectionError(FRAME_SIZE, "invalid WINDOW_UPDATE length")),
         };
         if head.stream == 0 {
             match increment < SMALL_WINDOW_UPDATE_BYTES {
@@ -327,7 +327,7 @@ impl Core {
             }
             self.send_window += i64::from(increment);
             return match increment {
-                0 => Err(ConnectionError(PROTOCOL, "window update of nothing")),
+                0 => Err(ConnectionError(PROTOCOL, "zero window increment")),
                 _ if self.send_window > WINDOW_MAX => {
                     Err(ConnectionError(ErrorCode::FlowControl, "window too large"))
                 }
@@ -336,7 +336,7 @@ impl Core {
         }
         self.check_not_idle(head.stream)?;
         let Some(state) = self.streams.get_mut(&head.stream) else {
-            // A stream that ended meanwhile.
+            // The stream has already been closed.
             return Ok(self.guard.on_window_update(now).map(|()| None)?);
         };
         if increment == 0 {
@@ -361,7 +361,7 @@ impl Core {
 
     fn check_not_idle(&self, stream: u32) -> Result<(), ConnectionError> {
         if stream == 0 || stream > self.last_stream && self.drain != Drain::Final {
-            return Err(ConnectionError(PROTOCOL, "frame of an idle stream"));
+            return Err(ConnectionError(PROTOCOL, "frame on idle stream"));
         }
         Ok(())
     }
@@ -373,12 +373,12 @@ impl Core {
         now: Instant,
     ) -> Result<(), ConnectionError> {
         if head.stream != 0 {
-            return Err(ConnectionError(PROTOCOL, "settings of a stream"));
+            return Err(ConnectionError(PROTOCOL, "SETTINGS on nonzero stream"));
         }
         if head.has(flag::ACK) {
             return match head.length {
                 0 => Ok(self.guard.on_idle_frame(1, now)?),
-                _ => Err(ConnectionError(FRAME_SIZE, "settings answer with content")),
+                _ => Err(ConnectionError(FRAME_SIZE, "SETTINGS ack with payload")),
             };
         }
         let settings =
@@ -430,10 +430,10 @@ impl Core {
         now: Instant,
     ) -> Result<(), ConnectionError> {
         if head.stream != 0 {
-            return Err(ConnectionError(PROTOCOL, "ping of a stream"));
+            return Err(ConnectionError(PROTOCOL, "PING on nonzero stream"));
         }
         let Ok(opaque) = <[u8; 8]>::try_from(payload) else {
-            return Err(ConnectionError(FRAME_SIZE, "ping of a wrong size"));
+            return Err(ConnectionError(FRAME_SIZE, "invalid PING length"));
         };
         if !head.has(flag::ACK) {
             self.guard.on_ping(now)?;
@@ -448,8 +448,8 @@ impl Core {
         Ok(self.guard.on_idle_frame(1, now)?)
     }
 
-    /// A frame of a stream that is no more. Ours to ignore when we closed it: the client did not
-    /// know yet.
+    /// Handles a frame on a closed stream. It is ignored if the server closed the stream recently,
+    /// since the frame may have been in flight.
     fn recv_on_closed_stream<'i>(&mut self, stream: u32, now: Instant) -> Outcome<'i> {
         if stream > self.last_stream || self.recently_closed.contains(&stream) {
             return Ok(None);
@@ -459,14 +459,14 @@ impl Core {
         Ok(None)
     }
 
-    /// Refuses a stream that never opened.
+    /// Rejects a stream before it is opened.
     fn reject_stream<'i>(&mut self, stream: u32, code: ErrorCode, now: Instant) -> Outcome<'i> {
         self.guard.on_reset(now)?;
         self.reset_stream(stream, code);
         Ok(None)
     }
 
-    /// Resets a stream because of what the client sent.
+    /// Resets a stream after a client error.
     fn stream_error<'i>(&mut self, stream: u32, code: ErrorCode, now: Instant) -> Outcome<'i> {
         self.guard.on_reset(now)?;
         let state = self.drop_stream(stream);
@@ -475,13 +475,13 @@ impl Core {
         Ok(tagged.map(|state| Event::Reset { tag: state.tag }))
     }
 
-    /// Sends a reset and remembers it.
+    /// Sends RST_STREAM and records the stream as recently closed.
     pub(super) fn reset_stream(&mut self, stream: u32, code: ErrorCode) {
         frame::put_reset(&mut self.out, stream, code);
         self.ignore_stream(stream);
     }
 
-    /// Whatever still comes of a stream that is no more is ignored.
+    /// Ignores further frames on a closed stream.
     pub(super) fn ignore_stream(&mut self, stream: u32) {
         if self.recently_closed.len() >= RECENTLY_CLOSED_MAX {
             self.recently_closed.pop_front();

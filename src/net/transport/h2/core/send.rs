@@ -1,4 +1,4 @@
-//! Answers: heads, bodies under flow control, trailers.
+//! Sending responses: headers, flow-controlled bodies and trailers.
 
 use std::time::Instant;
 
@@ -15,9 +15,10 @@ use super::{
     stream::{Backlog, Chunk, ResponseClass, Stream},
 };
 
-/// Largest DATA frame we send even when the client allows more: other streams wait for it.
+/// Maximum DATA frame size even if the client allows more, since a frame delays other streams.
 const DATA_FRAME_BYTES_MAX: usize = 32 << 10;
-/// A DATA frame at `start..end` of the output that messages of its stream may join.
+/// A DATA frame at `start..end` in the output, to which messages of the same stream may be
+/// appended.
 #[derive(Debug)]
 pub(super) struct OpenDataFrame {
     stream: u32,
@@ -29,7 +30,7 @@ pub(super) struct OpenDataFrame {
 const STALE_QUEUE_ENTRIES: usize = 64;
 
 impl Core {
-    /// Names the owner's number of a stream that was just requested.
+    /// Assigns the caller's tag to a new stream.
     pub(in super::super) fn attach(&mut self, stream: u32, tag: u32, unary: bool) {
         if let Some(state) = self.streams.get_mut(&stream) {
             (state.tag, state.fully_buffered) = (tag, unary);
@@ -37,14 +38,14 @@ impl Core {
         }
     }
 
-    /// The answer of a stream that is not unary is there as a whole too.
+    /// Marks the response of a non-unary stream as fully buffered.
     pub(in super::super) fn set_fully_buffered(&mut self, stream: u32) {
         if let Some(state) = self.streams.get_mut(&stream) {
             (state.fully_buffered, state.class) = (true, ResponseClass::Small);
         }
     }
 
-    /// The owner took `bytes` of a stream's data: the client may send as many again.
+    /// Returns `bytes` of flow-control capacity to the client after the caller consumed them.
     pub(in super::super) fn release(&mut self, stream: u32, bytes: usize) {
         let Some(state) = self.streams.get_mut(&stream).filter(|state| state.remote_open) else {
             return;
@@ -58,7 +59,7 @@ impl Core {
         }
     }
 
-    /// Answers a unary call. The common case is three frames written at once.
+    /// Sends a unary response. The fast path writes headers, data and trailers directly.
     pub(in super::super) fn send_unary(&mut self, stream: u32, message: Bytes) {
         let length = PREFIX_BYTES + message.len();
         let Some(state) = self.streams.get_mut(&stream) else { return };
@@ -84,7 +85,7 @@ impl Core {
         self.close_stream(stream, &End::Trailers(Ok(())));
     }
 
-    /// Sends or queues one message of a streaming answer, after its head if that is due.
+    /// Sends or queues one message of a streaming response, preceded by the headers if needed.
     pub(in super::super) fn send_message(&mut self, stream: u32, message: Bytes) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         if !state.head_sent {
@@ -97,8 +98,8 @@ impl Core {
         }
     }
 
-    /// Sends or queues one message of a streaming answer that has begun; the stream's tag, and
-    /// whether it has room for another. `None`: its answer is over, and the message is not sent.
+    /// Sends or queues a message on a started streaming response. Returns the stream's tag and
+    /// whether it has capacity for more, or `None` without sending if the response has ended.
     pub(in super::super) fn try_send_message(
         &mut self,
         stream: u32,
@@ -113,7 +114,7 @@ impl Core {
         Some((tag, self.has_capacity(stream)))
     }
 
-    /// Writes a message that need not wait for anything, as one frame; `false` if it must queue.
+    /// Writes a message directly to the output in one frame. Returns `false` if it must be queued.
     fn try_send_direct(&mut self, stream: u32, prefix: [u8; PREFIX_BYTES], message: &[u8]) -> bool {
         let length = PREFIX_BYTES + message.len();
         let Some(state) = self.streams.get_mut(&stream) else { return false };
@@ -141,9 +142,9 @@ impl Core {
         true
     }
 
-    /// Where the frame begins that a further message of this stream may join: the last of the
-    /// output, of which nothing is written. Clients count small frames and end a connection that
-    /// brings many of them.
+    /// Returns the offset of a frame that this stream's next message can extend: the last in the
+    /// output, if none of it has been written. Some clients close connections that send many small
+    /// frames.
     fn extendable_frame(&self, stream: u32, length: usize) -> Option<usize> {
         let last = self.open_data_frame.as_ref().filter(|last| last.stream == stream)?;
         let payload = self.out.len() - last.start - frame::FRAME_HEADER_BYTES + length;
@@ -152,14 +153,14 @@ impl Core {
         (fits && is_last).then_some(last.start)
     }
 
-    /// Sends or queues a piece of a plain body.
+    /// Queues a chunk of a non-gRPC body.
     pub(in super::super) fn send_body(&mut self, stream: u32, body: Bytes) {
         if !body.is_empty() {
             self.queue(stream, Chunk::body(body));
         }
     }
 
-    /// Sends the head of a plain answer.
+    /// Sends the headers of a non-gRPC response.
     pub(in super::super) fn send_plain_head<'h>(
         &mut self,
         stream: u32,
@@ -176,7 +177,7 @@ impl Core {
         });
     }
 
-    /// Ends a stream's answer once everything queued is sent. The owner is done with it.
+    /// Ends a response after its queued data is sent, and detaches the caller's tag.
     pub(in super::super) fn finish(&mut self, stream: u32, end: End) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         state.tag = NO_TAG;
@@ -187,15 +188,15 @@ impl Core {
         }
     }
 
-    /// Gives a stream up without an answer.
+    /// Resets a stream without completing its response.
     pub(in super::super) fn abort(&mut self, stream: u32, code: ErrorCode) {
         if self.drop_stream(stream).is_some() {
             self.reset_stream(stream, code);
         }
     }
 
-    /// Whether a streaming answer may be queued: the stream has little waiting, and nothing at
-    /// all while the connection, or its thread, has too much.
+    /// Returns whether another message may be queued on a stream. If the connection or thread is
+    /// over its memory limit, the stream's queue must be empty.
     pub(in super::super) fn has_capacity(&self, stream: u32) -> bool {
         let under_pressure =
             self.under_pressure || self.queued_bytes >= self.limits.small_response_bytes_max;
@@ -203,44 +204,45 @@ impl Core {
         self.streams.get(&stream).is_none_or(|state| state.pending_bytes < limit)
     }
 
-    /// Whether the connections of the thread together hold too many answers.
+    /// Sets whether this thread's connections together buffer too much response data.
     pub(in super::super) fn set_memory_pressure(&mut self, under_pressure: bool) {
         self.under_pressure = under_pressure;
     }
 
-    /// Asks for the stream's tag in [`Core::take_writable`] once half of its answers are sent.
+    /// Makes [`Core::take_writable`] report the stream once its queue has drained to half of the
+    /// limit.
     pub(in super::super) fn request_capacity(&mut self, stream: u32) {
         if let Some(state) = self.streams.get_mut(&stream) {
             state.wants_capacity = true;
         }
     }
 
-    /// Whether a stream that waits for room has some.
+    /// Returns whether any waiting stream has regained capacity.
     pub(in super::super) fn has_writable(&self) -> bool {
         !self.writable.is_empty()
     }
 
-    /// Tags of streams that have room again.
+    /// Moves the tags of streams that regained capacity into `tags`.
     pub(in super::super) fn take_writable(&mut self, tags: &mut Vec<u32>) {
         tags.append(&mut self.writable);
     }
 
-    /// Memory of answers the client has not taken.
+    /// Returns the size of all response data not yet written to the socket.
     pub(in super::super) fn buffered_bytes(&self) -> usize {
         self.queued_bytes + self.output().len()
     }
 
-    /// Bytes of whole answers not yet moved to the output.
+    /// Returns the bytes of fully buffered responses not yet moved to the output.
     pub(in super::super) fn backlog(&self) -> Backlog {
         self.backlog
     }
 
-    /// What must be written.
+    /// Returns the bytes to write to the socket.
     pub(in super::super) fn output(&self) -> &[u8] {
         self.out.get(self.out_sent..).unwrap_or_default()
     }
 
-    /// The first `bytes` of the output were written.
+    /// Marks the first `bytes` of the output as written.
     pub(in super::super) fn consume_output(&mut self, bytes: usize) {
         self.out_sent += bytes;
         if self.out_sent >= self.out.len() {
@@ -254,19 +256,19 @@ impl Core {
         }
     }
 
-    /// Lends the output buffer's memory while the connection is idle.
+    /// Swaps out the empty output buffer, so that idle connections can share its allocation.
     pub(in super::super) fn swap_buffer(&mut self, buffer: &mut Vec<u8>) {
         if self.out.is_empty() && buffer.is_empty() {
             std::mem::swap(&mut self.out, buffer);
         }
     }
 
-    /// Moves queued bodies to the output, a frame per stream in turn, as far as windows and
-    /// the output's size allow.
+    /// Moves queued data to the output round-robin, one frame per stream, within the flow-control
+    /// windows and the output limit.
     pub(in super::super) fn pump(&mut self, now: Instant) {
         let before = self.queued_bytes;
         self.move_queued(now);
-        // Below it only falls, by what is sent.
+        // `move_queued` only decreases `queued_bytes`, by the amount sent.
         self.slow_reader.on_pump(before - self.queued_bytes, !self.send_queue.is_empty(), now);
     }
 
@@ -295,7 +297,7 @@ impl Core {
         }
     }
 
-    /// Whether [`Core::pump`] would move something.
+    /// Returns whether [`Core::pump`] can make progress.
     pub(in super::super) fn has_queued(&self) -> bool {
         !self.send_queue.is_empty()
             && self.send_window > 0
@@ -363,14 +365,14 @@ impl Core {
             *backlog += chunk.len();
         }
         state.pending.push_back(chunk);
-        // With a closed window too: the pump notes what waits for the client then.
+        // Enqueue even if the window is closed, so that `pump` records the stream as blocked.
         if !state.queued {
             state.queued = true;
             self.send_queue.push_back(stream);
         }
     }
 
-    /// Writes the end of a stream whose bodies are all sent, and forgets it.
+    /// Writes the final frame of a flushed stream and removes the stream.
     fn close_stream(&mut self, stream: u32, end: &End) {
         let Some(state) = self.streams.get(&stream) else { return };
         let head_sent = state.head_sent;
@@ -408,9 +410,9 @@ impl Core {
         });
     }
 
-    /// The answer is complete. A client that still sends is told to stop, unless the rest is known
-    /// to be so short that it needs no more window: clients (curl 7.88) take a reset in the middle
-    /// of a short upload for a failure, and what is on its way is ignored anyhow.
+    /// Removes a stream whose response is complete. If the client is still sending, the stream is
+    /// reset, unless the rest of the body fits in the current window. Some clients (curl 7.88)
+    /// treat a reset during a short upload as a failure, and in-flight data is ignored anyway.
     fn complete_stream(&mut self, stream: u32) {
         if let Some(state) = self.drop_stream(stream).filter(|state| state.remote_open) {
             let window = u64::try_from(state.receive_window).unwrap_or_default();
@@ -423,7 +425,7 @@ impl Core {
         self.guard.on_response();
     }
 
-    /// Removes a stream from the table and its bytes from the counts.
+    /// Removes a stream and subtracts its queued bytes from the totals.
     pub(super) fn drop_stream(&mut self, stream: u32) -> Option<Stream> {
         let state = self.streams.remove(&stream)?;
         self.slow_reader.remove_stream(stream);
@@ -445,7 +447,7 @@ impl Core {
         self.put_headers(stream, false, |encoder, out| encoder.grpc_head(out));
     }
 
-    /// Answers a header list above the limit.
+    /// Responds with status 431 to a header list that exceeds the limit.
     pub(super) fn reject_oversized_headers(&mut self, stream: u32, client_ended: bool) {
         self.put_headers(stream, true, |encoder, out| encoder.plain_head(out, 431));
         if !client_ended {
@@ -453,7 +455,7 @@ impl Core {
         }
     }
 
-    /// Writes one header block, in several frames if it is long.
+    /// Writes a header block, with CONTINUATION frames if needed.
     fn put_headers(
         &mut self,
         stream: u32,
@@ -488,7 +490,7 @@ impl Core {
     }
 }
 
-/// What sending one frame left behind.
+/// The result of sending one DATA frame.
 #[derive(Default)]
 struct SendProgress {
     /// Bytes still queued on the stream.

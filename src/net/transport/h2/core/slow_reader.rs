@@ -1,14 +1,14 @@
-//! What waits for a client that could take it: the least rate of a connection and of its streams.
+//! Enforces a minimum read rate on a connection and its streams.
 //!
-//! Two things hold answers back that their client decides about: the connection as a whole (its
-//! window, or a socket that does not drain), and the window of a single stream. The first is
-//! judged by all data that goes out, so that many answers on a slow line share one least rate; the
-//! second by the data of that stream, and only for the time in which its own window is closed.
+//! A client can stall responses at the connection level (its window, or a socket that does not
+//! drain) or with the window of one stream. The connection's rate counts all outgoing data, so
+//! concurrent responses on a slow link share one minimum. A stream's rate counts only its own data
+//! and the time during which its window is closed.
 //!
-//! Only answers that are there as a whole are judged one by one. A streaming call with a closed window
-//! holds little and waits for nobody: an application may stop reading a watch for as long as it
-//! likes, as with etcd. A client that closes the window of its whole connection over it stops
-//! everything else on it, too, and is ended.
+//! The per-stream limit applies only to fully buffered responses. A blocked streaming call holds
+//! little memory and delays nothing else, so an application may stop reading a watch indefinitely,
+//! as with etcd. If that closes the connection window, all other streams stall too and the
+//! connection is closed.
 
 use std::{collections::HashMap, time::Instant};
 
@@ -21,16 +21,16 @@ use super::{
     stream::StreamHash,
 };
 
-/// Looks at the streams per `pace_window` at most: there may be many.
+/// Maximum number of stream scans per `pace_window`, since there may be many streams.
 const CHECKS_PER_WINDOW: u32 = 16;
 
-/// The pace of a connection and of its streams.
+/// Tracks the read rate of a connection and its streams.
 #[derive(Debug)]
 pub(super) struct SlowReaderDetector {
     connection: Pace,
-    /// Whole answers whose stream was closed to them.
+    /// Fully buffered responses that have been blocked by their stream window.
     streams: HashMap<u32, Pace, StreamHash>,
-    /// No stream is due before this.
+    /// Earliest time at which a stream needs to be checked.
     next_check: Option<Instant>,
 }
 
@@ -42,7 +42,8 @@ impl Default for SlowReaderDetector {
 }
 
 impl SlowReaderDetector {
-    /// The pump has moved `bytes`; `left` when more is queued, for which the connection waits.
+    /// Records that `bytes` were moved to the output. `has_backlog` means that more data is blocked
+    /// on the connection.
     pub(super) fn on_pump(&mut self, bytes: usize, has_backlog: bool, now: Instant) {
         if has_backlog || !self.streams.is_empty() {
             self.connection.record(now, bytes, has_backlog);
@@ -51,7 +52,7 @@ impl SlowReaderDetector {
         }
     }
 
-    /// A stream whose window is closed has something waiting.
+    /// Records that a stream has pending data and a closed window.
     pub(super) fn on_stream_blocked(&mut self, stream: u32, now: Instant, rate: Rate) {
         let tracker = self.streams.entry(stream).or_default();
         tracker.record(now, 0, true);
@@ -61,14 +62,14 @@ impl SlowReaderDetector {
         }
     }
 
-    /// The window of a stream is open again.
+    /// Records that a stream's window reopened.
     pub(super) fn on_stream_unblocked(&mut self, stream: u32, now: Instant) {
         if let Some(tracker) = self.streams.get_mut(&stream) {
             tracker.record(now, 0, false);
         }
     }
 
-    /// Data of a stream with an open window was moved.
+    /// Records data sent on an unblocked stream.
     pub(super) fn on_stream_data(&mut self, stream: u32, bytes: usize, now: Instant) {
         if !self.streams.is_empty()
             && let Some(tracker) = self.streams.get_mut(&stream)
@@ -77,14 +78,14 @@ impl SlowReaderDetector {
         }
     }
 
-    /// A stream is no more.
+    /// Stops tracking a closed stream.
     pub(super) fn remove_stream(&mut self, stream: u32) {
         if !self.streams.is_empty() {
             self.streams.remove(&stream);
         }
     }
 
-    /// Streams that are taken too slowly.
+    /// Returns the streams that are below the minimum rate.
     fn slow_streams(&mut self, now: Instant, rate: Rate) -> Vec<u32> {
         if self.next_check.is_none_or(|next_check| next_check > now) {
             return Vec::new();
@@ -101,12 +102,12 @@ impl SlowReaderDetector {
 }
 
 impl Core {
-    /// Ends what the client takes too slowly: single answers, whose owners are in `tags`, or the
-    /// connection.
+    /// Closes the connection or resets streams that are read too slowly. Appends the tags of reset
+    /// streams to `tags`.
     pub(in super::super) fn abort_slow_readers(&mut self, now: Instant, tags: &mut Vec<u32>) {
         let rate = self.limits.min_read_rate();
         if self.slow_reader.connection.is_too_slow(now, rate) {
-            self.fail(ConnectionError(ErrorCode::EnhanceYourCalm, "answers are taken too slowly"));
+            self.fail(ConnectionError(ErrorCode::EnhanceYourCalm, "responses are read too slowly"));
             return;
         }
         for stream in self.slow_reader.slow_streams(now, rate) {
@@ -116,7 +117,7 @@ impl Core {
         }
     }
 
-    /// The earliest time at which [`Core::end_slow`] may have something to do.
+    /// Returns when [`Core::abort_slow_readers`] next needs to run.
     pub(in super::super) fn next_rate_check(&self) -> Option<Instant> {
         let connection = self.slow_reader.connection.deadline(self.limits.min_read_rate());
         [connection, self.slow_reader.next_check].into_iter().flatten().min()

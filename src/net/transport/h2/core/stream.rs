@@ -1,4 +1,4 @@
-//! The state of one stream and the table of them.
+//! Per-stream state and the stream table.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -9,14 +9,14 @@ use bytes::Bytes;
 
 use super::super::{super::service::Status, grpc::PREFIX_BYTES};
 
-/// The owner's number of a stream that has no owner any more.
+/// The tag of a stream that is not attached to a handler.
 pub(in super::super) const NO_TAG: u32 = u32::MAX;
 
 /// Bytes to send on a stream: a message's prefix, then its body.
 #[derive(Debug)]
 pub(super) struct Chunk {
     prefix: [u8; PREFIX_BYTES],
-    /// Bytes of the prefix already sent; all of them for a body without one.
+    /// Prefix bytes already sent. Starts at the full length for a body without a prefix.
     prefix_sent: usize,
     body: Bytes,
 }
@@ -34,7 +34,7 @@ impl Chunk {
         PREFIX_BYTES - self.prefix_sent + self.body.len()
     }
 
-    /// Moves up to `bytes` to `out`; returns how many.
+    /// Moves up to `bytes` to `out` and returns the number moved.
     pub(super) fn move_to(&mut self, out: &mut Vec<u8>, bytes: usize) -> usize {
         let from_prefix = bytes.min(PREFIX_BYTES - self.prefix_sent);
         let end = self.prefix_sent + from_prefix;
@@ -46,27 +46,27 @@ impl Chunk {
     }
 }
 
-/// How a stream's answer ends.
+/// How a response is terminated.
 #[derive(Clone, Debug)]
 pub(in super::super) enum End {
     /// gRPC trailers: OK or a failure.
     Trailers(Result<(), Status>),
-    /// A plain body's end.
+    /// END_STREAM on a non-gRPC body.
     Body,
 }
 
-/// What a stream's waiting bytes count as.
+/// Determines which limit a stream's queued bytes count toward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseClass {
-    /// Messages of a call that goes on: bounded for each stream.
+    /// A streaming response, which is bounded per stream.
     Stream,
-    /// A whole answer like most.
+    /// A fully buffered response of ordinary size.
     Small,
-    /// A whole answer of `Limits::large_response_bytes` or more.
+    /// A fully buffered response of at least `Limits::large_response_bytes`.
     Large,
 }
 
-/// Bytes of whole answers that wait.
+/// Queued bytes of fully buffered responses, by size class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct Backlog {
     pub(in super::super) small: usize,
@@ -74,7 +74,7 @@ pub(in super::super) struct Backlog {
 }
 
 impl Backlog {
-    /// Where bytes of this weight are counted.
+    /// Returns the counter for `class`, if it has one.
     pub(super) fn counter_mut(&mut self, class: ResponseClass) -> Option<&mut usize> {
         match class {
             ResponseClass::Stream => None,
@@ -87,33 +87,34 @@ impl Backlog {
 /// One open stream.
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// The owner's number for it, or [`NO_TAG`].
+    /// The caller's identifier for the stream, or [`NO_TAG`].
     pub tag: u32,
-    /// The client may still send.
+    /// Whether the client may still send.
     pub remote_open: bool,
     pub head_sent: bool,
     pub class: ResponseClass,
-    /// Its answer is there as a whole, so the client alone decides how long it is held.
+    /// Whether the entire response is in memory, so that only the client's read rate determines how
+    /// long it is held.
     pub fully_buffered: bool,
-    /// Its answer is no gRPC: each piece of the body has a frame of its own, as clients that read frame
-    /// by frame take it for a message.
+    /// Whether the response is not gRPC. Each body chunk then gets its own frame, because some
+    /// clients treat a frame as one message.
     pub plain: bool,
-    /// In the send queue.
+    /// Whether the stream is in the send queue.
     pub queued: bool,
-    /// The owner waits for `pending_bytes` to fall.
+    /// Whether the caller is waiting for `pending_bytes` to drop.
     pub wants_capacity: bool,
     pub send_window: i64,
     pub receive_window: i64,
-    /// Bytes the owner took and the client has not been credited for.
+    /// Bytes consumed by the caller but not yet returned in a WINDOW_UPDATE.
     pub pending_credit: u32,
-    /// Bytes left of the announced `content-length`.
+    /// Remaining bytes of the declared `content-length`.
     pub content_remaining: Option<u64>,
     pub pending: VecDeque<Chunk>,
     pub pending_bytes: usize,
     pub end: Option<End>,
 }
 
-/// Hashes stream numbers, which a client chooses, with a key of this process.
+/// A randomly keyed hasher for stream IDs, which are chosen by the client.
 #[derive(Clone)]
 pub(super) struct StreamHash {
     key: u64,
@@ -142,7 +143,7 @@ pub(super) struct StreamHasher {
 }
 
 impl Hasher for StreamHasher {
-    #[expect(clippy::cast_possible_truncation, reason = "takes the halves")]
+    #[expect(clippy::cast_possible_truncation, reason = "splits the product into halves")]
     fn write_u32(&mut self, number: u32) {
         let wide = u128::from(u64::from(number) ^ self.key) * u128::from(self.key);
         let [low, high] = [wide as u64, (wide >> 64) as u64];

@@ -1,4 +1,4 @@
-//! The protocol core: rules of RFC 9113, arbitrary bytes, arbitrary splits.
+//! Tests for the protocol core: RFC 9113 conformance, arbitrary input and arbitrary fragmentation.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use super::{
     *,
 };
 
-/// A frame with any content.
+/// Encodes a frame without validation.
 fn raw_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     FrameHeader { length: payload.len(), kind, flags, stream }.put(&mut out);
@@ -32,7 +32,7 @@ fn core() -> Core {
     core_with(Limits::default())
 }
 
-/// Feeds bytes; returns the events as text. Requests get their stream's number as tag.
+/// Feeds bytes and returns the events as text. Each request is tagged with its stream ID.
 fn feed(core: &mut Core, bytes: &[u8]) -> Vec<String> {
     let mut input = bytes;
     let mut events = Vec::new();
@@ -51,7 +51,7 @@ fn feed(core: &mut Core, bytes: &[u8]) -> Vec<String> {
     }
 }
 
-/// Takes the output as text, one frame each.
+/// Drains the output and returns one line of text per frame.
 fn output(core: &mut Core) -> Vec<String> {
     core.pump(Instant::now());
     let mut frames = Vec::new();
@@ -99,7 +99,8 @@ fn window(stream: u32, increment: u32) -> Vec<u8> {
     out
 }
 
-/// Violations after a valid start with stream 1 open and streams 3 finished by the client.
+/// Each case runs after a valid handshake, with stream 1 open and stream 3 half-closed by the
+/// client.
 #[test]
 fn connection_errors_follow_rfc() {
     const PROTOCOL: u32 = 1;
@@ -124,22 +125,22 @@ fn connection_errors_follow_rfc() {
             [request(5, 0), raw_frame(kind::CONTINUATION, 4, 7, &BLOCK)].concat(),
             PROTOCOL,
         ),
-        ("continuation of nothing", raw_frame(kind::CONTINUATION, 4, 1, &BLOCK), PROTOCOL),
-        ("priority of stream zero", raw_frame(kind::PRIORITY, 0, 0, &[0; 5]), PROTOCOL),
+        ("unexpected continuation", raw_frame(kind::CONTINUATION, 4, 1, &BLOCK), PROTOCOL),
+        ("priority on stream zero", raw_frame(kind::PRIORITY, 0, 0, &[0; 5]), PROTOCOL),
         ("reset of stream zero", raw_frame(kind::RST_STREAM, 0, 0, &[0; 4]), PROTOCOL),
         ("reset of an idle stream", raw_frame(kind::RST_STREAM, 0, 5, &[0; 4]), PROTOCOL),
         ("reset too short", raw_frame(kind::RST_STREAM, 0, 1, &[0; 3]), FRAME_SIZE),
-        ("settings of a stream", raw_frame(kind::SETTINGS, 0, 1, &[]), PROTOCOL),
-        ("settings of a wrong size", raw_frame(kind::SETTINGS, 0, 0, &[0; 7]), FRAME_SIZE),
-        ("settings answer with content", raw_frame(kind::SETTINGS, 1, 0, &[0; 6]), FRAME_SIZE),
+        ("settings on a nonzero stream", raw_frame(kind::SETTINGS, 0, 1, &[]), PROTOCOL),
+        ("settings with invalid length", raw_frame(kind::SETTINGS, 0, 0, &[0; 7]), FRAME_SIZE),
+        ("settings ack with payload", raw_frame(kind::SETTINGS, 1, 0, &[0; 6]), FRAME_SIZE),
         ("window above the limit by settings", settings(4, 1 << 31), FLOW_CONTROL),
         ("push promise", raw_frame(kind::PUSH_PROMISE, 4, 1, &[0; 4]), PROTOCOL),
-        ("ping of a stream", raw_frame(kind::PING, 0, 1, &[0; 8]), PROTOCOL),
+        ("ping on a nonzero stream", raw_frame(kind::PING, 0, 1, &[0; 8]), PROTOCOL),
         ("ping too short", raw_frame(kind::PING, 0, 0, &[0; 7]), FRAME_SIZE),
-        ("goaway of a stream", raw_frame(kind::GOAWAY, 0, 1, &[0; 8]), PROTOCOL),
-        ("window update of nothing", window(0, 0), PROTOCOL),
-        ("window update of an idle stream", window(5, 1), PROTOCOL),
-        ("window update of a wrong size", raw_frame(8, 0, 0, &[0; 5]), FRAME_SIZE),
+        ("goaway on a nonzero stream", raw_frame(kind::GOAWAY, 0, 1, &[0; 8]), PROTOCOL),
+        ("zero window increment", window(0, 0), PROTOCOL),
+        ("window update on an idle stream", window(5, 1), PROTOCOL),
+        ("window update with invalid length", raw_frame(8, 0, 0, &[0; 5]), FRAME_SIZE),
         ("window above the limit", window(0, (1 << 31) - 1), FLOW_CONTROL),
         (
             "all windows above the limit",
@@ -164,7 +165,7 @@ fn invalid_preface_closes_connection() {
     let cases: [(&str, Vec<u8>); 3] = [
         ("no preface", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
         ("no settings", [PREFACE.as_slice(), &raw_frame(kind::PING, 0, 0, &[0; 8])].concat()),
-        ("settings answer first", [PREFACE.as_slice(), &raw_frame(4, 1, 0, &[])].concat()),
+        ("settings ack first", [PREFACE.as_slice(), &raw_frame(4, 1, 0, &[])].concat()),
     ];
     for (name, bytes) in cases {
         let mut core = Core::new(Rc::new(Limits::default()), Instant::now());
@@ -180,13 +181,13 @@ fn stream_errors_keep_connection_open() {
         |stream, flags, length: usize| raw_frame(kind::DATA, flags, stream, &vec![0; length]);
     let many = |stream| std::iter::repeat_n(data(stream, 0, 16_384), 65).flatten().collect();
     let cases: Vec<(&str, Vec<u8>, u32, u32)> = vec![
-        ("data after the client's end", data(3, 0, 1), 3, 5),
-        ("headers after the client's end", request(3, HEADERS_END), 3, 5),
-        ("trailers without an end", request(1, HEADERS_DONE), 1, 1),
-        ("window update of nothing", window(1, 0), 1, 1),
+        ("data after END_STREAM", data(3, 0, 1), 3, 5),
+        ("headers after END_STREAM", request(3, HEADERS_END), 3, 5),
+        ("trailers without END_STREAM", request(1, HEADERS_DONE), 1, 1),
+        ("zero window increment", window(1, 0), 1, 1),
         ("window above the limit", window(1, (1 << 31) - 1), 1, 3),
         ("data beyond the window", many(1), 1, 3),
-        ("priority of a wrong size", raw_frame(kind::PRIORITY, 0, 1, &[0; 4]), 1, 6),
+        ("priority with invalid length", raw_frame(kind::PRIORITY, 0, 1, &[0; 4]), 1, 6),
         ("malformed head", raw_frame(1, HEADERS_END, 5, &[0x83, 0x86]), 5, 1),
         ("length without a body", raw_frame(1, HEADERS_END, 5, &length_5), 5, 1),
         (
@@ -237,7 +238,7 @@ fn releases_capacity_for_padding() {
     }
     assert!(!core.is_closed());
     let state = &core.streams[&1];
-    assert_eq!(state.pending_credit, 0, "the client has ended");
+    assert_eq!(state.pending_credit, 0, "the client half-closed the stream");
     let mut core = core_with(Limits::default());
     feed(&mut core, &request(1, HEADERS_DONE));
     for _ in 0..4000 {
@@ -250,8 +251,8 @@ fn releases_capacity_for_padding() {
 #[test]
 fn table_change_invalidates_head_cache() {
     let mut core = core();
-    // The first block puts `a: b` into the table, the second names it, the third puts `c: d`
-    // in front, after which the second block means another field.
+    // The first block inserts `a: b` into the table and the second references it. The third inserts
+    // `c: d`, after which the second block decodes to a different field.
     let insert = |name: u8, value: u8| [&BLOCK[..], &[0x40, 1, name, 1, value]].concat();
     let indexed = [&BLOCK[..], &[0xbe]].concat();
     let value_of = |core: &mut Core, stream: u32, block: &[u8]| {
@@ -309,7 +310,7 @@ fn counts_large_responses_separately() {
     assert_eq!(core.backlog(), Backlog::default());
 }
 
-/// Clients that read a JSON watch frame by frame take each for a message.
+/// Some clients of JSON watches treat each frame as one message.
 #[test]
 fn plain_body_chunks_use_separate_frames() {
     let mut core = core();
@@ -369,7 +370,7 @@ fn reset_streams_release_queued_data() {
     assert!(core.send_queue.len() <= 100, "{} stale entries", core.send_queue.len());
 }
 
-/// Whole frames of any kind, so that more than the first check is reached.
+/// Generates complete frames of any type, to exercise more than the framing checks.
 fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     let payload = prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..40),
@@ -425,7 +426,7 @@ proptest! {
     }
 }
 
-/// Feeds what `pending` has of whole frames and leaves the rest in it.
+/// Feeds the complete frames in `pending` and leaves the remainder there.
 fn feed_part(core: &mut Core, pending: &mut Vec<u8>) -> Vec<String> {
     let mut input = pending.as_slice();
     let mut events = Vec::new();
@@ -446,12 +447,12 @@ fn feed_part(core: &mut Core, pending: &mut Vec<u8>) -> Vec<String> {
     events
 }
 
-/// Source: RFC 9113 section 8.1: a server may answer before it has the whole request.
+/// RFC 9113 section 8.1 allows a server to respond before it has received the entire request.
 #[test]
 fn early_response_resets_only_long_uploads() {
     let request_with_length = |stream, length: &str| {
         let mut block = BLOCK.to_vec();
-        // `content-length` of the static table, not indexed.
+        // `content-length` from the static table, without indexing.
         block.extend([0x0f, 0x0d, u8::try_from(length.len()).unwrap()]);
         block.extend(length.as_bytes());
         raw_frame(kind::HEADERS, HEADERS_DONE, stream, &block)
@@ -466,14 +467,14 @@ fn early_response_resets_only_long_uploads() {
         core.send_plain_head(stream, 405, std::iter::empty());
         core.finish(stream, End::Body);
         assert_eq!(output(&mut core), want, "{length} bytes");
-        // What was on its way is ignored, and nobody is told anything.
+        // In-flight data is ignored and produces neither events nor output.
         let rest = raw_frame(kind::DATA, flag::END_STREAM, stream, &[0; 14]);
         assert_eq!(feed(&mut core, &rest), [""; 0]);
         assert_eq!(output(&mut core), [""; 0], "{length} bytes");
     }
 }
 
-/// Rust's h2 ends a connection with more than a hundred small frames that nobody has read yet.
+/// The `h2` crate closes a connection that has more than 100 unread small frames.
 #[test]
 fn coalesces_small_messages_into_unwritten_frame() {
     let mut core = core();
@@ -489,7 +490,7 @@ fn coalesces_small_messages_into_unwritten_frame() {
     let coalesced = format!("data 1 {}", first + second);
     let want = ["headers 1", &coalesced, "headers 3", &format!("data 3 {other}")];
     assert_eq!(output(&mut core), [&want[..], &[&format!("data 1 {third}")]].concat());
-    // What has left, even in part, is not touched.
+    // A partially written frame is not extended.
     send(&mut core, 1, "first");
     core.consume_output(3);
     send(&mut core, 1, "second");
@@ -497,7 +498,7 @@ fn coalesces_small_messages_into_unwritten_frame() {
     core.consume_output(core.output().len());
     send(&mut core, 1, "first");
     assert_eq!(output(&mut core), [format!("data 1 {first}")]);
-    // Nor does a frame grow beyond the largest.
+    // A frame is not extended beyond the maximum frame size.
     let large = Bytes::from(vec![b'x'; 9_000]);
     core.send_message(1, large.clone());
     core.send_message(1, large);
@@ -520,6 +521,6 @@ fn resets_after_response_are_not_rate_limited() {
             feed(&mut core, &reset(stream));
         }
         let got_goaway = output(&mut core).iter().any(|frame| frame.starts_with("goaway"));
-        assert_eq!(got_goaway, expects_goaway, "answered: {has_response}");
+        assert_eq!(got_goaway, expects_goaway, "has response: {has_response}");
     }
 }

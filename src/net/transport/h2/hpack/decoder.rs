@@ -1,19 +1,19 @@
-//! Decoder of header blocks with its dynamic table.
+//! The HPACK decoder and its dynamic table.
 //!
 //! Invariants:
-//! - the table never holds more than its size limit, whatever the peer sends;
-//! - `generation` changes whenever the table does, so a block that was decoded without a change
-//!   means the same for as long as the generation stays.
+//! - the table never exceeds its size limit, regardless of input;
+//! - `generation` changes whenever the table does, so a block that did not modify the table decodes
+//!   to the same fields until the generation changes.
 
 use std::{collections::VecDeque, rc::Rc};
 
 use super::{field::Field, huffman, static_table::STATIC_FIELDS};
 
-/// Size of the dynamic table a peer may use before settings: RFC 7541 section 4.2. We announce
-/// no other.
+/// The default dynamic table size (RFC 7541 section 4.2). We never advertise another.
 const TABLE_BYTES_MAX: usize = 4096;
 
-/// A block that cannot be decoded; the connection is lost, since both tables differ from now on.
+/// A malformed header block. This is a connection error, because the two tables are now out of
+/// sync.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HpackError;
 
@@ -44,7 +44,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// With an empty table, as at the start of a connection.
+    /// Creates a decoder with an empty dynamic table.
     pub fn new() -> Self {
         Self {
             statics: STATICS.with(Rc::clone),
@@ -57,14 +57,13 @@ impl Decoder {
         }
     }
 
-    /// Changes with every change of the dynamic table.
+    /// Returns a counter that changes whenever the dynamic table does.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Decodes a whole block into `fields`, which keeps at most `list_bytes_max` bytes as
-    /// counted by RFC 7541 section 4.1. Returns whether the list fitted; the table is right
-    /// either way.
+    /// Decodes a complete block into `fields`, keeping at most `list_bytes_max` bytes as counted by
+    /// RFC 7541 section 4.1. Returns whether the whole list fit. The table is updated either way.
     ///
     /// # Errors
     /// The block is malformed.
@@ -176,7 +175,7 @@ fn read_integer(rest: &mut &[u8], prefix: u32) -> Result<usize, HpackError> {
     Ok(value)
 }
 
-/// Reads a string into `text`, replacing what it held.
+/// Reads a string into `text`, replacing its contents.
 fn read_string(rest: &mut &[u8], text: &mut Vec<u8>) -> Result<(), HpackError> {
     let is_huffman = rest.first().ok_or(HpackError)? & 0x80 != 0;
     let length = read_integer(rest, 7)?;

@@ -1,13 +1,12 @@
-//! Encoder of answers.
+//! The HPACK encoder for responses.
 //!
-//! Answers of a gRPC server repeat two fields, `content-type: application/grpc` and
-//! `grpc-status: 0`. Each goes into the peer's dynamic table the first time it is sent and costs
-//! one byte from then on. Everything else is a literal that leaves the table alone, so the
-//! encoder's state is two numbers.
+//! gRPC responses repeat two fields, `content-type: application/grpc` and `grpc-status: 0`. Each is
+//! added to the peer's dynamic table on first use and takes one byte afterward. All other fields
+//! are unindexed literals, so the encoder only has to track two indexes.
 
-/// Table size a peer allows before settings.
+/// The peer's table size before its SETTINGS frame.
 const TABLE_BYTES_DEFAULT: u32 = 4096;
-/// What the two fields need: name, value and 32 bytes each. A smaller table is not used at all.
+/// Table size that the two fields need: name, value and 32 bytes each. A smaller table is not used.
 const TABLE_BYTES_NEEDED: u32 = (12 + 16 + 32) + (11 + 1 + 32);
 /// Index of the newest dynamic field.
 const DYNAMIC_FIRST: u8 = 62;
@@ -19,13 +18,13 @@ const STATIC_CONTENT_TYPE: u8 = 31;
 /// The sending half of one connection's header compression.
 pub(crate) struct Encoder {
     table_bytes: u32,
-    /// A smaller table size that the next block must begin with.
+    /// A pending table size update for the start of the next block.
     resize: Option<u32>,
-    /// Fields put into the table so far.
+    /// Number of fields inserted into the table.
     inserted: u8,
-    /// How many fields were in the table once `content-type` was.
+    /// The value of `inserted` after `content-type` was inserted.
     content_type: Option<u8>,
-    /// The same of `grpc-status: 0`.
+    /// The value of `inserted` after `grpc-status: 0` was inserted.
     status_ok: Option<u8>,
 }
 
@@ -40,12 +39,12 @@ impl Encoder {
         }
     }
 
-    /// Obeys the peer's SETTINGS_HEADER_TABLE_SIZE. A larger table is never used.
+    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE. Increases are ignored.
     pub(crate) fn set_table_bytes(&mut self, bytes: u32) {
         if bytes >= self.table_bytes {
             return;
         }
-        // Not worth a partial table: give it up as a whole.
+        // Disable the table if it cannot hold both fields.
         self.table_bytes = if bytes < TABLE_BYTES_NEEDED { 0 } else { bytes };
         self.resize = Some(self.table_bytes);
         if self.table_bytes == 0 {
@@ -53,14 +52,14 @@ impl Encoder {
         }
     }
 
-    /// Begins a block; every block starts here.
+    /// Must be called at the start of every block.
     fn start_block(&mut self, out: &mut Vec<u8>) {
         if let Some(bytes) = self.resize.take() {
             put_integer(out, 0x20, 5, bytes as usize);
         }
     }
 
-    /// `:status 200` and the content type of gRPC.
+    /// Encodes `:status: 200` and the gRPC content type.
     pub(crate) fn grpc_head(&mut self, out: &mut Vec<u8>) {
         self.start_block(out);
         out.push(STATUS_200);
@@ -77,7 +76,7 @@ impl Encoder {
         }
     }
 
-    /// `grpc-status: 0` as trailers.
+    /// Encodes the trailer `grpc-status: 0`.
     pub(crate) fn trailers_ok(&mut self, out: &mut Vec<u8>) {
         self.start_block(out);
         if let Some(position) = self.status_ok {
@@ -93,19 +92,19 @@ impl Encoder {
         }
     }
 
-    /// Trailers of an answer that is not OK. `message` is percent-encoded already.
+    /// Encodes error trailers. `message` must already be percent-encoded.
     pub(crate) fn trailers(&mut self, out: &mut Vec<u8>, code: &str, message: &[u8]) {
         self.start_block(out);
         put_literal(out, b"grpc-status", code.as_bytes());
         put_literal(out, b"grpc-message", message);
     }
 
-    /// A field after others of the same block.
+    /// Appends a field to the current block.
     pub(crate) fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
         put_literal(out, name, value);
     }
 
-    /// Begins the head of a plain HTTP answer.
+    /// Starts the header block of a plain HTTP response.
     pub(crate) fn plain_head(&mut self, out: &mut Vec<u8>, status: u16) {
         self.start_block(out);
         if status == 200 {
@@ -117,7 +116,7 @@ impl Encoder {
     }
 }
 
-/// A literal field that is not indexed, with a literal name.
+/// Appends an unindexed literal field with a literal name.
 fn put_literal(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.push(0);
     put_string(out, name);

@@ -1,9 +1,9 @@
-//! One header field, read once and understood once.
+//! A decoded and classified header field.
 //!
-//! A field in the dynamic table is shared by every request that names it, so what it means is
-//! found out when it enters the table, not for each request.
+//! A field in the dynamic table is shared by all requests that reference it, so it is classified
+//! once on insertion instead of per request.
 
-/// What a request field means to this server.
+/// The classification of a request header field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FieldKind {
     Method,
@@ -19,13 +19,13 @@ pub(crate) enum FieldKind {
     HasLeader,
     ClientVersion,
     Durability,
-    /// A regular field without a meaning here.
+    /// A regular field with no special handling.
     Other,
-    /// A field that may not be in a request: RFC 9113 section 8.2.
+    /// A field that is not allowed in a request (RFC 9113 section 8.2).
     Malformed,
 }
 
-/// A field's name and value in one allocation, with its meaning.
+/// A header field. The name and value share one allocation.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Field {
     text: Box<[u8]>,
@@ -41,22 +41,22 @@ impl Field {
         Self { text: text.into_boxed_slice(), name_length: name.len(), kind: classify(name, value) }
     }
 
-    /// The name, as it was sent.
+    /// Returns the raw name.
     pub fn name(&self) -> &[u8] {
         self.text.get(..self.name_length).unwrap_or_default()
     }
 
-    /// The value, as it was sent.
+    /// Returns the raw value.
     pub fn value(&self) -> &[u8] {
         self.text.get(self.name_length..).unwrap_or_default()
     }
 
-    /// The value as text; empty when it is not UTF-8.
+    /// Returns the value as a string, or an empty string if it is not UTF-8.
     pub fn value_text(&self) -> &str {
         std::str::from_utf8(self.value()).unwrap_or_default()
     }
 
-    /// Size in the dynamic table and in header list limits: RFC 7541 section 4.1.
+    /// Returns the size that counts toward table and header list limits (RFC 7541 section 4.1).
     pub(crate) fn table_bytes(&self) -> usize {
         self.text.len() + 32
     }
@@ -96,12 +96,12 @@ fn classify(name: &[u8], value: &[u8]) -> FieldKind {
     }
 }
 
-/// A character of names and methods: RFC 9110 section 5.6.2.
+/// Returns whether `byte` is a token character (RFC 9110 section 5.6.2).
 fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Go's clients and others leave letters of other scripts as they are.
+/// Allows non-ASCII bytes, which Go and other clients send unescaped.
 fn is_target(value: &[u8]) -> bool {
     value.iter().all(|byte| byte.is_ascii_graphic() || !byte.is_ascii())
 }
@@ -110,8 +110,8 @@ fn is_visible(value: &[u8]) -> bool {
     value.iter().all(u8::is_ascii_graphic)
 }
 
-/// No character that ends a field. RFC 9113 section 8.2.1 forbids spaces at either end, too, but
-/// clients send metadata with them and etcd takes it.
+/// Rejects NUL, CR and LF. RFC 9113 section 8.2.1 also forbids leading and trailing whitespace, but
+/// clients send it in metadata and etcd accepts it.
 fn is_field_value(value: &[u8]) -> bool {
     !value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n'))
 }

@@ -25,14 +25,15 @@ const SYMBOLS: usize = LENGTHS.len();
 const END_OF_STRING: u16 = 256;
 /// Longest code in bits.
 const LENGTH_MAX: usize = 30;
-/// Codes up to this many bits are found in one look-up; all letters and digits are.
+/// Codes up to this length, which include all letters and digits, are decoded with one table
+/// lookup.
 const SHORT_BITS: u32 = 9;
 
-/// What the short table says about the next [`SHORT_BITS`] bits.
+/// A lookup table entry for the next [`SHORT_BITS`] bits.
 #[derive(Clone, Copy)]
 struct ShortCode {
     symbol: u8,
-    /// Bits to take; 0 says that the code is longer.
+    /// The code length, or 0 if the code is longer than the table covers.
     length: u8,
 }
 
@@ -89,11 +90,11 @@ const fn build() -> Tables {
     tables
 }
 
-/// The text is not valid Huffman coding: bad padding or an end-of-string symbol inside.
+/// Invalid Huffman data: bad padding or an embedded end-of-string symbol.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Invalid;
 
-/// Appends the decoded form of `coded` to `text`. At most 8/5 of the coded length is appended.
+/// Decodes `encoded` and appends it to `text`. The output is at most 8/5 of the input length.
 pub(super) fn decode(encoded: &[u8], text: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut bits: u64 = 0; // the unread bits, right-aligned
     let mut bit_count: u32 = 0;
@@ -122,13 +123,13 @@ pub(super) fn decode(encoded: &[u8], text: &mut Vec<u8>) -> Result<(), Invalid> 
     }
 }
 
-/// The `want` bits after the first unread one, as an index.
+/// Returns the next `count` unread bits as an index.
 #[expect(clippy::cast_possible_truncation, reason = "masked to at most 30 bits")]
 fn peek(bits: u64, bit_count: u32, count: u32) -> usize {
     ((bits >> (bit_count - count)) & ((1 << count) - 1)) as usize
 }
 
-/// Decodes what is left when fewer bits remain than the short table needs.
+/// Decodes the tail of the input, which is shorter than [`SHORT_BITS`].
 fn decode_tail(bits: u64, mut bit_count: u32, text: &mut Vec<u8>) -> Result<(), Invalid> {
     while bit_count >= 5 {
         // Missing bits read as ones, as padding would be.
@@ -144,7 +145,8 @@ fn decode_tail(bits: u64, mut bit_count: u32, text: &mut Vec<u8>) -> Result<(), 
     check_padding(bits, bit_count)
 }
 
-/// Finds a code longer than the short table's, or nothing when the bits end before it does.
+/// Decodes a code longer than [`SHORT_BITS`]. Returns `None` if it is incomplete or is the
+/// end-of-string symbol.
 fn decode_long(bits: u64, bit_count: u32) -> Option<(u8, u32)> {
     for length in SHORT_BITS + 1..=bit_count.min(30) {
         let index = length as usize;
@@ -163,7 +165,7 @@ fn decode_long(bits: u64, bit_count: u32) -> Option<(u8, u32)> {
     None
 }
 
-/// Padding is fewer than eight bits, all ones.
+/// Checks that the padding is fewer than eight bits, all ones.
 fn check_padding(bits: u64, bit_count: u32) -> Result<(), Invalid> {
     let ones = (1_u64 << bit_count.min(63)) - 1;
     if bit_count < 8 && bits & ones == ones { Ok(()) } else { Err(Invalid) }

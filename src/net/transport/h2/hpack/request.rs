@@ -1,7 +1,8 @@
-//! Encoder of gRPC requests, for clients of our own.
+//! The HPACK encoder for the gRPC requests of our own clients.
 //!
-//! The fields that repeat go into the server's dynamic table with the first request; later requests
-//! name them in one byte each. Nothing is ever evicted: what does not fit is spelled out each time.
+//! The first request adds the repeated fields to the server's dynamic table, and later requests
+//! reference them with one byte each. Entries are never evicted; fields that do not fit are always
+//! sent as literals.
 
 use super::{
     encoder::{put_integer, put_string},
@@ -10,11 +11,11 @@ use super::{
 
 /// Dynamic table size both sides start with, in bytes (RFC 7541 section 4.2, RFC 9113 6.5.2).
 pub const TABLE_BYTES: usize = 4096;
-/// What an entry costs beyond its text (RFC 7541 section 4.1).
+/// Per-entry overhead in the dynamic table (RFC 7541 section 4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
-/// The fields every request carries besides method, scheme and path: name, static index of the
-/// name (0: spelled out), value. The authority is filled in per connection.
+/// The fields in every request besides method, scheme and path, as (name, static name index or 0
+/// for a literal, value). The authority is set per connection.
 const COMMON: [(&[u8], usize, &[u8]); 4] = [
     (b":authority", 1, b""),
     (b"content-type", 31, b"application/grpc"),
@@ -26,15 +27,15 @@ const COMMON: [(&[u8], usize, &[u8]); 4] = [
 #[derive(Debug)]
 pub struct RequestEncoder {
     authority: Vec<u8>,
-    /// What was inserted, oldest first: paths as they appear, and the common fields.
+    /// The inserted paths and common fields, oldest first.
     inserted: Vec<(&'static [u8], Vec<u8>)>,
-    /// Bytes the insertions take; never above the server's table.
+    /// Total size of the inserted entries. Never exceeds the server's table size.
     inserted_bytes: usize,
     limit_bytes: usize,
 }
 
 impl RequestEncoder {
-    /// An encoder for a server that allows a dynamic table of `table_bytes`.
+    /// Creates an encoder for a server that allows a dynamic table of `table_bytes`.
     pub fn new(authority: &str, table_bytes: usize) -> Self {
         Self {
             authority: authority.as_bytes().to_vec(),
@@ -44,14 +45,13 @@ impl RequestEncoder {
         }
     }
 
-    /// Renders the block of a call of `path`. The second value tells whether the block changes
-    /// the table: then it must be sent exactly once, and every other block rendered anew.
+    /// Encodes the header block for a call to `path`, and returns whether it modifies the table. If
+    /// it does, it must be sent exactly once, and all other cached blocks must be encoded again.
     pub fn block(&mut self, path: &str) -> (Vec<u8>, bool) {
-        // `:method POST` and `:scheme http` stand in the static table.
+        // `:method: POST` and `:scheme: http` are in the static table.
         let mut block = vec![0x83, 0x86];
         let before = self.inserted.len();
-        // Insertions shift the indices of what is there, so each index is computed at its place in
-        // the block.
+        // Each insertion shifts the existing indexes, so compute them as the block is written.
         self.field(&mut block, b":path", 4, path.as_bytes());
         for (name, index, value) in COMMON {
             let value = if name == b":authority" { self.authority.clone() } else { value.to_vec() };

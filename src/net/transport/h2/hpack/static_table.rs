@@ -1,4 +1,4 @@
-//! The 61 header fields every HPACK peer knows. Source: RFC 7541 appendix A.
+//! The HPACK static table. Source: RFC 7541 appendix A.
 
 /// Name and value of the field with index `i + 1`.
 #[rustfmt::skip]

@@ -1,4 +1,4 @@
-//! Clients that mean harm, and what an innocent one notices of them.
+//! Abusive clients, and their effect on well-behaved ones.
 
 use std::io::Write as _;
 
@@ -14,7 +14,8 @@ use crate::etcd::proto::etcdserverpb as pb;
 
 const ENHANCE_YOUR_CALM: u32 = frame::ErrorCode::EnhanceYourCalm as u32;
 
-/// Sends `piece` again and again until the server ends the connection; returns why.
+/// Sends `frames` repeatedly until the server closes the connection. Returns the GOAWAY code and
+/// reason.
 async fn flood(server: &Server, mut frames: impl FnMut(u32) -> Vec<u8>) -> Option<(u32, String)> {
     let mut client = RawClient::connect(server.address, &[]).await;
     for n in 0..200 {
@@ -118,7 +119,7 @@ fn unread_requests_are_bounded_across_streams() {
                 let start = out.len();
                 out.resize(start + length, 0);
                 if part == 0 {
-                    // A message of a megabyte whose end never comes.
+                    // Declare a 1 MiB message that is never completed.
                     out[start..start + 5].copy_from_slice(&[0, 0, 0x10, 0, 0]);
                 }
             }
@@ -128,7 +129,7 @@ fn unread_requests_are_bounded_across_streams() {
     });
 }
 
-/// Sends DATA in frames as large as they may be.
+/// Appends `bytes` as maximum-size DATA frames.
 fn data(out: &mut Vec<u8>, stream: u32, bytes: &[u8]) {
     for part in bytes.chunks(16_384) {
         FrameHeader { length: part.len(), kind: kind::DATA, flags: 0, stream }.put(out);
@@ -146,7 +147,7 @@ fn unread_messages_count_at_decompressed_size() {
         let length = u32::try_from(compressed.len() - 5).unwrap();
         compressed[1..5].copy_from_slice(&length.to_be_bytes());
         let mut client = RawClient::connect(server.address, &[]).await;
-        // It reads this one and no other.
+        // The service stops reading after this message.
         let last = pb::LeaseKeepAliveRequest { id: 99 };
         for stream in [1, 3] {
             let mut out = call_head(stream, KEEP_ALIVE, &[("grpc-encoding", "gzip")], false);
@@ -176,8 +177,8 @@ fn unfinished_http_requests_are_bounded_across_streams() {
 
 #[test]
 fn unread_responses_apply_backpressure() {
-    // 8 MiB may wait, or 32 MiB of long answers, and the socket's buffers hold some; the rest is never
-    // asked for.
+    // The server queues up to 8 MiB, or 32 MiB of large responses, plus the socket buffers. Further
+    // calls are never started.
     for (response_bytes, responses_max) in [(1 << 20, 32), (4 << 20, 16)] {
         request_without_reading(response_bytes, responses_max);
     }
@@ -211,12 +212,13 @@ fn request_without_reading(response_bytes: i64, responses_max: usize) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        // The server gives up on us after a while without a byte taken.
+        // The server closes the connection after the write stall timeout.
         tokio::time::timeout(Duration::from_secs(20), send_requests).await.unwrap();
         let started = server.services.started.get();
         assert!(
             started < responses_max,
-            "{started} answers of {response_bytes} for one that reads nothing"
+            "{started} responses of {response_bytes} bytes were built for a client that \
+             does not read"
         );
     });
 }

@@ -1,4 +1,4 @@
-//! Calls of an ordinary gRPC client.
+//! Calls from a standard gRPC client.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ fn errors_carry_code_and_message() {
         assert_eq!(status.code(), Code::Unimplemented);
         assert_eq!(status.message(), "unknown method Compact for service etcdserverpb.KV");
 
-        // The connection is as good as before.
+        // The connection is still usable.
         client.put(put("echo", "")).await.unwrap();
     });
 }
@@ -150,7 +150,7 @@ fn slow_stream_reader_uses_bounded_memory() {
         let responses = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
         let mut responses = responses.into_inner();
         let sent = &server.services.sent;
-        // The client grants its window and no more; the service must come to a stop.
+        // The client grants only its initial window, so the service must block.
         let mut before = usize::MAX;
         while before != sent.get() {
             before = sent.get();
@@ -185,7 +185,7 @@ fn unread_request_stream_blocks_client() {
         };
         assert!(tokio::time::timeout(Duration::from_secs(2), flood).await.is_err());
         assert_eq!(server.services.read.get(), 1);
-        // Others are not stopped.
+        // Other clients are unaffected.
         let mut other = KvClient::new(server.channel().await);
         other.put(put("echo", "")).await.unwrap();
         call.abort();

@@ -1,4 +1,4 @@
-//! Requests that are not gRPC, over both protocols.
+//! Non-gRPC requests over HTTP/1.1 and HTTP/2.
 
 use std::{
     future::Future,
@@ -22,7 +22,7 @@ use super::{
     *,
 };
 
-/// HEADERS of a plain request.
+/// Encodes the HEADERS frame of a plain HTTP request.
 pub(super) fn head(stream: u32, method: &str, path: &str, end: bool) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in [(":method", method), (":scheme", "http"), (":path", path)] {
@@ -83,7 +83,8 @@ fn plain_requests_over_http2_reach_the_handler() {
         client.send(&out).await;
         assert_eq!(read_response(&mut client).await.1, b"POST /v3/kv/put one,two");
 
-        // As over HTTP/1.1: nothing is cut off, and none of it makes another path.
+        // As with HTTP/1.1, special characters are escaped and neither truncate nor change the
+        // path.
         for (stream, path, want) in
             [(5, "/a\"<#b?c=\"", "/a%22%3C%23b"), (11, "/\u{e4}`", "/%C3%A4%60")]
         {
@@ -120,7 +121,7 @@ fn http1_requests_reach_the_handler_and_keep_the_connection() {
     });
 }
 
-/// `curl -T -`.
+/// This is how `curl -T -` uploads.
 #[test]
 fn chunked_body_with_expect_continue_keeps_connection() {
     with_server(Limits::default(), async |server| {
@@ -134,7 +135,7 @@ fn chunked_body_with_expect_continue_keeps_connection() {
             socket.write_all(b"3\r\none\r\n0\r\n\r\n").await.unwrap();
             let mut response = Vec::new();
             while !response.ends_with(b"PUT /a one") {
-                assert!(socket.read_buf(&mut response).await.unwrap() > 0, "it has ended");
+                assert!(socket.read_buf(&mut response).await.unwrap() > 0, "connection closed");
             }
             let response = String::from_utf8_lossy(&response).to_lowercase();
             assert!(!response.contains("connection: close"), "{response}");
@@ -171,9 +172,9 @@ fn closes_silent_connection() {
     });
 }
 
-/// Bytes between the two ends of a connection that hold no more.
+/// Capacity of the in-memory pipe.
 const PIPE_BYTES: usize = 1_024;
-/// Time without a byte taken, in these tests.
+/// Write stall timeout in these tests.
 const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn stall_environment() -> (Rc<TestServices>, Rc<Environment>) {
@@ -189,7 +190,7 @@ fn stall_environment() -> (Rc<TestServices>, Rc<Environment>) {
     (services, Rc::new(environment))
 }
 
-/// Takes everything at once and passes it on when flushed, as TLS does with its last record.
+/// Buffers all writes until flushed, as TLS does with its last record.
 pub(super) struct Buffered {
     pub io: DuplexStream,
     pub pending: Vec<u8>,
@@ -231,17 +232,18 @@ impl AsyncWrite for Buffered {
     }
 }
 
-/// Runs a test of one connection whose two ends are in memory.
+/// Runs a test of one in-memory connection.
 pub(super) fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, test);
 }
 
-/// Etcd 3.6.14 bounds the time of heads; the time of answers needs a bound as well.
+/// etcd 3.6.14 added a timeout for request headers. Responses need one too.
 #[test]
 fn stalled_http1_reader_is_disconnected_and_freed() {
     run(async {
-        // In the middle of an answer, and at its end where the rest waits below us, as in TLS.
+        // Stall in the middle of a response, and at its end with the remainder buffered in a lower
+        // layer such as TLS.
         for (response_bytes, is_buffered) in [(1_000_000, false), (1_000_000, true), (2_000, true)]
         {
             let (_services, environment) = stall_environment();
@@ -259,9 +261,9 @@ fn stalled_http1_reader_is_disconnected_and_freed() {
             };
             let context = format!("{response_bytes} bytes, buffered: {is_buffered}");
             tokio::time::timeout(TEST_TIMEOUT / 4, served).await.expect(&context);
-            assert!(started.elapsed() >= STALL_TIMEOUT, "{context}: ended too early");
-            assert_eq!(weak.strong_count(), 0, "{context}: something of it is still there");
-            // The client is still there; it gets what was under way, and the end.
+            assert!(started.elapsed() >= STALL_TIMEOUT, "{context}: closed too early");
+            assert_eq!(weak.strong_count(), 0, "{context}: connection state leaked");
+            // The client still receives the in-flight bytes, followed by EOF.
             let mut rest = Vec::new();
             client.read_to_end(&mut rest).await.unwrap();
             assert!(rest.starts_with(b"HTTP/1.1 201"), "{context}");
@@ -281,12 +283,12 @@ fn slow_http1_reader_gets_full_response() {
         let started = Instant::now();
         let (mut read, mut buffer) = (Vec::new(), [0; 512]);
         while read.len() < 12_000 {
-            // Each pause is shorter than the limit, all together are longer.
+            // Each pause is shorter than the timeout, but their sum is longer.
             tokio::time::sleep(STALL_TIMEOUT / 10).await;
             let count = client.read(&mut buffer).await.unwrap();
-            assert!(count > 0, "cut after {} bytes", read.len());
+            assert!(count > 0, "truncated after {} bytes", read.len());
             read.extend_from_slice(&buffer[..count]);
         }
-        assert!(started.elapsed() > STALL_TIMEOUT, "too quick to tell");
+        assert!(started.elapsed() > STALL_TIMEOUT, "finished too quickly to exercise the timeout");
     });
 }

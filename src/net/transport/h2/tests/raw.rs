@@ -1,4 +1,4 @@
-//! A client that speaks frames, and what an ordinary client does not let us see.
+//! A frame-level client, and tests of behavior that a standard client hides.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -26,7 +26,7 @@ pub(super) struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// A connection on which a test sends whatever it likes.
+/// A connection on which a test can send arbitrary frames.
 pub(super) struct RawClient {
     socket: TcpStream,
     received: BytesMut,
@@ -48,12 +48,12 @@ impl RawClient {
         self.socket.write_all(bytes).await.unwrap();
     }
 
-    /// Sends until the server closes or `bytes` are sent.
+    /// Sends `bytes`. Returns false if the server has closed the connection.
     pub(super) async fn try_send(&mut self, bytes: &[u8]) -> bool {
         self.socket.write_all(bytes).await.is_ok()
     }
 
-    /// The next frame; `None` at the connection's end.
+    /// Returns the next frame, or `None` once the connection is closed.
     pub(super) async fn frame(&mut self) -> Option<Frame> {
         loop {
             if let Some(head) = FrameHeader::parse(&self.received)
@@ -69,7 +69,7 @@ impl RawClient {
         }
     }
 
-    /// The next frame of one kind, others skipped.
+    /// Returns the next frame of type `kind`, skipping others.
     pub(super) async fn frame_of(&mut self, kind: u8) -> Option<Frame> {
         loop {
             let frame = self.frame().await?;
@@ -79,7 +79,7 @@ impl RawClient {
         }
     }
 
-    /// Code and text of the GOAWAY that ends the connection.
+    /// Returns the error code and debug data of the next GOAWAY.
     pub(super) async fn goaway(&mut self) -> Option<(u32, String)> {
         let frame = self.frame_of(kind::GOAWAY).await?;
         let code = frame::read_u32(&frame.payload[4..]).unwrap();
@@ -94,7 +94,7 @@ impl RawClient {
         fields.iter().map(|field| (text(field.name()), text(field.value()))).collect()
     }
 
-    /// Status code of the next trailers.
+    /// Returns the gRPC status code and message of the next trailers.
     pub(super) async fn grpc_status(&mut self) -> Option<(String, String)> {
         loop {
             let frame = self.frame_of(kind::HEADERS).await?;
@@ -110,7 +110,7 @@ impl RawClient {
     }
 }
 
-/// HEADERS of a call, without the table.
+/// Encodes the HEADERS frame of a gRPC call without HPACK indexing.
 pub(super) fn call_head(stream: u32, path: &str, extra: &[(&str, &str)], end: bool) -> Vec<u8> {
     let mut block = Vec::new();
     let fixed = [
@@ -134,7 +134,7 @@ pub(super) fn call_head(stream: u32, path: &str, extra: &[(&str, &str)], end: bo
     out
 }
 
-/// DATA with one message.
+/// Encodes a DATA frame with one message.
 pub(super) fn message(stream: u32, message: &impl Message, end: bool) -> Vec<u8> {
     let message = message.encode_to_vec();
     let flags = if end { flag::END_STREAM } else { 0 };
@@ -189,7 +189,7 @@ fn reset_or_disconnect_cancels_call() {
     });
 }
 
-/// Name, path, metadata, body; code and text of the answer.
+/// Name, path, metadata, body, and the expected status code and message.
 type RuleCase<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a [u8], &'a str, &'a str);
 
 #[test]
@@ -299,7 +299,7 @@ fn drain_sends_two_goaways_and_finishes_calls() {
         let first = client.frame_of(kind::GOAWAY).await.unwrap();
         assert_eq!(frame::read_u32(&first.payload), Some((1 << 31) - 1));
         let ping = client.frame_of(kind::PING).await.unwrap();
-        // A call that crossed the announcement still counts.
+        // A call that races with the first GOAWAY is still served.
         let mut out = put(3, "echo");
         frame::put_ping(&mut out, ping.payload.try_into().unwrap(), true);
         out.extend_from_slice(&put(5, "echo"));

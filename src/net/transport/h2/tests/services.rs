@@ -1,4 +1,4 @@
-//! Services that do as the test says.
+//! Fake services whose behavior is selected by the request.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
 /// Size of one message of the snapshot stream.
 pub(in super::super) const CHUNK_BYTES: usize = 64 << 10;
 
-/// Counts what happens to calls.
+/// Fake services that record call statistics.
 #[derive(Default)]
 pub(in super::super) struct TestServices {
-    /// Calls whose future exists.
+    /// Number of calls in progress.
     pub running: Cell<usize>,
-    /// Calls that were asked for.
+    /// Total number of calls started.
     pub started: Cell<usize>,
-    /// Messages handed over by streaming calls.
+    /// Messages sent by streaming calls.
     pub sent: Cell<usize>,
     /// Messages read by streaming calls.
     pub read: Cell<usize>,
@@ -34,7 +34,7 @@ pub(in super::super) struct TestServices {
     pub context: Cell<Option<CallContext>>,
 }
 
-/// Counts a call while it lives.
+/// Counts a call as running until dropped.
 struct Running(Rc<TestServices>);
 
 impl Running {
@@ -94,7 +94,8 @@ impl Services for Rc<TestServices> {
     }
 }
 
-/// `sleep` never answers, `nap` answers later, `fail` fails; others give the value back.
+/// The key selects the behavior: `sleep` never responds, `nap` responds after a delay, and `fail`
+/// fails. Responses echo the value.
 async fn put(request: Bytes) -> Result<Bytes, Status> {
     let request = pb::PutRequest::decode(request).unwrap();
     match request.key.as_ref() {
@@ -107,7 +108,7 @@ async fn put(request: Bytes) -> Result<Bytes, Status> {
     Ok(pb::PutResponse { prev_kv, ..Default::default() }.encode_to_vec().into())
 }
 
-/// A value of `limit` bytes.
+/// Returns a value of `limit` bytes.
 fn range(request: &Bytes) -> Result<Bytes, Status> {
     let request = pb::RangeRequest::decode(request.clone()).unwrap();
     let value = vec![b'v'; usize::try_from(request.limit).unwrap()].into();
@@ -115,7 +116,7 @@ fn range(request: &Bytes) -> Result<Bytes, Status> {
     Ok(pb::RangeResponse { kvs, ..Default::default() }.encode_to_vec().into())
 }
 
-/// 160 chunks of 64 KiB.
+/// Streams 160 chunks of 64 KiB.
 async fn snapshot(
     running: Running,
     mut requests: mpsc::Receiver<Bytes>,
@@ -132,7 +133,7 @@ async fn snapshot(
     Ok(())
 }
 
-/// Echoes; id 13 fails, id 99 reads no further.
+/// Echoes each request. ID 13 fails, and ID 99 stops reading.
 async fn keep_alive(
     running: Running,
     mut requests: mpsc::Receiver<Bytes>,
@@ -154,7 +155,7 @@ async fn keep_alive(
 }
 
 impl HttpHandler for Rc<TestServices> {
-    /// Echoes method, path and body; `/big` answers with as many bytes as the query says.
+    /// Echoes method, path and body. `/big?N` responds with N bytes.
     fn handle(
         &self,
         request: Request<HttpBody>,

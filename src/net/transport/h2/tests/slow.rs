@@ -1,4 +1,4 @@
-//! Clients that take their answers by crumbs, and slow ones that mean no harm.
+//! Slow-read attacks, and legitimate slow clients.
 
 use std::time::Instant;
 
@@ -13,13 +13,13 @@ use super::{
 };
 use crate::etcd::proto::etcdserverpb as pb;
 
-/// Bytes between the two ends of a connection in memory.
+/// Capacity of the in-memory pipe.
 const PIPE_BYTES: usize = 1_024;
-/// Pause between two crumbs.
+/// Interval between single-byte reads or window updates.
 const TRICKLE_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes of a long answer.
+/// Size of a large response.
 const LARGE_BYTES: i64 = 1_000_000;
-/// The largest window of HTTP/2.
+/// The maximum HTTP/2 window size.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 
 const ENHANCE_YOUR_CALM: u32 = frame::ErrorCode::EnhanceYourCalm as u32;
@@ -48,15 +48,15 @@ fn window(stream: u32, bytes: u32) -> Vec<u8> {
     out
 }
 
-/// Preface, settings and windows that are never in the way, then `request`.
+/// Prefixes `request` with the preface, settings and maximum flow-control windows.
 fn with_max_windows(request: &[u8]) -> Vec<u8> {
     let mut out = frame::PREFACE.to_vec();
     frame::put_settings(&mut out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
     [out, window(0, WINDOW_MAX - 65_535), request.to_vec()].concat()
 }
 
-/// Sends `request` over `client` and takes a byte of the answer now and then, until the server
-/// ends the connection at its other end, `io`.
+/// Sends `request` over `client` and reads the response one byte at a time. Checks that the server,
+/// which runs on `io`, closes the connection.
 async fn assert_trickler_disconnected<IO>(
     context: &str,
     request: &[u8],
@@ -86,12 +86,12 @@ async fn assert_trickler_disconnected<IO>(
     let started = Instant::now();
     let served = connection::serve(Box::new(io), ConnectionInfo::default(), environment);
     tokio::time::timeout(TEST_TIMEOUT / 4, served).await.expect(context);
-    assert!(started.elapsed() >= window, "{context}: ended too early");
-    assert_eq!(weak.strong_count(), 0, "{context}: something of it is still there");
+    assert!(started.elapsed() >= window, "{context}: closed too early");
+    assert_eq!(weak.strong_count(), 0, "{context}: connection state leaked");
     reader.abort();
 }
 
-/// Bytes of a stream's answer up to its end.
+/// Reads a stream's response to the end and returns its size.
 async fn read_response(client: &mut RawClient, stream: u32) -> usize {
     let mut bytes = 0;
     loop {
@@ -101,7 +101,7 @@ async fn read_response(client: &mut RawClient, stream: u32) -> usize {
             kind::HEADERS if frame.head.stream == stream && frame.head.has(flag::END_STREAM) => {
                 return bytes;
             }
-            kind::RST_STREAM | kind::GOAWAY => panic!("ended after {bytes} bytes"),
+            kind::RST_STREAM | kind::GOAWAY => panic!("aborted after {bytes} bytes"),
             _ => {}
         }
     }
@@ -119,7 +119,8 @@ fn trickling_reader_is_disconnected_and_freed() {
         for (name, request) in requests {
             let (client, io) = tokio::io::duplex(PIPE_BYTES);
             assert_trickler_disconnected(name, &request, client, io, limits()).await;
-            // As in TLS, where what the last flush passes on is not seen: it has the stall timeout.
+            // As with TLS, progress within the last flush is invisible, so the stall timeout
+            // applies.
             let (client, io) = tokio::io::duplex(PIPE_BYTES);
             let io = Buffered { io, pending: Vec::new() };
             let limits = Limits { write_stall_timeout: Duration::from_millis(300), ..limits() };
@@ -135,8 +136,8 @@ fn trickling_reader_is_disconnected_and_freed() {
     });
 }
 
-/// Asks and then opens the window of `crumbs` (a stream, or 0 for the connection) byte by byte
-/// until `end`, a kind of frame, comes.
+/// Opens the window of `stream` (0 for the connection) one byte at a time until a frame of type
+/// `end` arrives.
 async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Frame {
     let started = Instant::now();
     let mut pause = tokio::time::interval(TRICKLE_INTERVAL);
@@ -144,7 +145,7 @@ async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Fr
         loop {
             tokio::select! {
                 frame = client.frame() => {
-                    let frame = frame.expect("the connection lives");
+                    let frame = frame.expect("connection closed");
                     if frame.head.kind == end {
                         return frame;
                     }
@@ -153,8 +154,10 @@ async fn trickle_window(client: &mut RawClient, stream: u32, end: u8) -> raw::Fr
             }
         }
     };
-    let frame = tokio::time::timeout(TEST_TIMEOUT / 4, wait).await.expect("it is ended");
-    assert!(started.elapsed() >= limits().read_rate_window, "ended too early");
+    let frame = tokio::time::timeout(TEST_TIMEOUT / 4, wait)
+        .await
+        .expect("server should abort the response");
+    assert!(started.elapsed() >= limits().read_rate_window, "aborted too early");
     frame
 }
 
@@ -212,7 +215,7 @@ fn alternating_window_updates_do_not_extend_deadline() {
         let settings = [(setting::INITIAL_WINDOW_SIZE, 65_535)];
         let mut client = RawClient::connect(server.address, &settings).await;
         client.send(&call(1)).await;
-        // Both windows are used up; neither stays closed for as long as the limit.
+        // Both windows are exhausted, but neither stays closed for a full pace window.
         let pause = limits().read_rate_window / 2;
         let mut next = tokio::time::interval(pause);
         let mut turn = 0;
@@ -230,7 +233,9 @@ fn alternating_window_updates_do_not_extend_deadline() {
                 }
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT / 4, wait).await.expect("it is ended");
+        tokio::time::timeout(TEST_TIMEOUT / 4, wait)
+            .await
+            .expect("server should abort the response");
     });
 }
 
@@ -251,16 +256,19 @@ fn slow_reader_above_minimum_rate_gets_full_response() {
                     client.send(&window(1, bytes)).await;
                 }
                 kind::HEADERS if frame.head.has(flag::END_STREAM) => break,
-                kind::RST_STREAM | kind::GOAWAY => panic!("ended after {got} bytes"),
+                kind::RST_STREAM | kind::GOAWAY => panic!("aborted after {got} bytes"),
                 _ => {}
             }
         }
         assert!(got > usize::try_from(LARGE_BYTES).unwrap());
-        assert!(started.elapsed() > limits().read_rate_window, "too quick to tell");
+        assert!(
+            started.elapsed() > limits().read_rate_window,
+            "finished too quickly to exercise the rate limit"
+        );
     });
 }
 
-/// A put beside ten readers of 5 MB once waited until most of them had theirs.
+/// Regression test: a put used to wait behind most of ten concurrent 5 MB responses.
 #[test]
 fn blocked_large_responses_do_not_delay_small_calls() {
     with_server(Limits::default(), async |server| {
@@ -277,7 +285,7 @@ fn blocked_large_responses_do_not_delay_small_calls() {
     });
 }
 
-/// Etcd keeps a watch whose application does not read for as long as it lasts.
+/// etcd keeps a watch open indefinitely even if the application stops reading.
 #[test]
 fn paused_streaming_call_stays_open() {
     with_server(limits(), async |server| {
@@ -293,7 +301,7 @@ fn paused_streaming_call_stays_open() {
             got += client.frame_of(kind::DATA).await.unwrap().head.length;
         }
         tokio::time::sleep(3 * limits().read_rate_window).await;
-        // Others of the connection are answered, and the call goes on where it was.
+        // Other calls on the connection are served, and the stream resumes where it stopped.
         client.send(&put(3, "echo")).await;
         assert!(read_response(&mut client, 3).await > 0);
         client
@@ -303,8 +311,8 @@ fn paused_streaming_call_stays_open() {
     });
 }
 
-/// A stream that waited for room goes on when there is some, though its client says nothing: with wide
-/// windows it need not.
+/// A stream blocked on buffer capacity must resume without client input, because a client with
+/// large windows sends nothing.
 #[test]
 fn stream_resumes_without_client_frames() {
     run(async {

@@ -1,7 +1,7 @@
-//! The image of the process that holds a pod together: it does nothing, for ever.
+//! The built-in pause image, whose process holds a pod's namespaces.
 //!
-//! Made here, so that a node needs no registry for it. The program is a page of machine code: it has its children reaped
-//! by the kernel and sleeps.
+//! It is generated here so that a node needs no registry for it. The executable is a few
+//! instructions that make the kernel reap its children and then sleep forever.
 
 use std::{io::Write as _, path::Path};
 
@@ -11,13 +11,13 @@ use tokio::process::Command;
 
 use crate::{Error, io_error};
 
-/// Its name.
+/// The image reference.
 pub(super) const IMAGE: &str = "tripod.local/pause:1";
-/// Where the program is loaded.
+/// Virtual address of the executable's only segment.
 const LOAD_ADDRESS: u64 = 0x40_0000;
 const HEADER_BYTES: u64 = 64 + 56;
 
-/// `sigaction(SIGCHLD, SIG_IGN)`, then `pause()` again and again; behind it the action.
+/// `sigaction(SIGCHLD, SIG_IGN)`, then `pause()` in a loop, followed by the `sigaction` struct.
 const CODE: &[u8] = &[
     0xb8, 0x0d, 0, 0, 0, // mov eax, 13
     0xbf, 0x11, 0, 0, 0, // mov edi, 17
@@ -33,23 +33,23 @@ const CODE: &[u8] = &[
 ];
 const MACHINE: (u16, &str) = (62, "amd64");
 
-/// A program with one segment: headers and code.
+/// Builds an ELF executable with one segment that holds the headers and the code.
 fn executable() -> Vec<u8> {
     let length = HEADER_BYTES + CODE.len() as u64;
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let mut put = |bytes: &[u8]| file.extend_from_slice(bytes);
-    put(&2_u16.to_le_bytes()); // a program
+    put(&2_u16.to_le_bytes()); // ET_EXEC
     put(&MACHINE.0.to_le_bytes());
     put(&1_u32.to_le_bytes());
-    put(&(LOAD_ADDRESS + HEADER_BYTES).to_le_bytes()); // where it begins
+    put(&(LOAD_ADDRESS + HEADER_BYTES).to_le_bytes()); // entry point
     put(&64_u64.to_le_bytes()); // program headers
     put(&0_u64.to_le_bytes()); // no sections
     put(&0_u32.to_le_bytes());
     for half in [64_u16, 56, 1, 64, 0, 0] {
         put(&half.to_le_bytes());
     }
-    put(&1_u32.to_le_bytes()); // loaded
-    put(&5_u32.to_le_bytes()); // read and run
+    put(&1_u32.to_le_bytes()); // PT_LOAD
+    put(&5_u32.to_le_bytes()); // PF_R | PF_X
     for word in [0, LOAD_ADDRESS, LOAD_ADDRESS, length, length, 0x1000] {
         put(&word.to_le_bytes());
     }
@@ -57,7 +57,7 @@ fn executable() -> Vec<u8> {
     file
 }
 
-/// An archive with these files.
+/// Builds a tar archive from (name, mode, content) entries.
 fn tar_archive(files: &[(&str, u32, &[u8])]) -> Vec<u8> {
     let mut tar = Vec::new();
     for (name, mode, bytes) in files {
@@ -85,7 +85,7 @@ fn tar_archive(files: &[(&str, u32, &[u8])]) -> Vec<u8> {
     tar
 }
 
-/// The image in the form that engines import.
+/// Builds the image as an OCI layout archive.
 fn image() -> Vec<u8> {
     let digest = |bytes: &[u8]| {
         Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
@@ -119,7 +119,7 @@ fn image() -> Vec<u8> {
     ])
 }
 
-/// Hands the image to the engine.
+/// Imports the image into containerd.
 pub(super) async fn import(socket: &Path, dir: &Path) -> Result<(), Error> {
     let path = dir.join("pause.tar");
     let mut file =
@@ -137,9 +137,7 @@ pub(super) async fn import(socket: &Path, dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(Error::Preflight(format!(
-        "containerd does not take the image that holds pods together: {stderr}"
-    )))
+    Err(Error::Preflight(format!("failed to import the pause image into containerd: {stderr}")))
 }
 
 #[cfg(test)]
@@ -156,7 +154,7 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         let mut child = std::process::Command::new(&path).spawn().unwrap();
         std::thread::sleep(Duration::from_millis(100));
-        assert!(child.try_wait().unwrap().is_none(), "it ended by itself");
+        assert!(child.try_wait().unwrap().is_none(), "pause process exited");
         child.kill().unwrap();
         child.wait().unwrap();
     }

@@ -1,6 +1,6 @@
-//! Names of the cluster, and the way to everybody else's.
+//! Cluster DNS server, which forwards all other names upstream.
 //!
-//! `answer` is a plain function of services and endpoints; the rest is sockets.
+//! `resolve` is a pure function of Services and EndpointSlices; the rest of the module is I/O.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -22,29 +22,29 @@ use tripod_kube_api::meta::{items, text};
 
 use super::{Network, State};
 
-/// How long answers may be kept, in seconds.
+/// TTL of cluster records, in seconds.
 const TTL_S: u32 = 5;
-/// Time for another server to answer.
+/// Timeout for a query to an upstream server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest message over UDP that is taken, in bytes.
+/// Maximum size of a UDP message.
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// What stands before the question.
+/// Size of the DNS header.
 const HEADER_BYTES: usize = 12;
-/// What an old client takes over UDP.
+/// Maximum UDP response size for clients without EDNS.
 const UDP_BYTES_MAX: usize = 512;
 
-/// What the cluster says to a question.
+/// Result of looking up a name in the cluster.
 #[derive(Debug, PartialEq)]
 enum Lookup {
-    /// These records; none if the name has none of that kind.
+    /// The matching records. Empty if the name has none of the requested type.
     Records(Vec<RData<'static>>),
     /// No such name.
     NxDomain,
-    /// The name is somebody else's.
+    /// The name is outside the cluster domain.
     Forward,
 }
 
-/// Endpoints of a service: address, name of the pod in the service, ports by name.
+/// Returns a Service's ready endpoints as (address, hostname, slice).
 fn endpoints<'a>(
     state: &'a State,
     namespace: &'a str,
@@ -69,12 +69,12 @@ fn endpoints<'a>(
     })
 }
 
-/// A name that holds its own text.
+/// Parses a domain name into an owned `Name`.
 fn owned_name(name: &str) -> Option<Name<'static>> {
     Name::new(name.trim_end_matches('.')).ok().map(Name::into_owned)
 }
 
-/// Answers a question about a name without its last dot, in lower case.
+/// Resolves a lowercase name without a trailing dot.
 fn resolve(state: &State, domain: &str, name: &str, qtype: QTYPE) -> Lookup {
     if let Some(reversed) = name.strip_suffix(".in-addr.arpa") {
         return reverse(state, domain, reversed);
@@ -179,11 +179,11 @@ fn reverse(state: &State, domain: &str, reversed: &str) -> Lookup {
     }
 }
 
-/// Puts another kind of record into a question for one that the library does not know; where the kind stands, and which it
-/// was. The cluster has records of neither.
+/// Replaces a query type that `simple_dns` cannot parse with NULL, and returns its offset and
+/// original value. The cluster has no records of either type.
 fn mask_unknown_qtype(question: &mut [u8]) -> Option<(usize, [u8; 2])> {
     let mut offset = HEADER_BYTES;
-    // Each label follows its length; an empty one ends the name.
+    // Labels are length-prefixed, and an empty label ends the name.
     loop {
         match usize::from(*question.get(offset)?) {
             0 => break,
@@ -200,7 +200,7 @@ fn mask_unknown_qtype(question: &mut [u8]) -> Option<(usize, [u8; 2])> {
     Some((offset, original))
 }
 
-/// Answers one message; whoever knows more is asked.
+/// Builds the response to one query, forwarding it upstream if necessary.
 async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     let mut question = bytes.to_vec();
     let masked = mask_unknown_qtype(&mut question);
@@ -208,7 +208,7 @@ async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8
     let encode = |response: &Packet<'_>| {
         let mut bytes = response.build_bytes_vec_compressed().ok()?;
         if let Some((offset, original)) = masked {
-            // The answer begins with the question, as long as it was.
+            // The response repeats the question at the same offset.
             bytes.get_mut(offset..offset + 2)?.copy_from_slice(&original);
         }
         Some(bytes)
@@ -237,7 +237,7 @@ async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8
     *response.rcode_mut() = code;
     response.questions.push(query);
     for data in records {
-        // Clients do not ask again for what a name stands for.
+        // Stub resolvers do not follow CNAMEs, so include the target's records.
         let target_records = match &data {
             RData::CNAME(target) if qtype != QTYPE::TYPE(TYPE::CNAME) => {
                 resolve_cname(network, &target.0, qtype, request.id()).await
@@ -252,19 +252,19 @@ async fn respond(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8
     if !is_udp || encoded.len() <= size_max {
         return Some(encoded);
     }
-    // Too long for a datagram: the client comes again over TCP.
+    // Too large for UDP: set TC so that the client retries over TCP.
     response.answers.clear();
     response.set_flags(PacketFlag::TRUNCATION);
     encode(&response)
 }
 
-/// What the cluster knows now.
+/// Resolves a name against the current cluster state.
 fn look_up(network: &Network, name: &Name<'_>, qtype: QTYPE) -> Lookup {
     let state = network.state.read().unwrap_or_else(PoisonError::into_inner);
     resolve(&state, &network.config.domain, &name.to_string().to_lowercase(), qtype)
 }
 
-/// The records of a name that another one stands for.
+/// Returns the records of a CNAME target.
 async fn resolve_cname(
     network: &Network,
     name: &Name<'static>,
@@ -290,7 +290,7 @@ async fn resolve_cname(
     }
 }
 
-/// Asks the servers of this machine.
+/// Forwards a query to the host's name servers.
 async fn forward(network: &Network, bytes: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let servers = config.lines().filter_map(|line| {
@@ -326,14 +326,14 @@ async fn exchange(socket: &mut TcpStream, bytes: &[u8]) -> Option<Vec<u8>> {
     Some(response)
 }
 
-/// Never returns.
+/// Serves DNS over UDP and TCP. Never returns.
 pub(super) async fn serve(network: &Network) {
     let address = (network.config.dns, 53);
     let (udp, tcp) = loop {
         match (UdpSocket::bind(address).await, TcpListener::bind(address).await) {
             (Ok(udp), Ok(tcp)) => break (Arc::new(udp), tcp),
             (Err(error), _) | (_, Err(error)) => {
-                tracing::warn!(%error, address = %address.0, "names of the cluster are not resolved yet");
+                tracing::warn!(%error, address = %address.0, "failed to bind cluster DNS server; retrying");
                 sleep(UPSTREAM_TIMEOUT).await;
             }
         }
@@ -391,7 +391,7 @@ mod tests {
         assert_eq!(mask_unknown_qtype(&mut question), Some((offset, [0, 52])));
         let name = Packet::parse(&question).unwrap().questions[0].qname.to_string();
         assert_eq!(name, "web.shop.svc.cluster.local");
-        // Cut short, and a name without an end.
+        // A truncated question and an unterminated name.
         assert_eq!(mask_unknown_qtype(&mut question[..offset + 1]), None);
         assert_eq!(mask_unknown_qtype(&mut [63; 40]), None);
     }
@@ -416,7 +416,7 @@ mod tests {
         assert_eq!(query("example.com", TYPE::A), Lookup::Forward);
         let Lookup::Records(ports) = query("_http._tcp.web.shop.svc.cluster.local", TYPE::SRV)
         else {
-            panic!("it has a port")
+            panic!("expected SRV records")
         };
         assert_eq!(ports.len(), 1);
         assert!(

@@ -1,6 +1,6 @@
-//! The way of pods to the API server: through this agent, to whichever member answers.
+//! TCP proxy from pods to the first reachable API server.
 //!
-//! So it works from a pod also where members listen on this machine alone, and goes on when one of them dies.
+//! It lets pods reach members that listen only on loopback, and fails over when a member is down.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use tokio::{
 
 use super::Network;
 
-/// The port beside the DNS address.
+/// Port of the proxy on the cluster DNS address.
 pub(super) const PORT: u16 = 6443;
-/// Time for a member to take a connection.
+/// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Never returns.
+/// Runs the proxy. Never returns.
 pub(super) async fn serve(network: &Network) {
     let listener = loop {
         match TcpListener::bind((network.config.dns, PORT)).await {
             Ok(listener) => break listener,
             Err(error) => {
-                tracing::warn!(%error, "pods cannot reach the API server yet");
+                tracing::warn!(%error, "failed to bind API server proxy; retrying");
                 sleep(CONNECT_TIMEOUT).await;
             }
         }

@@ -1,4 +1,4 @@
-//! The rules for services as one text: what the kernel gets in one piece.
+//! Renders the nftables ruleset for Services, which the kernel applies atomically.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,30 +12,31 @@ use tripod_kube_api::meta::{items, text};
 
 use super::{BRIDGE, NetworkConfig, State, proxy};
 
-/// Packets that come back only if they seem to come from this node.
+/// Marks packets to masquerade so that replies return through this node.
 const MASQUERADE_MARK: &str = "0x4000";
 
-/// What the rules follow from.
+/// Inputs to the ruleset.
 pub(super) struct Input<'a> {
     pub(super) state: &'a State,
     pub(super) config: &'a NetworkConfig,
-    /// This machine's address.
+    /// This node's address.
     pub(super) node: Ipv4Addr,
-    /// Its name.
+    /// This node's name.
     pub(super) name: &'a str,
-    /// The kernel applies rules also between pods of one bridge.
+    /// Whether netfilter sees traffic between pods on the same bridge.
     pub(super) has_bridge_netfilter: bool,
 }
 
-/// A place where a service answers.
+/// Address and port of a Service backend.
 type Endpoint = (Ipv4Addr, u64);
 
-/// The IPv4 addresses of a list. Whoever may write services or endpoints writes them: nothing else may get among the rules.
+/// Parses a list of IPv4 addresses, skipping anything else. The values are user-controlled, so this
+/// prevents rule injection.
 fn addresses<'a>(object: &'a Value, path: &'a str) -> impl Iterator<Item = Ipv4Addr> + 'a {
     items(object, path).filter_map(|address| address.as_str()?.parse().ok())
 }
 
-/// Where a port of a service leads, on this node first if it must.
+/// Returns the backends of a Service port, restricted to this node if `local_only` is set.
 fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool) -> Vec<Endpoint> {
     let (namespace, name) = (text(service, "metadata.namespace"), text(service, "metadata.name"));
     if namespace == "default" && name == "kubernetes" {
@@ -73,17 +74,18 @@ fn endpoints(input: &Input<'_>, service: &Value, port: &Value, local_only: bool)
     if !ready.is_empty() {
         return ready;
     }
-    // The last ones serve until they are gone.
+    // With no ready endpoints, fall back to terminating ones that are still serving.
     select(|conditions| conditions["serving"] == true && conditions["terminating"] == true)
 }
 
-/// The whole table, replacing the one before.
+/// Renders a script that replaces the whole table.
 pub(super) fn render_table(input: &Input<'_>) -> String {
     let (mut ports, mut chains, mut rejected) = (String::new(), String::new(), String::new());
     let cluster_ip = |service: &Value| text(service, "spec.clusterIP").parse::<Ipv4Addr>().ok();
     let cluster_ips: BTreeSet<Ipv4Addr> =
         input.state.services.values().filter_map(cluster_ip).collect();
-    // The kernel takes each place once: what several services claim from outside is the first one's.
+    // Map keys must be unique. If several Services claim an external IP and port, the first one
+    // wins.
     let mut services = BTreeMap::new();
     let mut chain_id = 0;
     for service in input.state.services.values() {
@@ -112,7 +114,8 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
                 continue;
             }
             let external_chain = if is_local("externalTrafficPolicy") {
-                // Pods and this machine itself reach all; who comes from outside those here, and is seen as he is.
+                // Pods and the host reach all endpoints. External clients reach only local ones and
+                // keep their source IP.
                 let local_targets = endpoints(input, service, port, true);
                 let local_rule = if local_targets.is_empty() {
                     String::new()
@@ -133,7 +136,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
                 );
                 format!("f{chain_id}")
             } else {
-                // The answer must come back through this node.
+                // The reply must return through this node.
                 let _ = write!(
                     chains,
                     "chain n{chain_id} {{\n meta mark set meta mark or {MASQUERADE_MARK}\n goto s{chain_id}\n}}\n"
@@ -160,7 +163,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
     };
     let (pods, dns) = (&input.config.cluster_cidr, input.config.dns);
     let hook = " ip daddr . meta l4proto . th dport vmap @services\n fib daddr type local ip daddr != 127.0.0.0/8 meta l4proto . th dport vmap @ports\n}\n";
-    // Two pods of one bridge answer each other past this node, unless the kernel looks there.
+    // Without bridge netfilter, replies between pods on one bridge would bypass reverse NAT.
     let same_bridge = if input.has_bridge_netfilter {
         String::new()
     } else {
@@ -188,7 +191,7 @@ pub(super) fn render_table(input: &Input<'_>) -> String {
     )
 }
 
-/// Chooses one of several endpoints, by chance or by who asks.
+/// Writes a chain that picks an endpoint at random, or by client IP for session affinity.
 fn write_chain(
     chains: &mut String,
     name: &str,
@@ -205,7 +208,7 @@ fn write_chain(
     }
     let choices: Vec<String> =
         (0..targets.len()).map(|index| format!("{index} : goto {name}e{index}")).collect();
-    // With a seed of its own choice the kernel would choose anew with each change, and each node another one.
+    // A fixed seed keeps the mapping stable across reloads and identical on all nodes.
     let (choice, seed) =
         if has_affinity { ("jhash ip saddr", " seed 0x7473") } else { ("numgen random", "") };
     let _ = write!(
@@ -216,14 +219,14 @@ fn write_chain(
     );
 }
 
-/// First and last address of a range.
+/// Returns the first and last address of a CIDR.
 fn cidr_bounds(range: &str) -> Option<(u32, u32)> {
     let range: Ipv4Net = range.parse().ok()?;
     Some((range.network().into(), range.broadcast().into()))
 }
 
-/// Whether a node may have these pod addresses. Agents write their own node: none takes more than a part of the pods' network,
-/// nor what is this one's.
+/// Returns whether another node's pod CIDR may be routed. Agents write their own Node objects, so
+/// the range must be a strict subset of the cluster CIDR and must not overlap this node's.
 fn is_valid_peer_cidr(range: &str, config: &NetworkConfig) -> bool {
     let (Some(candidate), Some(cluster), Some(local)) =
         (cidr_bounds(range), cidr_bounds(&config.cluster_cidr), cidr_bounds(&config.node_cidr))
@@ -234,7 +237,7 @@ fn is_valid_peer_cidr(range: &str, config: &NetworkConfig) -> bool {
     is_inside && (candidate.1 < local.0 || local.1 < candidate.0)
 }
 
-/// Ways to the pods of other nodes: range and address.
+/// Returns the routes to other nodes' pods as (CIDR, gateway).
 pub(super) fn routes(
     state: &State,
     node_name: &str,
@@ -315,10 +318,10 @@ mod tests {
         assert!(text.contains("dnat to 10.244.1.2:8080") && !text.contains("10.244.2.2"), "{text}");
         assert!(text.contains("elements = { 10.96.0.8 . tcp . 80, "), "{text}");
         assert!(text.contains("1.2.3.4 . tcp . 80 : goto n2"), "{text}");
-        assert_eq!(text.matches("1.2.3.4 . tcp").count(), 1, "the kernel takes it once: {text}");
+        assert_eq!(text.matches("1.2.3.4 . tcp").count(), 1, "map keys must be unique: {text}");
         assert!(
             !text.contains("10.96.0.8 . tcp . 80 : goto"),
-            "it has no pods, and no others: {text}"
+            "an external IP must not take over a cluster IP: {text}"
         );
         assert!(!text.contains("evil") && !text.contains("::1"), "{text}");
     }

@@ -1,4 +1,4 @@
-//! Pods and containers in the engine's terms: plain functions of the pod's specification.
+//! Pure functions that convert a pod spec to CRI sandbox and container configurations.
 
 use std::{collections::HashMap, path::Path};
 
@@ -11,11 +11,11 @@ use tripod_kube_api::{
 use super::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, POD_UID_LABEL};
 use crate::{cri::proto, network::DnsSettings};
 
-/// Time slice of processor limits, in microseconds.
+/// CFS period for CPU limits, in microseconds.
 const CPU_PERIOD_US: i64 = 100_000;
-/// Smallest share of processor time.
+/// Minimum CPU shares.
 const CPU_SHARES_MIN: i64 = 2;
-/// What containers may not see or change of the kernel's files, unless they are privileged.
+/// Kernel paths that are masked or read-only in unprivileged containers.
 const MASKED_PROC_PATHS: [&str; 10] = [
     "/proc/asound",
     "/proc/acpi",
@@ -32,7 +32,7 @@ const MASKED_SYS_PATHS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powe
 const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The name that a pod has for itself.
+/// Returns the pod's hostname.
 pub(crate) fn hostname(pod: &Value) -> &str {
     let explicit = text(pod, "spec.hostname");
     let name = if explicit.is_empty() { text(pod, "metadata.name") } else { explicit };
@@ -117,7 +117,7 @@ fn dns(pod: &Value, settings: &DnsSettings) -> proto::DnsConfig {
     config
 }
 
-/// The sandbox of a pod.
+/// Builds the sandbox configuration of a pod.
 pub(crate) fn sandbox(
     pod: &Value,
     attempt: u32,
@@ -179,7 +179,7 @@ fn groups(security: &Value) -> Vec<i64> {
     extra.chain(security["fsGroup"].as_i64()).collect()
 }
 
-/// Who ends first when the machine's memory does: from -1000, never, to 1000. As in Kubernetes.
+/// Returns the OOM score adjustment for the pod's QoS class, using the kubelet's values.
 fn oom_score(pod: &Value, request: i64) -> i64 {
     let total_memory = i64::try_from(crate::node::total_memory()).unwrap_or(i64::MAX).max(1);
     match text(pod, "status.qosClass") {
@@ -189,7 +189,7 @@ fn oom_score(pod: &Value, request: i64) -> i64 {
     }
 }
 
-/// What a container may use.
+/// Converts a container's requests and limits to cgroup settings.
 fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
     let quantity = |kind: &str, name: &str| {
         container["resources"][kind][name].as_str().and_then(Quantity::parse)
@@ -208,7 +208,7 @@ fn resources(pod: &Value, container: &Value) -> proto::LinuxContainerResources {
     }
 }
 
-/// What a container may do.
+/// Builds a container's effective security context.
 fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityContext {
     let (container_context, pod_context) =
         (&container["securityContext"], &pod["spec"]["securityContext"]);
@@ -260,7 +260,7 @@ fn security(pod: &Value, container: &Value) -> proto::LinuxContainerSecurityCont
     }
 }
 
-/// Lets a container see the processes of another one, by its id.
+/// Makes a container join the PID namespace of the container with ID `target`.
 pub(crate) fn join_pid_namespace(config: &mut proto::ContainerConfig, target: &str) {
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     if let Some(options) = security.and_then(|security| security.namespace_options.as_mut()) {
@@ -269,7 +269,7 @@ pub(crate) fn join_pid_namespace(config: &mut proto::ContainerConfig, target: &s
     }
 }
 
-/// A container of a pod, in its `attempt`th start.
+/// Builds the configuration for one attempt of a container.
 pub(crate) fn container(
     pod: &Value,
     container: &Value,

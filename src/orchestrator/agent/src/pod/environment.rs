@@ -1,4 +1,4 @@
-//! The environment of a container.
+//! Container environment variables and the downward API.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use tripod_kube_api::{
 
 use crate::AgentContext;
 
-/// Objects that variables come from: ConfigMaps and Secrets by kind and name.
+/// The ConfigMaps and Secrets that variables refer to, keyed by `(is_secret, name)`.
 #[derive(Debug, Default)]
 pub(super) struct Sources(BTreeMap<(bool, String), Value>);
 
 impl Sources {
-    /// Reads all that a container names.
+    /// Fetches all objects that a container references.
     ///
     /// # Errors
-    /// What is missing, as kubelets word it.
+    /// Fails if a required object cannot be read.
     pub(super) async fn read(
         agent: &AgentContext,
         pod: &Value,
@@ -75,7 +75,7 @@ fn decode(text: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Puts variables in the place of `$(NAME)`; `$$` is a dollar, unknown names stay.
+/// Expands `$(NAME)` references. `$$` is a literal dollar sign, and unknown names are left as is.
 pub(super) fn expand(template: &str, variables: &[(String, String)]) -> String {
     let mut text = String::with_capacity(template.len());
     let mut rest = template;
@@ -101,7 +101,7 @@ pub(super) fn expand(template: &str, variables: &[(String, String)]) -> String {
     text
 }
 
-/// A field of the pod, as the downward API gives it.
+/// Returns a pod field in downward API format.
 pub(super) fn field(pod: &Value, path: &str) -> String {
     let format_map = |map: &Value| {
         let pairs = map.as_object().into_iter().flatten();
@@ -120,7 +120,7 @@ pub(super) fn field(pod: &Value, path: &str) -> String {
     }
 }
 
-/// A pod whose containers have the machine's amounts where they have no limits: that is what they can take.
+/// Returns a copy of the pod with missing limits set to the node's allocatable resources.
 pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
     let (mut pod, [_, allocatable]) = (pod.clone(), crate::node::capacity_and_allocatable(options));
     for list in ["containers", "initContainers", "ephemeralContainers"] {
@@ -136,7 +136,7 @@ pub(super) fn with_limits(pod: &Value, options: &crate::Options) -> Value {
     pod
 }
 
-/// An amount of a container's resources, in units of the divisor.
+/// Resolves a `resourceFieldRef`, in units of its divisor.
 pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> String {
     let container_name = text(reference, "containerName");
     let container = items(pod, "spec.containers")
@@ -155,10 +155,10 @@ pub(super) fn resource(pod: &Value, current: &Value, reference: &Value) -> Strin
     ((quantity + divisor - 1) / divisor).to_string()
 }
 
-/// All variables of a container: those of services first, so that its own win.
+/// Builds a container's environment. Service variables come first so that the spec overrides them.
 ///
 /// # Errors
-/// What is missing, as kubelets word it.
+/// Returns the kubelet's error message if a required key is missing.
 pub(super) fn variables(
     pod: &Value,
     container: &Value,

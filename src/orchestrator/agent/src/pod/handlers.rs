@@ -1,4 +1,4 @@
-//! What probes and hooks ask of a container: a command, a request, or a connection.
+//! Runs probe and lifecycle handlers: exec, sleep, HTTP, gRPC and TCP.
 
 use std::{io, time::Duration};
 
@@ -12,25 +12,25 @@ use tripod_kube_api::meta::{items, text};
 
 use crate::{AgentContext, Stream};
 
-/// Bytes of an answer that are read: the status line is enough.
+/// Maximum response bytes to read. Only the status line is needed.
 const RESPONSE_BYTES_MAX: usize = 1024;
-/// Where gRPC servers say how they are.
+/// Method of the gRPC health checking protocol.
 const GRPC_HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
-/// The answer of one that is well.
+/// The status that a healthy gRPC server reports.
 const SERVING: i32 = 1;
 
-/// A container that is asked.
+/// The container that a handler runs against.
 pub(super) struct HandlerTarget {
     pub(super) agent: AgentContext,
-    /// Its id in the engine.
+    /// The container ID.
     pub(super) id: String,
-    /// As the pod describes it.
+    /// The container spec.
     pub(super) container: Value,
-    /// Where it answers.
+    /// The address for network handlers.
     pub(super) address: String,
 }
 
-/// Where the containers of a pod answer, as this machine reaches them.
+/// Returns the address at which the host reaches the pod.
 pub(super) fn pod_address(pod: &Value, ip: &str) -> String {
     if pod["spec"]["hostNetwork"] == true { "127.0.0.1".to_owned() } else { ip.to_owned() }
 }
@@ -48,13 +48,13 @@ struct HealthResponse {
 }
 
 impl HandlerTarget {
-    /// Does what a probe or a hook says, for so long at most.
+    /// Runs a probe or hook handler with a timeout.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// Returns a human-readable failure message.
     pub(super) async fn run(&self, handler: &Value, limit: Duration) -> Result<(), String> {
         let result = tokio::time::timeout(limit, self.dispatch(handler, limit)).await;
-        result.unwrap_or_else(|_| Err(format!("no answer in {} s", limit.as_secs())))
+        result.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
     }
 
     async fn dispatch(&self, handler: &Value, limit: Duration) -> Result<(), String> {
@@ -80,13 +80,13 @@ impl HandlerTarget {
         if let Some(grpc) = handler.get("grpc") {
             return self.grpc_health(grpc).await;
         }
-        let tcp = handler.get("tcpSocket").ok_or("there is nothing to ask")?;
+        let tcp = handler.get("tcpSocket").ok_or("no handler specified")?;
         let server = self.server(tcp)?;
         let connected = TcpStream::connect(&server).await;
         connected.map(drop).map_err(|error| format!("dial tcp {server}: {error}"))
     }
 
-    /// `HOST:PORT` of a handler; a port may be named.
+    /// Returns the handler's `HOST:PORT`, resolving a named port.
     fn server(&self, source: &Value) -> Result<String, String> {
         let port = match &source["port"] {
             Value::String(name) => {
@@ -101,10 +101,10 @@ impl HandlerTarget {
             "" => &self.address,
             host => host,
         };
-        port.map(|port| format!("{host}:{port}")).ok_or_else(|| "the port is not known".to_owned())
+        port.map(|port| format!("{host}:{port}")).ok_or_else(|| "port not found".to_owned())
     }
 
-    /// One GET; anything from 200 to 399 is good.
+    /// Sends a GET request. Status codes 200 to 399 count as success.
     async fn http_get(&self, get: &Value) -> Result<(), String> {
         let server = self.server(get)?;
         let path = if text(get, "path").is_empty() { "/" } else { text(get, "path") };
@@ -124,7 +124,7 @@ impl HandlerTarget {
         }
     }
 
-    /// Asks a gRPC server by the usual protocol for it.
+    /// Performs a gRPC health check.
     async fn grpc_health(&self, grpc: &Value) -> Result<(), String> {
         let server = self.server(grpc)?;
         let describe = |error: &dyn std::fmt::Display| format!("health rpc to {server}: {error}");
@@ -143,7 +143,7 @@ impl HandlerTarget {
     }
 }
 
-/// Sends the request of a handler; the number in the answer's first line, 0 where there is none.
+/// Sends the handler's request and returns the status code, or 0 if the response has none.
 async fn http_status(
     mut socket: Box<dyn Stream>,
     server: &str,

@@ -1,4 +1,4 @@
-//! What a pod needs next: a plain function of what is wanted, what is there, and what has failed before.
+//! Decides a pod's next step as a pure function of its spec, observed state and past failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,20 +10,20 @@ use tripod_kube_api::meta::{is_terminating, items, text};
 
 use super::latest_by_name;
 
-/// First pause before a container that ended too often runs again, and the longest one; as in Kubernetes.
+/// Minimum and maximum restart backoff, matching the kubelet.
 const BACKOFF_MIN_S: i64 = 10;
 const BACKOFF_MAX_S: i64 = 300;
-/// No room for its containers, or a Secret, ConfigMap or token that did not come.
+/// Waiting reasons for a failed sandbox or a missing Secret, ConfigMap or token.
 const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "CreateContainerConfigError"];
-/// A container that ran so long, in seconds, begins with the shortest pause again.
+/// The backoff resets once a container has run for this many seconds.
 const BACKOFF_RESET_S: i64 = 600;
 
-/// Where a pod's containers stand.
+/// Paths of the container lists in a pod.
 pub(crate) const INIT: &str = "spec.initContainers";
 pub(crate) const MAIN: &str = "spec.containers";
 pub(crate) const EPHEMERAL: &str = "spec.ephemeralContainers";
 
-/// A pod's sandbox: what its containers share.
+/// A pod sandbox, which holds the namespaces its containers share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sandbox {
     pub(crate) id: String,
@@ -32,17 +32,17 @@ pub(crate) struct Sandbox {
     pub(crate) ip: String,
 }
 
-/// How a container ended.
+/// How a container terminated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerExit {
     pub(crate) code: i32,
     pub(crate) reason: String,
     pub(crate) message: String,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub(crate) finished_at: i64,
 }
 
-/// A container that was made; times in seconds since 1970.
+/// One attempt of a container. Times are Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerInstance {
     pub(crate) id: String,
@@ -56,17 +56,17 @@ pub(crate) struct ContainerInstance {
     pub(crate) exit: Option<ContainerExit>,
 }
 
-/// What there is of a pod.
+/// A pod's sandboxes and containers as reported by the runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ObservedPod {
-    /// The newest first.
+    /// Newest first.
     pub(crate) sandboxes: Vec<Sandbox>,
-    /// By name, the newest of each first.
+    /// Sorted by name, then newest first.
     pub(crate) containers: Vec<ContainerInstance>,
 }
 
 impl ObservedPod {
-    /// The sandbox in which containers can run.
+    /// Returns the newest sandbox if it is ready.
     pub(crate) fn sandbox(&self) -> Option<&Sandbox> {
         self.sandboxes.first().filter(|sandbox| sandbox.is_ready)
     }
@@ -76,18 +76,18 @@ impl ObservedPod {
     }
 }
 
-/// Something that did not work, and when it is tried again.
+/// A failed operation and its retry time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backoff {
     pub(crate) reason: String,
     pub(crate) message: String,
     pub(crate) failures: u32,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub(crate) until: i64,
 }
 
 impl Backoff {
-    /// The same again, with a longer pause.
+    /// Records another failure and doubles the delay.
     pub(crate) fn after_failure(
         previous: Option<&Self>,
         reason: &str,
@@ -95,61 +95,61 @@ impl Backoff {
         now: i64,
     ) -> Self {
         let failures = previous.map_or(0, |previous| previous.failures) + 1;
-        // What may have been missing for a moment only is soon tried again.
+        // Transient failures start with a shorter delay.
         let initial = if TRANSIENT_REASONS.contains(&reason) { 1 } else { BACKOFF_MIN_S };
         let delay = (initial << (failures - 1).min(8)).min(BACKOFF_MAX_S);
         Self { reason: reason.to_owned(), message, failures, until: now + delay }
     }
 }
 
-/// What probes say of a container, by its id.
+/// Probe results for one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProbeState {
-    /// Its startup probe has succeeded, or it has none.
+    /// The startup probe has succeeded, or there is none.
     pub(crate) is_started: bool,
-    /// It can take requests.
+    /// The container is ready to serve requests.
     pub(crate) is_ready: bool,
-    /// It must be started again.
+    /// The liveness or startup probe failed, so the container must be restarted.
     pub(crate) is_unhealthy: bool,
 }
 
-/// What a worker remembers between two looks.
+/// State that a worker keeps between syncs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WorkerState {
-    /// Addresses by sandbox.
+    /// Pod IPs by sandbox ID.
     pub(crate) addresses: BTreeMap<String, String>,
-    /// Containers that have ended, by id: they do not change.
+    /// Cache of exited containers by ID. Their status no longer changes.
     pub(crate) exited: BTreeMap<String, ContainerInstance>,
-    /// What keeps containers from starting, by name; the pod itself has an empty one.
+    /// Start failures by container name. The empty name stands for the sandbox.
     pub(crate) backoffs: BTreeMap<String, Backoff>,
-    /// What probes say.
+    /// Probe results by container ID.
     pub(crate) probes: BTreeMap<String, ProbeState>,
-    /// Its images are here.
+    /// Names of the containers whose image has been pulled.
     pub(crate) pulled: BTreeSet<String>,
 }
 
-/// One thing to do.
+/// The worker's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Make the sandbox.
+    /// Create the sandbox.
     CreateSandbox { attempt: u32 },
-    /// End what is left of a sandbox, and remove it.
+    /// Stop and remove a sandbox.
     RemoveSandbox { sandbox: String },
-    /// End a sandbox whose containers have ended; their logs stay.
+    /// Stop the sandbox of a finished pod, keeping its logs.
     StopSandbox { sandbox: String },
     /// Start a container of one of the pod's lists.
     Start { name: String, attempt: u32, list: &'static str },
-    /// End a container.
+    /// Stop a container.
     Stop { id: String, name: String, reason: &'static str },
-    /// End everything that runs, with so many seconds for each.
+    /// Stop all containers with the given grace period.
     StopAll { grace_s: i64 },
-    /// Nothing until something changes, or until this time has passed.
+    /// Wait for a change or until the duration elapses.
     Wait(Option<Duration>),
-    /// Nothing is left of a pod that is to go.
+    /// The deleted pod has been fully torn down.
     Done,
 }
 
-/// When a container that has ended may run again, in seconds since 1970; `None` if it may not.
+/// Returns the Unix time at which an exited container may restart, or `None` if it must not.
 fn restart_time(
     policy: &str,
     instance: &ContainerInstance,
@@ -164,7 +164,7 @@ fn restart_time(
     if !may_restart {
         return None;
     }
-    // Failures since it last ran for long.
+    // Count the failures since the last backoff reset.
     let mut failures = 0;
     for container in instances.iter().filter(|container| container.name == instance.name) {
         let uptime_s =
@@ -174,13 +174,13 @@ fn restart_time(
         }
         failures += 1;
     }
-    // The first time at once.
+    // The first restart is immediate.
     let delay =
         if failures <= 1 { 0 } else { (BACKOFF_MIN_S << (failures - 2).min(5)).min(BACKOFF_MAX_S) };
     Some(exit.finished_at + delay)
 }
 
-/// Seconds that its containers have to end.
+/// Returns the pod's termination grace period in seconds.
 pub(super) fn grace_period_s(pod: &Value) -> i64 {
     pod["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30)
 }
@@ -189,7 +189,7 @@ fn until(timestamp: i64, now: i64) -> Duration {
     Duration::from_secs(u64::try_from(timestamp - now).unwrap_or(0))
 }
 
-/// Decides; `now` in seconds since 1970. Without a pod, everything of it goes.
+/// Returns the next step at Unix time `now`. If `pod` is `None`, the pod is torn down.
 pub(crate) fn next(
     pod: Option<&Value>,
     observed: &ObservedPod,
@@ -234,7 +234,7 @@ pub(crate) fn next(
         })
     };
     let Some(sandbox) = observed.sandbox() else {
-        // Without a need for one, none is made: all has been done.
+        // All containers have finished, so no sandbox is needed.
         if items(pod, "spec.containers").all(is_finished) && !by_name.is_empty() {
             return Step::Wait(None);
         }
@@ -248,7 +248,7 @@ pub(crate) fn next(
         let attempt = observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
         return Step::CreateSandbox { attempt };
     };
-    // Old sandboxes go once there is a new one.
+    // Remove old sandboxes once a new one is ready.
     if let Some(old) = observed.sandboxes.iter().find(|other| other.id != sandbox.id) {
         return Step::RemoveSandbox { sandbox: old.id.clone() };
     }
@@ -260,7 +260,7 @@ pub(crate) fn next(
         return Step::Stop {
             id: unhealthy.id.clone(),
             name: unhealthy.name.clone(),
-            reason: "its probe fails",
+            reason: "failed its probe",
         };
     }
     let mut wait: Option<Duration> = None;
@@ -295,7 +295,7 @@ pub(crate) fn next(
                 INIT,
             ) {
                 Ok(step) => return step,
-                // It has failed for good: so has the pod.
+                // The init container failed permanently, which fails the pod.
                 Err(None) => return Step::Wait(None),
                 Err(Some(delay)) if !is_sidecar => return Step::Wait(Some(delay)),
                 Err(Some(delay)) => wait = Some(wait.map_or(delay, |current| current.min(delay))),
@@ -314,7 +314,7 @@ pub(crate) fn next(
             Err(None) => {}
         }
     }
-    // What somebody adds to look into the pod runs once.
+    // Ephemeral containers run only once.
     let is_new = |container: &&Value| !by_name.contains_key(text(container, "name"));
     for container in items(pod, EPHEMERAL).filter(is_new) {
         match try_start(
@@ -334,8 +334,9 @@ pub(crate) fn next(
     Step::Wait(wait)
 }
 
-/// Starts a container that does not run, or says when it may; `None` if never.
-#[expect(clippy::too_many_arguments, reason = "all that decides about one container")]
+/// Returns the step that starts a container, or the time to wait first. `Err(None)` means it must
+/// not start.
+#[expect(clippy::too_many_arguments, reason = "the decision depends on all of these inputs")]
 fn try_start(
     pod: &Value,
     name: &str,
@@ -361,7 +362,8 @@ fn try_start(
     Ok(Step::Start { name: name.to_owned(), attempt, list })
 }
 
-/// The number of the next start of a container whose earlier ones are gone with their sandbox.
+/// Derives the next attempt number from the pod status, for containers removed along with their
+/// sandbox.
 fn attempt_from_status(pod: &Value, name: &str) -> u32 {
     let statuses =
         items(pod, "status.containerStatuses").chain(items(pod, "status.initContainerStatuses"));
@@ -371,14 +373,14 @@ fn attempt_from_status(pod: &Value, name: &str) -> u32 {
     count.and_then(|count| u32::try_from(count + 1).ok()).unwrap_or(0)
 }
 
-/// The pod may not run any longer: look again in a while. `None` while it may.
+/// Returns a recheck delay if the pod has exceeded `activeDeadlineSeconds`.
 fn deadline_exceeded(pod: &Value, now: i64) -> Option<Duration> {
     let limit = pod["spec"]["activeDeadlineSeconds"].as_i64()?;
     let started = tripod_kube_api::time::parse(text(pod, "status.startTime"))?;
     (now - started >= limit).then_some(Duration::from_secs(30))
 }
 
-/// Why a container that does not run waits, for people; with when it ended last.
+/// Returns the end of the restart backoff if the container is still backing off.
 pub(crate) fn backoff_until(
     policy: &str,
     instance: &ContainerInstance,
@@ -474,7 +476,7 @@ mod tests {
         assert_eq!(
             plan_with("Always", once(), 200),
             start("a", 1, false),
-            "the first time at once"
+            "first restart is immediate"
         );
         assert_eq!(plan_with("Never", once(), 200), Step::Wait(None));
         assert_eq!(
@@ -485,7 +487,11 @@ mod tests {
         assert_eq!(plan_with("Always", twice(), 212), Step::Wait(Some(Duration::from_secs(8))));
         assert_eq!(plan_with("Always", twice(), 220), start("a", 2, false));
         let long = || vec![instance("a", 5, Some((1, 5000)))];
-        assert_eq!(plan_with("Always", long(), 5000), start("a", 6, false), "it ran for long");
+        assert_eq!(
+            plan_with("Always", long(), 5000),
+            start("a", 6, false),
+            "a long run resets the backoff"
+        );
     }
 
     #[test]

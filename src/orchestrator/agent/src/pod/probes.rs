@@ -1,4 +1,4 @@
-//! Probes: whether a container has started, lives, and can take requests.
+//! Startup, liveness and readiness probes.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -41,7 +41,7 @@ impl Probes {
         self.results.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Begins with containers that run, and ends with those that do not.
+    /// Starts probing running containers and stops probing all others.
     pub(super) fn sync(&mut self, pod: &Arc<Value>, observed: &ObservedPod) {
         let live: Vec<&ContainerInstance> =
             observed.containers.iter().filter(|instance| instance.is_running).collect();
@@ -67,7 +67,7 @@ impl Probes {
             };
             let mut container = container.clone();
             if let Some(state) = reported_state(pod, &instance.id) {
-                // An agent that was replaced goes on where it was.
+                // After an agent restart, resume from the reported state.
                 let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
                 results.insert(instance.id.clone(), state);
                 adjust_for_age(&mut container, crate::client::now() - instance.started_at);
@@ -85,7 +85,7 @@ impl Probes {
     }
 }
 
-/// What the cluster has been told of a container that had started.
+/// Returns the probe state in the pod status, if the container had already started.
 fn reported_state(pod: &Value, id: &str) -> Option<ProbeState> {
     let init_statuses = items(pod, "status.initContainerStatuses");
     let mut statuses = init_statuses.chain(items(pod, "status.containerStatuses"));
@@ -95,7 +95,8 @@ fn reported_state(pod: &Value, id: &str) -> Option<ProbeState> {
     Some(ProbeState { is_started: true, is_ready, is_unhealthy: false })
 }
 
-/// Leaves out what only a container that begins needs; this one has run for so many seconds.
+/// Drops the startup probe and shortens initial delays for a container that has run for `age_s`
+/// seconds.
 fn adjust_for_age(container: &mut Value, age_s: i64) {
     let Some(fields) = container.as_object_mut() else { return };
     fields.remove("startupProbe");
@@ -107,7 +108,7 @@ fn adjust_for_age(container: &mut Value, age_s: i64) {
     }
 }
 
-/// Runs all probes of a container for as long as it lives.
+/// Runs all probes of a container until aborted.
 async fn run_probes(
     target: HandlerTarget,
     pod: Arc<Value>,
@@ -153,8 +154,8 @@ async fn run_probes(
     tokio::join!(liveness, readiness);
 }
 
-/// Asks again and again. Ends at the first success with `until_good`, else only when it fails for good; readiness
-/// never ends. Whether it ended well.
+/// Runs a probe periodically. Returns `true` at the success threshold if `until_success` is set,
+/// and `false` at the failure threshold. Readiness probes never return.
 async fn probe_loop(
     target: &HandlerTarget,
     pod: &Value,

@@ -1,4 +1,4 @@
-//! How a pod is, as the cluster and its users read it: a plain function of what was seen.
+//! Computes a pod's API status as a pure function of its observed state.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +13,7 @@ use super::{
     plan::{ContainerInstance, EPHEMERAL, INIT, MAIN, ObservedPod, WorkerState, backoff_until},
 };
 
-/// The whole status; `now` in seconds since 1970.
+/// Builds the pod status at Unix time `now`.
 pub(super) fn build(
     pod: &Value,
     observed: &ObservedPod,
@@ -82,7 +82,7 @@ pub(super) fn build(
         };
         conditions.push(pod_condition(pod, condition_type, is_true, reason, now));
     }
-    // Conditions of others stay.
+    // Preserve conditions owned by other components.
     let managed: Vec<String> =
         conditions.iter().map(|condition| text(condition, "type").to_owned()).collect();
     conditions.extend(
@@ -176,7 +176,7 @@ fn statuses(
                 json!({ "running": { "startedAt": time::format(instance.started_at) } }),
                 previous.and_then(terminated_state),
             ),
-            // What stands in the way of the next start is told before how the last one ended.
+            // A start failure takes precedence over the last termination.
             Some(instance)
                 if backoff.is_some_and(|backoff| backoff.until > now)
                     && instance.exit.is_some() =>

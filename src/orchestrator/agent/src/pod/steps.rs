@@ -1,4 +1,4 @@
-//! Takes the steps that [`super::plan`] decides.
+//! Executes the steps chosen by [`super::plan`].
 
 use std::{
     fs,
@@ -24,14 +24,14 @@ use crate::{
     images, log_files,
 };
 
-/// Longest message that a container may leave, in bytes, as in Kubernetes.
+/// Maximum size of a termination message, matching the kubelet.
 const MESSAGE_BYTES_MAX: u64 = 4096;
-/// Time for the hook after a start. Kubernetes waits for ever.
+/// Timeout for the postStart hook. Kubernetes has none.
 const POST_START_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Ended containers of one name that are kept, for their logs and to know how often it failed.
+/// Exited instances kept per container, for their logs and to compute the backoff.
 const EXITED_CONTAINERS_MAX: usize = 7;
 
-/// Why a container does not start: one word and a sentence.
+/// Reason and message of a failed container start.
 type StartError = (&'static str, String);
 
 impl Worker {
@@ -107,10 +107,10 @@ impl Worker {
         }
     }
 
-    /// After a failure the engine has a moment.
+    /// Logs a runtime error and sleeps before the retry.
     async fn back_off_on_error(&self, result: Result<(), CriError>) {
         if let Err(error) = result {
-            tracing::warn!(%error, uid = self.uid, "the engine could not do it; trying again");
+            tracing::warn!(%error, uid = self.uid, "container runtime call failed; retrying");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
@@ -141,7 +141,7 @@ impl Worker {
             return Ok(());
         };
         let Some(sandbox) = observed.sandbox() else { return Ok(()) };
-        // The logs tell how often it has run, also after the machine did.
+        // The log files preserve the restart count across reboots.
         let logged = log_files::attempts(&pod_log_dir(&self.agent, &self.uid).join(name));
         let attempt = attempt.max(logged.last().map_or(0, |last| last + 1));
         self.pull_image(pod, container, worker_state).await?;
@@ -150,7 +150,8 @@ impl Worker {
         let security = &container["securityContext"];
         if security["procMount"] == "Unmasked" && security["privileged"] != true {
             return Err(config_error(
-                "procMount: Unmasked needs a user namespace, and there are none yet".to_owned(),
+                "procMount: Unmasked requires user namespaces, which are not supported yet"
+                    .to_owned(),
             ));
         }
         let sources =
@@ -221,7 +222,7 @@ impl Worker {
             () = self.wait_for_deletion() => Ok(()),
         };
         if hook_result.is_err() {
-            // It has not become what it should be: it ends, and its restart policy says what then.
+            // A failed postStart hook kills the container, and the restart policy then applies.
             let stopped = self.agent.runtime.stop_container(&id, grace_period_s(pod)).await;
             self.back_off_on_error(stopped).await;
         }
@@ -265,7 +266,7 @@ impl Worker {
         self.record_event(pod, false, "Pulling", &format!("Pulling image \"{image}\""));
         let pulled = tokio::select! {
             pulled = images::pull(&self.agent, pod, image) => pulled,
-            // It does not wait for its image.
+            // Abort the pull if the pod is deleted.
             () = self.wait_for_deletion() => return Err(("ContainerCreating", String::new())),
         };
         match pulled {
@@ -290,22 +291,22 @@ impl Worker {
         }
     }
 
-    /// Ends once the pod is to go.
+    /// Completes when the pod is terminating or deleted.
     async fn wait_for_deletion(&self) {
         let mut desired = self.desired.clone();
         let is_deleted =
             |pod: &Option<_>| pod.as_ref().is_none_or(|pod: &Arc<Value>| is_terminating(pod));
-        // Nobody tells any more: it has gone.
+        // A closed channel also means the pod is gone.
         let _ = desired.wait_for(is_deleted).await;
     }
 
-    /// Where an attempt of a container leaves its last words.
+    /// Returns the host path of an attempt's termination log.
     fn termination_log_path(&self, name: &str, attempt: u32) -> PathBuf {
         let dir = pod_dir(&self.agent, &self.uid);
         dir.join("containers").join(name).join(attempt.to_string())
     }
 
-    /// Files that every container has besides its volumes: names of hosts, and where it leaves its last words.
+    /// Creates the termination log and `/etc/hosts` and returns their mounts.
     fn builtin_mounts(
         &self,
         pod: &Value,
@@ -333,10 +334,10 @@ impl Worker {
         Ok(mounts)
     }
 
-    /// What a container has left to say.
+    /// Reads a container's termination message.
     pub(super) fn termination_message(&self, name: &str, attempt: u32) -> String {
         let mut message = Vec::new();
-        // It may have written more than this machine can hold.
+        // The container controls the file size, so read only the tail.
         let read = fs::File::open(self.termination_log_path(name, attempt)).and_then(|mut file| {
             let length = file.metadata()?.len();
             file.seek(SeekFrom::Start(length.saturating_sub(MESSAGE_BYTES_MAX)))?;
@@ -345,7 +346,8 @@ impl Worker {
         if read.is_err() { String::new() } else { String::from_utf8_lossy(&message).into_owned() }
     }
 
-    /// Stops a container after its hook; both have the grace period. A pod that the cluster has forgotten has no hooks.
+    /// Runs the preStop hook and stops the container, both within the grace period. The hook is
+    /// skipped if the pod object is gone.
     async fn stop(
         &self,
         pod: Option<&Value>,
@@ -357,7 +359,7 @@ impl Worker {
         let started_at = now();
         if let Some(pod) = pod {
             let limit = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0).max(1));
-            // It stops in any case.
+            // The container is stopped even if the hook fails.
             let _ = self.run_hook(pod, observed, name, id, "preStop", limit).await;
         }
         let remaining_s = grace_s.saturating_sub(now() - started_at).max(1);
@@ -374,7 +376,7 @@ impl Worker {
                 self.stop(pod, observed, &id, &name, grace_s).await
             }
         };
-        // Those that began first and stayed end last: the others may need them to the end.
+        // Sidecars stop last, in reverse order, because other containers may depend on them.
         let is_sidecar = |spec: &&Value| text(spec, "restartPolicy") == "Always";
         let init_containers = pod.into_iter().flat_map(|pod| items(pod, "spec.initContainers"));
         let sidecar_names: Vec<&str> =
@@ -395,7 +397,7 @@ impl Worker {
             results
         };
         let mut desired = self.desired.clone();
-        // Somebody may be in more of a hurry later.
+        // A later delete may shorten the grace period.
         let has_shorter_grace = |pod: &Value| {
             pod["metadata"]["deletionGracePeriodSeconds"]
                 .as_i64()
@@ -403,7 +405,7 @@ impl Worker {
         };
         let grace_shortened = async {
             if pod.is_none() {
-                // The cluster has forgotten it: nobody will ask for more.
+                // The pod object is gone, so the grace period cannot change.
                 std::future::pending::<()>().await;
             }
             drop(
@@ -416,7 +418,7 @@ impl Worker {
         }
     }
 
-    /// Runs a hook of a container, if it has one, for so long at most. Events say what failed.
+    /// Runs a lifecycle hook, if defined, with a timeout. Failures are recorded as Events.
     async fn run_hook(
         &self,
         pod: &Value,

@@ -1,8 +1,8 @@
-//! Parts of a volume that a container sees alone.
+//! Safe `subPath` mounts.
 //!
-//! Containers write in volumes, links too, and whoever follows such a link outside of them sees this machine's files
-//! (CVE-2017-1002101). So the kernel looks the path up as if nothing lay outside the volume, and what it finds is mounted by its
-//! descriptor: nobody can put something else in its place meanwhile.
+//! Containers can create symlinks in volumes, and following one on the host would expose host files
+//! (CVE-2017-1002101). The path is therefore resolved with `RESOLVE_IN_ROOT` and mounted by file
+//! descriptor, so it cannot be swapped in between.
 
 use std::{
     fs::{self, File, Permissions},
@@ -20,13 +20,13 @@ use rustix::{
     mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount},
 };
 
-/// Puts what is at `below` in the volume at `root` to `place`, for as long as that is mounted. Folders that are missing on
-/// the way are made, as open as the volume.
+/// Bind-mounts `subpath` of the volume at `root` onto `target`. Missing directories are created
+/// with the volume's mode.
 pub(super) fn bind_mount(root: &Path, subpath: &str, target: &Path) -> io::Result<()> {
     let source = File::from(open(root, subpath)?);
-    // What an earlier container had; it keeps its own.
+    // Detach the previous container's mount. That container keeps its own copy.
     let _ = detach(target);
-    // Only what is empty goes, should something still be mounted there.
+    // Not recursive, in case something is still mounted there.
     let _ = fs::remove_dir(target).or_else(|_| fs::remove_file(target));
     target.parent().map_or(Ok(()), fs::create_dir_all)?;
     if source.metadata()?.is_dir() {
@@ -37,8 +37,8 @@ pub(super) fn bind_mount(root: &Path, subpath: &str, target: &Path) -> io::Resul
     Ok(mount_bind(format!("/proc/self/fd/{}", source.as_raw_fd()), target)?)
 }
 
-/// Unmounts a place, and nothing of this machine: what was mounted in a shared folder since then is here as well, and would
-/// go there, too.
+/// Unmounts `target` without propagation. Host mounts under a shared directory also appear here and
+/// would otherwise be unmounted too.
 fn detach(target: &Path) -> io::Result<()> {
     mount_change(target, MountPropagationFlags::DOWNSTREAM)?;
     Ok(unmount(target, UnmountFlags::DETACH)?)
@@ -56,11 +56,11 @@ fn open(volume: &Path, subpath: &str) -> io::Result<OwnedFd> {
         Err(Errno::NOENT) => {}
         result => return Ok(result?),
     }
-    // A whole path of this machine in a link, and it leads back into the volume.
+    // Allow absolute symlinks that point back into the volume.
     if let Ok(target) = volume.join(subpath).canonicalize()
         && let Ok(relative) = target.strip_prefix(volume.canonicalize()?)
     {
-        // The volume itself has no name in itself.
+        // The relative path is empty for the volume root.
         let relative = Path::new(".").join(relative);
         return Ok(openat2(
             &root,
@@ -88,26 +88,26 @@ fn open(volume: &Path, subpath: &str) -> io::Result<OwnedFd> {
     Ok(find(subpath)?)
 }
 
-/// Unmounts everything below a folder.
+/// Unmounts everything under `dir`.
 ///
 /// # Errors
-/// Something stays: the folder must not be removed, as what is mounted there would go with it.
+/// On error, `dir` must not be removed: that would delete the contents of the remaining mounts.
 pub(super) fn unmount_all(dir: &Path) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         dir => dir?,
     };
-    // The last one first, as it may lie on another.
+    // Unmount in reverse order because mounts can be stacked.
     for target in mount_points(&fs::read_to_string("/proc/self/mountinfo")?, &dir).iter().rev() {
         detach(Path::new(target))?;
     }
     Ok(())
 }
 
-/// The places below `dir` in the system's list.
+/// Returns the mount points under `dir`.
 fn mount_points(mountinfo: &str, dir: &Path) -> Vec<String> {
     let targets = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    // Blanks and the like are written as numbers.
+    // Whitespace and backslashes are octal-escaped.
     let unescaped = targets.map(|target| {
         [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
             .iter()
@@ -143,15 +143,19 @@ mod tests {
             let path = format!("/proc/self/fd/{}", source.as_raw_fd());
             File::open(path).unwrap().read_to_string(&mut text).map(|_| text)
         };
-        assert_eq!(read("app.conf").unwrap(), "inside", "as ConfigMaps have it");
-        assert_eq!(read("whole").unwrap(), "inside", "a whole path may lead back into it");
+        assert_eq!(read("app.conf").unwrap(), "inside", "ConfigMap-style symlink");
+        assert_eq!(read("whole").unwrap(), "inside", "absolute symlink into the volume");
         assert!(open(&volume, "self").is_ok());
-        assert!(open(&volume, "up").is_err(), "within the volume it leads nowhere");
+        assert!(open(&volume, "up").is_err(), "symlink dangles inside the volume");
         assert!(open(&volume, "all/etc/passwd").is_ok() && volume.join("etc/passwd").is_dir());
         open(&volume, "new/deep").unwrap();
         let mode =
             |path: &str| fs::metadata(volume.join(path)).unwrap().permissions().mode() & 0o777;
-        assert_eq!((mode("new"), mode("new/deep")), (0o777, 0o777), "as open as the volume");
+        assert_eq!(
+            (mode("new"), mode("new/deep")),
+            (0o777, 0o777),
+            "directories inherit the volume's mode"
+        );
         assert_eq!(fs::read_to_string(dir.path().join("secret")).unwrap(), "outside");
     }
 

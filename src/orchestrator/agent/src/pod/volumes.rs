@@ -1,7 +1,7 @@
-//! Volumes: folders of this machine that containers see.
+//! Pod volumes.
 //!
-//! What comes from the cluster is written as a whole: files lie in a folder with a fresh name, and a link changes from
-//! the old one to the new one, as kubelets do it.
+//! Volumes backed by API objects are updated atomically, as by the kubelet: the files are written
+//! to a new directory and a symlink is switched to it.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +20,13 @@ use tripod_kube_api::{
 use super::{environment, pod_dir, subpaths};
 use crate::{AgentContext, cri::proto};
 
-/// The link to the present files, and the start of the folders' names.
+/// Name of the symlink to the current data directory.
 const DATA_LINK: &str = "..data";
-/// Mode of files that say nothing else: 0644.
+/// File mode used if the volume specifies none.
 const FILE_MODE_DEFAULT: i64 = 0o644;
-/// What the owner and the group of a volume may do with its files in any case.
+/// Mode bits added to every file when `fsGroup` is set.
 const GROUP_READ_MODE: u32 = 0o440;
-/// A token is asked for again when so much of its life is left, of 100.
+/// A token is refreshed when this percentage of its lifetime remains.
 const TOKEN_REFRESH_PERCENT: i64 = 50;
 
 /// Files by their path in the volume, with their modes.
@@ -36,10 +36,10 @@ fn volumes_dir(agent: &AgentContext, uid: &str) -> PathBuf {
     pod_dir(agent, uid).join("volumes")
 }
 
-/// Makes all volumes of a pod, or brings them up to date.
+/// Creates or refreshes all volumes of a pod.
 ///
 /// # Errors
-/// What is missing, as kubelets word it.
+/// Returns a kubelet-style message if a volume cannot be set up.
 pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), String> {
     let uid = text(pod, "metadata.uid");
     for volume in items(pod, "spec.volumes") {
@@ -51,7 +51,7 @@ pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), Strin
             |error: String| format!("MountVolume.SetUp failed for volume \"{name}\": {error}");
         let group = pod["spec"]["securityContext"]["fsGroup"].as_u64();
         let group = group.and_then(|group| u32::try_from(group).ok());
-        // A program may have closed its folder to others since.
+        // Keep the permissions of an existing emptyDir: the application may have restricted them.
         let is_new =
             volume.get("emptyDir").is_none_or(|source| !is_empty_dir_ready(&volume_dir, source));
         if let Some(source) = volume.get("emptyDir") {
@@ -74,7 +74,8 @@ pub(crate) async fn mount(agent: &AgentContext, pod: &Value) -> Result<(), Strin
     Ok(())
 }
 
-/// An empty folder has been made. One in memory is gone with the machine's last run, though its place is there.
+/// Returns whether an emptyDir is set up. After a reboot, a tmpfs mount point exists but is not
+/// mounted.
 fn is_empty_dir_ready(volume_dir: &Path, source: &Value) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     let is_mounted =
@@ -104,7 +105,7 @@ fn set_up_empty_dir(volume_dir: &Path, source: &Value) -> io::Result<()> {
     fs::set_permissions(volume_dir, fs::Permissions::from_mode(0o777))
 }
 
-/// Checks a path of this machine, and makes it where that is asked for.
+/// Checks the type of a hostPath, creating it for the `*OrCreate` types.
 fn check_host_path(source: &Value) -> Result<(), String> {
     let path = Path::new(text(source, "path"));
     let display_path = path.display();
@@ -124,7 +125,7 @@ fn check_host_path(source: &Value) -> Result<(), String> {
     }
 }
 
-/// The files of a volume that comes from the cluster.
+/// Returns the files of a ConfigMap, Secret, downward API or projected volume.
 async fn collect_files(
     agent: &AgentContext,
     pod: &Value,
@@ -183,7 +184,7 @@ async fn collect_files(
     Ok(files)
 }
 
-/// Takes the files of a ConfigMap or Secret: all, or those that are named.
+/// Adds all keys of a ConfigMap or Secret to `files`, or only those in `items`.
 async fn add_object_files(
     agent: &AgentContext,
     pod: &Value,
@@ -245,7 +246,7 @@ fn add_downward_api_files(pod: &Value, source: &Value, mode: i64, files: &mut Fi
     }
 }
 
-/// A token for the pod's service account; the one that is there, while it has time left.
+/// Returns a service account token, reusing the existing one until it is due for refresh.
 async fn token(
     agent: &AgentContext,
     pod: &Value,
@@ -277,7 +278,7 @@ async fn token(
     Ok(text(&response, "status.token").to_owned())
 }
 
-/// How many files lie in a folder and those below it.
+/// Counts the files under `dir` recursively.
 fn count_files(dir: &Path) -> io::Result<usize> {
     let mut count = 0;
     for entry in fs::read_dir(dir)? {
@@ -287,14 +288,14 @@ fn count_files(dir: &Path) -> io::Result<usize> {
     Ok(count)
 }
 
-/// Puts files in their place, all at once, if any of them differs. The group of the volume, if it has one, may read them
-/// whatever their modes say.
+/// Atomically replaces the volume's files if any has changed. If `group` is set, it gets read
+/// access regardless of the file modes.
 fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
     let is_unchanged = files.iter().all(|(path, (bytes, _))| {
         fs::read(volume_dir.join(path)).is_ok_and(|current| current == *bytes)
     });
     let link = volume_dir.join(DATA_LINK);
-    // One of ours: a name beside the link.
+    // Only trust a link that points to a sibling data directory.
     let is_data_dir = |target: &PathBuf| {
         let mut components = target.components();
         matches!(components.next(), Some(Component::Normal(_)))
@@ -313,7 +314,7 @@ fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io:
     let data_dir = format!("..{timestamp}");
     for (path, (bytes, mode)) in files {
         if path.split('/').any(|part| part == ".." || part.is_empty()) {
-            return Err(io::Error::other(format!("{path} leads out of the volume")));
+            return Err(io::Error::other(format!("path {path} escapes the volume")));
         }
         let file = volume_dir.join(&data_dir).join(path);
         if let Some(parent) = file.parent() {
@@ -339,7 +340,7 @@ fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io:
             std::os::unix::fs::symlink(Path::new(DATA_LINK).join(first), visible_link)?;
         }
     }
-    // Links to what is no longer there.
+    // Remove symlinks to deleted files.
     for entry in fs::read_dir(volume_dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_expected = name.starts_with("..")
@@ -354,7 +355,7 @@ fn write_atomically(volume_dir: &Path, files: &Files, group: Option<u32>) -> io:
     Ok(())
 }
 
-/// Removes all folders of a pod, once nothing is mounted in them any more.
+/// Unmounts a pod's volumes and removes its directory.
 pub(crate) fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
     let dir = pod_dir(agent, uid);
     subpaths::unmount_all(&dir)?;
@@ -364,12 +365,12 @@ pub(crate) fn unmount(agent: &AgentContext, uid: &str) -> io::Result<()> {
     }
 }
 
-/// Containers may write in it.
+/// Returns whether containers may write to the volume.
 fn is_writable(volume: &Value) -> bool {
     volume.get("emptyDir").or(volume.get("hostPath")).is_some()
 }
 
-/// What a container sees of the volumes, and of its own files.
+/// Returns a container's volume mounts.
 pub(super) fn mounts(
     agent: &AgentContext,
     pod: &Value,
@@ -381,7 +382,7 @@ pub(super) fn mounts(
     for (index, mount) in items(container, "volumeMounts").enumerate() {
         let name = text(mount, "name");
         let volume = items(pod, "spec.volumes").find(|volume| text(volume, "name") == name);
-        let volume = volume.ok_or_else(|| format!("volume {name} is not there"))?;
+        let volume = volume.ok_or_else(|| format!("volume {name} not found"))?;
         let mut path = match volume.get("hostPath") {
             Some(source) => PathBuf::from(text(source, "path")),
             None => volumes_dir(agent, uid).join(name),
@@ -390,7 +391,7 @@ pub(super) fn mounts(
         let subpath = if subpath.is_empty() { text(mount, "subPath").to_owned() } else { subpath };
         if !subpath.is_empty() {
             if subpath.starts_with('/') || subpath.split('/').any(|part| part == "..") {
-                return Err(format!("subPath {subpath} leads out of volume {name}"));
+                return Err(format!("subPath {subpath} escapes volume {name}"));
             }
             let target = pod_dir(agent, uid).join("subpaths").join(text(container, "name"));
             let target = target.join(index.to_string());
@@ -406,7 +407,8 @@ pub(super) fn mounts(
         mounts.push(proto::Mount {
             container_path: text(mount, "mountPath").to_owned(),
             host_path: path.display().to_string(),
-            // What comes from the cluster is written by this agent alone: it must not follow a container's links.
+            // Volumes that the agent writes are read-only, so containers cannot plant symlinks in
+            // them.
             readonly: mount["readOnly"] == true || !is_writable(volume),
             propagation: propagation.into(),
         });
@@ -414,7 +416,7 @@ pub(super) fn mounts(
     Ok(mounts)
 }
 
-/// `/etc/hosts` of a pod.
+/// Renders a pod's `/etc/hosts`.
 pub(super) fn hosts(pod: &Value, address: &str) -> String {
     use std::fmt::Write as _;
     let mut text =
@@ -461,8 +463,8 @@ mod tests {
         )
         .unwrap();
         write_atomically(&volume_dir, &Files::from([("a".into(), file("3"))]), None).unwrap();
-        assert!(!volume_dir.join("b").exists(), "taken away though the rest is the same");
-        // A container's link to elsewhere is not ours to follow.
+        assert!(!volume_dir.join("b").exists(), "a removal alone must trigger an update");
+        // A symlink planted by a container must not be followed.
         let outside = dir.path().join("elsewhere");
         fs::create_dir(&outside).unwrap();
         fs::remove_file(volume_dir.join(DATA_LINK)).unwrap();
@@ -473,7 +475,7 @@ mod tests {
         assert_eq!(mode(), 0o600);
         let gid = fs::metadata(&volume_dir).unwrap().gid();
         write_atomically(&volume_dir, &Files::from([("a".into(), file("4"))]), Some(gid)).unwrap();
-        assert_eq!(mode(), 0o640, "the group of the volume reads");
+        assert_eq!(mode(), 0o640, "fsGroup gets read access");
         assert!(
             write_atomically(&volume_dir, &Files::from([("../x".into(), file(""))]), None).is_err()
         );

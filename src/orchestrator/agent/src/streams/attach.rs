@@ -1,7 +1,7 @@
-//! Joins a client with the first process of a container, through the engine's own server.
+//! Attaches a client to a container's main process through the runtime's streaming server.
 //!
-//! It speaks SPDY/3.1; this is what is needed of it: streams that we open, and bytes on them. The engine also has
-//! websockets, but over them an input has no end.
+//! Implements the required subset of SPDY/3.1: client-initiated streams and data frames. The
+//! runtime also supports WebSocket, but that protocol cannot close stdin.
 
 use std::io;
 
@@ -21,7 +21,7 @@ use super::exec::{
 };
 use crate::{AgentContext, Stream, cri::proto};
 
-/// How the engine calls Kubernetes' channels.
+/// The SPDY stream type of each channel.
 const STREAM_TYPES: [(u8, &str); 5] = [
     (STATUS, "error"),
     (STDIN, "stdin"),
@@ -29,10 +29,10 @@ const STREAM_TYPES: [(u8, &str); 5] = [
     (STDERR, "stderr"),
     (RESIZE, "resize"),
 ];
-/// The sender writes no more on this stream.
+/// Flag that half-closes a stream.
 const FIN: u8 = 1;
 
-/// A frame that opens a stream. Its headers are "compressed": one block as it is, and an empty one that ends it.
+/// Builds a SYN_STREAM frame. The zlib header block is a stored block followed by a sync flush.
 fn syn_stream(stream: u8, stream_type: &str) -> io::Result<Vec<u8>> {
     const NAME: &str = "streamtype";
     let length = |text: &str| u8::try_from(text.len()).map_err(io::Error::other);
@@ -70,14 +70,14 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + 
     let response = sender.send_request(request).await.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!(
-            "the engine lets nobody attach: {}",
+            "container runtime rejected attach: {}",
             response.status()
         )));
     }
     Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(io::Error::other)?))
 }
 
-/// Sends what the engine says; returns when the process has ended. Without a status by the engine all is well.
+/// Forwards output until the process exits. An empty error stream means success.
 async fn forward_output(
     mut runtime: impl AsyncRead + Unpin,
     channels: &[u8],
@@ -88,7 +88,7 @@ async fn forward_output(
         let flags_and_length = runtime.read_u32().await?;
         let mut remaining =
             usize::try_from(flags_and_length & 0xff_ffff).map_err(io::Error::other)?;
-        // Control frames have the highest bit; the engine says nothing in them that matters here.
+        // Control frames have the high bit set, so they match no channel and are skipped.
         let channel =
             usize::try_from(stream_id / 2).ok().and_then(|index| channels.get(index)).copied();
         while remaining > 0 {
@@ -106,7 +106,7 @@ async fn forward_output(
     frames.send((STATUS, status)).await.map_err(io::Error::other)
 }
 
-/// Attaches a client until it goes or the process ends.
+/// Attaches a client until it disconnects or the process exits.
 pub(super) async fn run(
     agent: &AgentContext,
     id: &str,
@@ -129,7 +129,7 @@ pub(super) async fn run(
         RESIZE => tty,
         _ => true,
     };
-    // The streams have the numbers 1, 3, 5 and so on.
+    // Client stream IDs are odd: 1, 3, 5, ...
     let opened: Vec<(u8, &str)> =
         STREAM_TYPES.into_iter().filter(|(channel, _)| is_enabled(*channel)).collect();
     let channels: Vec<u8> = opened.iter().map(|(channel, _)| *channel).collect();

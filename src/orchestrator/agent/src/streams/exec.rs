@@ -1,4 +1,4 @@
-//! Commands inside containers, and the frames in which they speak.
+//! Runs commands in containers, and the stream framing shared with attach.
 
 use std::{
     io,
@@ -16,7 +16,7 @@ use tripod_kube_api::meta::items;
 
 use crate::Stream;
 
-/// Kubernetes' channels, and one that says that another is closed.
+/// Kubernetes stream channels. `CLOSE` signals that another channel was closed.
 pub(super) const STDIN: u8 = 0;
 pub(super) const STDOUT: u8 = 1;
 pub(super) const STDERR: u8 = 2;
@@ -26,9 +26,9 @@ pub(super) const CLOSE: u8 = 255;
 /// Where containerd keeps the state of its containers for runc.
 const RUNC_ROOT: &str = "/run/containerd/runc/k8s.io";
 pub(super) const CHUNK_BYTES: usize = 32 << 10;
-/// Longest frame taken, in bytes.
+/// Maximum size of a received frame.
 const FRAME_BYTES_MAX: u32 = 8 << 20;
-/// Frames that wait to be sent.
+/// Capacity of the outgoing frame queue.
 pub(super) const FRAMES_MAX: usize = 16;
 
 pub(super) type Frame = (u8, Vec<u8>);
@@ -37,7 +37,7 @@ pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> io::Res
     let channel = reader.read_u8().await?;
     let length = reader.read_u32().await?;
     if length > FRAME_BYTES_MAX {
-        return Err(io::Error::other("a frame is too long"));
+        return Err(io::Error::other("frame too large"));
     }
     let mut payload = vec![0; length as usize];
     reader.read_exact(&mut payload).await?;
@@ -58,10 +58,10 @@ pub(super) async fn write_frames(
     writer.shutdown().await
 }
 
-/// Sends what a process says.
+/// Forwards process output as frames on `channel`.
 async fn pump(mut reader: impl AsyncRead + Unpin, channel: u8, frames: mpsc::Sender<Frame>) {
     let mut chunk = vec![0; CHUNK_BYTES];
-    // A terminal whose other end is closed gives an error: it is the end.
+    // Reading a PTY whose other end is closed fails. Treat that as EOF.
     while let Ok(length @ 1..) = reader.read(&mut chunk).await {
         if frames.send((channel, chunk[..length].to_vec())).await.is_err() {
             return;
@@ -69,7 +69,7 @@ async fn pump(mut reader: impl AsyncRead + Unpin, channel: u8, frames: mpsc::Sen
     }
 }
 
-/// How a command ended, as clients read it.
+/// Encodes an exit code as a `Status` object.
 pub(super) fn exit_status_json(code: i32) -> Vec<u8> {
     if code == 0 {
         return json!({ "metadata": {}, "status": "Success" }).to_string().into_bytes();
@@ -140,7 +140,7 @@ async fn run_with_pipes(
         status
     };
     tokio::select! {
-        // Without the client nobody waits for the command: it is killed.
+        // The client disconnected. Dropping the child kills the command.
         () = input => Err(io::ErrorKind::BrokenPipe.into()),
         status = output => Ok(exit_code(status?)),
     }
@@ -152,14 +152,15 @@ async fn run_with_tty(
     frames: &mpsc::Sender<Frame>,
 ) -> io::Result<i32> {
     use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
-    // Else it would become the agent's own terminal, and the agent end with it.
+    // Without `NOCTTY`, this would become the agent's controlling terminal and its hangup would
+    // kill the agent.
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let master = openpt(flags)?;
     grantpt(&master)?;
     unlockpt(&master)?;
     let open = || ioctl_tiocgptpeer(&master, flags).map(Stdio::from);
     let mut child = command.stdin(open()?).stdout(open()?).stderr(open()?).spawn()?;
-    // Only the child keeps its end, so that ours ends with it.
+    // Close our copies of the peer end so that reads stop when the child exits.
     drop(command);
     let control = std::fs::File::from(master);
     let mut writer = tokio::fs::File::from_std(control.try_clone()?);
@@ -193,7 +194,7 @@ async fn run_with_tty(
                         let _ = rustix::process::kill_process(pid, rustix::process::Signal::WINCH);
                     }
                 }
-                // The end of the input is a key on a terminal.
+                // On a terminal, EOF is Ctrl-D.
                 CLOSE => drop(writer.write_all(&[4]).await.and(writer.flush().await)),
                 _ => {}
             }

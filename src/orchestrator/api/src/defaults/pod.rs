@@ -1,14 +1,14 @@
-//! Pods: the largest part.
+//! Pod defaults.
 
 use serde_json::{Map, Value, json};
 
 use super::{objects_mut, set_default};
 use crate::meta::object_mut;
 
-/// 0644: the mode of files in volumes.
+/// Default mode of volume files (0644).
 const FILE_MODE: i64 = 420;
 
-/// Defaults of a pod, beyond those that templates have too.
+/// Applies the pod spec defaults, plus those that do not apply to templates.
 pub(super) fn pod(pod: &mut Map<String, Value>) {
     spec(pod);
     set_default(pod, "enableServiceLinks", true);
@@ -19,7 +19,7 @@ pub(super) fn pod(pod: &mut Map<String, Value>) {
     }
 }
 
-/// Who limits a resource and requests nothing requests the limit.
+/// Defaults each missing request to its limit.
 fn requests_from_limits(container: &mut Map<String, Value>) {
     let resources = object_mut(container.entry("resources").or_insert_with(|| json!({})));
     let Some(Value::Object(limits)) = resources.get("limits").cloned() else { return };
@@ -29,7 +29,7 @@ fn requests_from_limits(container: &mut Map<String, Value>) {
     }
 }
 
-/// Defaults of a pod's or template's `spec`.
+/// Applies the defaults shared by pods and pod templates.
 pub(super) fn spec(spec: &mut Map<String, Value>) {
     set_default(spec, "restartPolicy", "Always");
     set_default(spec, "dnsPolicy", "ClusterFirst");
@@ -37,7 +37,7 @@ pub(super) fn spec(spec: &mut Map<String, Value>) {
     set_default(spec, "schedulerName", "default-scheduler");
     set_default(spec, "securityContext", json!({}));
     let on_host = spec.get("hostNetwork") == Some(&Value::Bool(true));
-    // Both names of one field.
+    // `serviceAccount` is a deprecated alias of `serviceAccountName`.
     if let Some(account) =
         spec.get("serviceAccountName").or_else(|| spec.get("serviceAccount")).cloned()
     {
@@ -52,7 +52,7 @@ pub(super) fn spec(spec: &mut Map<String, Value>) {
     objects_mut(spec, "volumes").for_each(volume);
 }
 
-/// `Always` for images whose content may change under their name.
+/// Returns the default pull policy: `Always` for `latest` or no tag, otherwise `IfNotPresent`.
 #[must_use]
 pub fn image_pull_policy(image: &str) -> &'static str {
     let last = image.rsplit('/').next().unwrap_or(image);

@@ -1,20 +1,20 @@
-//! Sets of fields, as `managedFields` has them: `{"f:data": {"f:a": {}}}`.
+//! Field sets in the `FieldsV1` format: `{"f:data": {"f:a": {}}}`.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-/// A field, and what is below it. The names are those of `FieldsV1`: `f:NAME`, `k:{KEYS}` for an item of a list that has
-/// keys, `v:VALUE` for one of a set.
+/// A set of field paths, stored as a trie. Keys follow `FieldsV1`: `f:NAME` for a field, `k:{KEYS}`
+/// for an item of a keyed list and `v:VALUE` for an item of a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// The field itself belongs to the set.
+    /// Whether the path to this node is itself in the set.
     pub(super) is_member: bool,
     pub(super) children: BTreeMap<String, FieldSet>,
 }
 
 impl FieldSet {
-    /// Reads a set; what is none is empty.
+    /// Parses a `FieldsV1` value. Invalid input yields an empty set.
     #[must_use]
     pub fn parse(value: &Value) -> Self {
         let entries = value.as_object();
@@ -30,7 +30,7 @@ impl FieldSet {
         Self { is_member, ..Self::parse(value) }
     }
 
-    /// As it is written down.
+    /// Serializes the set as `FieldsV1`.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut fields: Map<String, Value> =
@@ -41,12 +41,12 @@ impl FieldSet {
         Value::Object(fields)
     }
 
-    /// The field itself.
+    /// Returns a set that contains only the current path.
     pub(super) fn leaf() -> Self {
         Self { is_member: true, children: BTreeMap::new() }
     }
 
-    /// There is nothing in it.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.is_member && self.children.values().all(Self::is_empty)
@@ -58,7 +58,7 @@ impl FieldSet {
         }
     }
 
-    /// What is in either.
+    /// Returns the fields in either set.
     #[must_use]
     pub fn union(mut self, other: &Self) -> Self {
         self.is_member |= other.is_member;
@@ -69,7 +69,7 @@ impl FieldSet {
         self
     }
 
-    /// What is in this one alone.
+    /// Returns the fields in `self` but not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let mut result =
@@ -86,7 +86,7 @@ impl FieldSet {
         result
     }
 
-    /// What is in both.
+    /// Returns the fields in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result =
@@ -99,7 +99,7 @@ impl FieldSet {
         result
     }
 
-    /// Its fields as people write them: `.data.a`, `.spec.containers[name="a"].image`.
+    /// Returns human-readable paths, such as `.data.a` or `.spec.containers[name="a"].image`.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();

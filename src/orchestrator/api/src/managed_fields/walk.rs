@@ -1,18 +1,18 @@
-//! Objects beside sets of fields: which an object has, which differ, and how one object is merged into another.
+//! Schema-guided traversal: collecting field sets, diffing, merging and pruning.
 
 use serde_json::{Map, Value};
 
 use super::FieldSet;
 use crate::schema::{Field, FieldType, Schema};
 
-/// Where a value stands: what it should be.
+/// The schema at one position in an object.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SchemaNode {
     field_type: FieldType,
     field: Option<&'static Field>,
 }
 
-/// A part of a value: its name in a set, itself, its place.
+/// A child of a value: its `FieldsV1` key, value and schema.
 type Child<'a> = (String, &'a Value, SchemaNode);
 
 impl SchemaNode {
@@ -25,7 +25,7 @@ impl SchemaNode {
         self.field.map_or(&[], |field| field.map_keys)
     }
 
-    /// The parts of a value that belong to managers of their own; `None` for one that is taken as a whole.
+    /// Returns the separately managed children of a value, or `None` if it is atomic.
     fn children<'a>(&self, value: &'a Value) -> Option<Vec<Child<'a>>> {
         if self.field.is_some_and(|field| field.is_atomic) {
             return None;
@@ -62,13 +62,13 @@ impl SchemaNode {
         }
     }
 
-    /// What tells an item of a list apart.
+    /// Returns the `k:` key that identifies a list item.
     fn item_key(&self, item: &Value) -> String {
         let mut keys = Map::new();
         for key in self.keys() {
             match item.get(*key) {
                 Some(value) => keys.insert((*key).to_owned(), value.clone()),
-                // The one key that has a default.
+                // `protocol` is the only list key with a default.
                 None if *key == "protocol" => keys.insert("protocol".to_owned(), "TCP".into()),
                 None => None,
             };
@@ -77,7 +77,7 @@ impl SchemaNode {
     }
 }
 
-/// The fields that a value has.
+/// Returns the set of fields present in a value.
 pub(super) fn collect_fields(value: &Value, node: SchemaNode) -> FieldSet {
     let Some(children) = node.children(value).filter(|children| !children.is_empty()) else {
         return FieldSet::leaf();
@@ -91,7 +91,7 @@ pub(super) fn collect_fields(value: &Value, node: SchemaNode) -> FieldSet {
     fields
 }
 
-/// What a change did: fields that are new or have another value, and fields that are gone.
+/// Returns the added or modified fields, and the removed fields.
 pub(super) fn compare(old: &Value, new: &Value, node: SchemaNode) -> (FieldSet, FieldSet) {
     if old == new {
         return Default::default();
@@ -125,7 +125,7 @@ pub(super) fn compare(old: &Value, new: &Value, node: SchemaNode) -> (FieldSet, 
     (changed, removed)
 }
 
-/// An object with what another one says put into it.
+/// Merges `applied` into `live`.
 pub(super) fn merge(live: &Value, applied: &Value, node: SchemaNode) -> Value {
     let (Some(before), Some(after)) = (node.children(live), node.children(applied)) else {
         return applied.clone();
@@ -156,7 +156,7 @@ pub(super) fn merge(live: &Value, applied: &Value, node: SchemaNode) -> Value {
     }
 }
 
-/// Removes fields; an item or object stays as long as something in it is kept.
+/// Deletes the `removed` fields, keeping any item or object that contains a `retained` field.
 pub(super) fn prune(value: &mut Value, removed: &FieldSet, retained: &FieldSet, node: SchemaNode) {
     let Some(children) = node.children(value) else { return };
     let empty = FieldSet::default();

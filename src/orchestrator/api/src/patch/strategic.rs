@@ -1,8 +1,8 @@
 //! Strategic merge patches.
 //!
-//! Directives stand among the fields of a patch: `$patch` (replace, delete, merge), `$retainKeys`,
-//! `$setElementOrder/LIST` and `$deleteFromPrimitiveList/LIST`. Source: Kubernetes' description of strategic merge
-//! patches (sig-api-machinery, `strategic-merge-patch.md`).
+//! Directives appear as fields of the patch: `$patch` (replace, delete, merge), `$retainKeys`,
+//! `$setElementOrder/LIST` and `$deleteFromPrimitiveList/LIST`. Source: the Kubernetes
+//! sig-api-machinery document `strategic-merge-patch.md`.
 
 use serde_json::{Map, Value};
 
@@ -16,7 +16,7 @@ const RETAIN: &str = "$retainKeys";
 const ORDER: &str = "$setElementOrder/";
 const DELETE: &str = "$deleteFromPrimitiveList/";
 
-/// The object after the patch; `None` if the patch deletes it.
+/// Returns the patched object, or `None` if the patch deletes it.
 pub(super) fn merge(
     mut old: Fields,
     patch: &Fields,
@@ -89,7 +89,7 @@ fn is_replaced(field: Option<&'static Field>) -> bool {
     })
 }
 
-/// An order may come for a list that is not patched itself.
+/// Applies `$setElementOrder` to lists that the patch does not otherwise change.
 fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&'static Schema>) {
     for (key, order) in patch {
         let Some(list) = key.strip_prefix(ORDER) else { continue };
@@ -108,7 +108,7 @@ fn reorder_untouched(old: &mut Fields, patch: &Fields, schema: Option<&'static S
     }
 }
 
-/// The type of an object, or of the items of a list.
+/// Returns the schema of an object or of a list's items.
 fn element_schema(field_type: FieldType) -> Option<&'static Schema> {
     match field_type {
         FieldType::Object(index) => Some(Schema::by_index(index)),
@@ -117,7 +117,7 @@ fn element_schema(field_type: FieldType) -> Option<&'static Schema> {
     }
 }
 
-/// What tells an item apart: its merge key, or itself.
+/// Returns an item's merge key value, or the item itself if there is no merge key.
 fn identity<'a>(item: &'a Value, merge_key: &str) -> &'a Value {
     if merge_key.is_empty() { item } else { &item[merge_key] }
 }
@@ -145,7 +145,7 @@ fn merge_list(
         }
         let Value::Object(fields) = change else {
             return Err(PatchError::Malformed(
-                "a list of objects is patched by objects".to_owned(),
+                "patch items for a list of objects must be objects".to_owned(),
             ));
         };
         let id = identity(change, merge_key);
@@ -167,8 +167,8 @@ fn merge_list(
     Ok(reorder(after, &before, order.map_or(changes, Vec::as_slice), merge_key))
 }
 
-/// What the patch names comes in its order, the rest in the order that it had: each item before the first one that it
-/// stood before.
+/// Sorts the items listed in `order` accordingly. Other items keep their relative order and go
+/// before the first listed item that they originally preceded.
 fn reorder(items: Vec<Value>, before: &[Value], order: &[Value], merge_key: &str) -> Vec<Value> {
     let position = |item: &Value, list: &[Value]| {
         list.iter().position(|entry| identity(entry, merge_key) == identity(item, merge_key))

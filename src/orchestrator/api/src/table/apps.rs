@@ -1,4 +1,4 @@
-//! Workloads.
+//! Table rows for workloads.
 
 use serde_json::Value;
 

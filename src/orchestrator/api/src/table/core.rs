@@ -1,4 +1,4 @@
-//! Pods, nodes, services and their like.
+//! Table rows for pods, nodes, Services and related kinds.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{NONE, age, count, format_labels, name, or_none, since};
 use crate::meta::{self, is_condition_true, is_terminating, items, text, value_at};
 
-/// Endpoints shown; more are counted.
+/// Maximum number of endpoints listed in a cell. The rest are shown as a count.
 const ENDPOINTS_SHOWN_MAX: usize = 3;
 
 pub(super) fn config_map(object: &Value, now: i64) -> Vec<Value> {
@@ -15,7 +15,7 @@ pub(super) fn config_map(object: &Value, now: i64) -> Vec<Value> {
     vec![name(object), (size("data") + size("binaryData")).into(), age(object, now)]
 }
 
-/// Why a container that has ended did so.
+/// Describes why a container terminated.
 fn termination_reason(terminated: &Value) -> String {
     let reason = text(terminated, "reason");
     match terminated["signal"].as_i64() {
@@ -25,14 +25,14 @@ fn termination_reason(terminated: &Value) -> String {
     }
 }
 
-/// An init container that goes on running beside the others.
+/// Returns whether the named init container is a sidecar.
 fn is_sidecar(pod: &Value, container: &str) -> bool {
     let mut containers = items(pod, "spec.initContainers");
     containers
         .any(|spec| text(spec, "name") == container && text(spec, "restartPolicy") == "Always")
 }
 
-/// What the first unfinished init container is at.
+/// Returns the status of the first unfinished init container.
 fn init_status(pod: &Value) -> Option<String> {
     let total = items(pod, "spec.initContainers").count();
     for (index, status) in items(pod, "status.initContainerStatuses").enumerate() {
@@ -70,7 +70,7 @@ pub(super) fn pod(pod: &Value, now: i64) -> Vec<Value> {
     }
     let waiting = init_status(pod);
     let statuses: Vec<&Value> = items(pod, "status.containerStatuses").collect();
-    // Once they are done, nobody asks how often the first ones were tried.
+    // After initialization, only the restarts of sidecars still count.
     let init_statuses = items(pod, "status.initContainerStatuses")
         .filter(|status| waiting.is_some() || is_sidecar(pod, text(status, "name")));
     for status in init_statuses.chain(statuses.iter().copied()) {
@@ -209,7 +209,7 @@ pub(super) fn service(service: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// A few, and how many more there are.
+/// Formats the first `limit` entries, followed by a count of the rest.
 fn truncated_list(entries: &[String], limit: usize) -> Value {
     let mut text = entries.iter().take(limit).map(String::as_str).collect::<Vec<_>>().join(",");
     if entries.len() > limit {

@@ -1,4 +1,4 @@
-//! Events, rights, and what is asked for rarely.
+//! Table rows for Events, RBAC bindings and other kinds.
 
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
     ]);
     let first = first_non_empty(&["firstTimestamp", "eventTime"]);
     let occurrences = count(object, "series.count").max(count(object, "count")).max(1);
-    // The newer group names the same fields otherwise.
+    // `events.k8s.io` uses different field names.
     let involved =
         if object["involvedObject"].is_object() { "involvedObject" } else { "regarding" };
     let involved = &object[involved];

@@ -1,11 +1,11 @@
-//! Volumes, and what grows by itself.
+//! Table rows for storage kinds and autoscalers.
 
 use serde_json::Value;
 
 use super::{age, count, name};
 use crate::meta::{is_terminating, items, text};
 
-/// Access modes as people write them.
+/// Formats access modes as abbreviations.
 fn access_modes(object: &Value, path: &str) -> Value {
     let short = |mode: &Value| match mode.as_str().unwrap_or_default() {
         "ReadWriteOnce" => "RWO",
@@ -74,7 +74,7 @@ pub(super) fn class(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// One target of an autoscaler: what is, and what should be.
+/// Formats an autoscaler metric as `current/target`.
 fn format_metric(metric: &Value, object: &Value) -> String {
     let target = &metric["resource"]["target"];
     let resource = text(metric, "resource.name");

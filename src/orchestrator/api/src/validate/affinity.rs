@@ -1,4 +1,4 @@
-//! Rules for what selects: objects by their labels, nodes for pods, pods beside pods.
+//! Validation of label selectors, affinity and topology spread.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::{
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-/// Highest weight of a preference.
+/// Maximum weight of a preferred term.
 const WEIGHT_MAX: i64 = 100;
 
-/// A selector of labels inside an object.
+/// Validates a `LabelSelector`.
 pub(super) fn selector(selector: &Value, path: &str, errors: &mut Errors) {
     labels(&selector["matchLabels"], &format!("{path}.matchLabels"), errors);
     for (index, requirement) in items(selector, "matchExpressions").enumerate() {
@@ -81,7 +81,7 @@ fn node_term(term: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Terms of which a node must fit one.
+/// Validates a `NodeSelector`.
 pub(super) fn node_selector(selector: &Value, path: &str, errors: &mut Errors) {
     let path = format!("{path}.nodeSelectorTerms");
     if items(selector, "nodeSelectorTerms").next().is_none() {
@@ -120,7 +120,7 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
     add_invalid(&path, key, names::validate_qualified_name(key), errors);
 }
 
-/// A pod's `affinity`.
+/// Validates a pod's `affinity`.
 pub(super) fn affinity(affinity: &Value, path: &str, errors: &mut Errors) {
     let nodes = &affinity["nodeAffinity"];
     let node_path = format!("{path}.nodeAffinity");
@@ -144,7 +144,7 @@ pub(super) fn affinity(affinity: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A pod's `topologySpreadConstraints`.
+/// Validates a pod's `topologySpreadConstraints`.
 pub(super) fn topology_spread(spec: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, constraint) in items(spec, "topologySpreadConstraints").enumerate() {

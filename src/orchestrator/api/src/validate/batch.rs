@@ -1,4 +1,4 @@
-//! Rules for Jobs and CronJobs.
+//! Validation of Jobs and CronJobs.
 
 use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
@@ -10,10 +10,10 @@ use crate::{
     status::FieldError,
 };
 
-/// Pods that may run at once for a Job whose pods are numbered.
+/// Maximum parallelism of an Indexed Job.
 const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 
-/// A Job's `spec`.
+/// Validates a Job's `spec`.
 pub(super) fn job(spec: &Value, path: &str, errors: &mut Errors) {
     let numbers = [
         "parallelism",
@@ -48,7 +48,7 @@ pub(super) fn job(spec: &Value, path: &str, errors: &mut Errors) {
     template(&spec["template"], &format!("{path}.template"), errors);
     let field = format!("{path}.template.spec.restartPolicy");
     match text(spec, "template.spec.restartPolicy") {
-        // It is the default: nobody has said anything.
+        // `Always` is the default, so report the field as missing.
         "Always" => {
             errors.push(FieldError::required(field, "valid values: \"OnFailure\", \"Never\""));
         }
@@ -60,14 +60,14 @@ pub(super) fn job(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Whether these are indexes below `end`: one, or the first and the last of several.
+/// Returns whether `range` is an index or a `first-last` range below `end`.
 fn is_index_range(range: &str, end: u64) -> bool {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (first, last) = (first.parse::<u64>(), last.parse::<u64>());
     matches!((first, last), (Ok(first), Ok(last)) if first <= last && last < end)
 }
 
-/// What only Jobs with numbered pods can have.
+/// Validates the fields that require the Indexed completion mode.
 fn indexed_fields(spec: &Value, path: &str, errors: &mut Errors) {
     let is_indexed = text(spec, "completionMode") == "Indexed";
     for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
@@ -109,7 +109,7 @@ fn indexed_fields(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A CronJob's `spec`.
+/// Validates a CronJob's `spec`.
 pub(super) fn cron_job(spec: &Value, errors: &mut Errors) {
     let schedule = text(spec, "schedule");
     if schedule.is_empty() {

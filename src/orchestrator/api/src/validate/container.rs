@@ -1,4 +1,4 @@
-//! Rules for one container.
+//! Container validation.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::{
     status::FieldError,
 };
 
-/// Fields of a pod that its containers may see in variables.
+/// Pod fields that the downward API exposes as environment variables.
 const ENV_FIELD_PATHS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
@@ -24,7 +24,7 @@ const ENV_FIELD_PATHS: [&str; 9] = [
     "status.podIP",
     "status.podIPs",
 ];
-/// Fields of a pod that have names and that nobody may see there.
+/// Known pod fields that environment variables cannot reference.
 const NON_ENV_FIELD_PATHS: [&str; 5] = [
     "metadata.annotations",
     "metadata.labels",
@@ -32,7 +32,7 @@ const NON_ENV_FIELD_PATHS: [&str; 5] = [
     "spec.schedulerName",
     "status.phase",
 ];
-/// Amounts of a container that it may see.
+/// Resources that a `resourceFieldRef` can reference.
 const ENV_RESOURCES: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -44,7 +44,7 @@ const ENV_RESOURCES: [&str; 6] = [
 const MULTIPLE_HANDLERS_ERROR: &str = "may not specify more than 1 handler type";
 const MULTIPLE_SOURCES_ERROR: &str = "may not have more than one field specified at a time";
 
-/// A container of a pod or template. `grace_s`: seconds that the pod has to end.
+/// Validates a container. `grace_s` is the pod's termination grace period.
 pub(super) fn container(
     container: &Value,
     path: &str,
@@ -86,7 +86,7 @@ pub(super) fn container(
     }
 }
 
-/// What only containers may have that stay.
+/// Rejects probes and hooks on an init container that is not a sidecar.
 pub(super) fn init_container(container: &Value, path: &str, errors: &mut Errors) {
     for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
         if !container[field].is_null() {
@@ -96,7 +96,7 @@ pub(super) fn init_container(container: &Value, path: &str, errors: &mut Errors)
     }
 }
 
-/// Whom a container or pod runs as, and which system calls it may make.
+/// Validates the seccomp profile and the user and group IDs of a pod or container.
 pub(super) fn common_security(context: &Value, path: &str, errors: &mut Errors) {
     let kinds = ["Localhost", "RuntimeDefault", "Unconfined"];
     let profile = &context["seccompProfile"];
@@ -164,7 +164,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
     }
 }
 
-/// A port by its number or name.
+/// Validates a port number or name.
 pub(super) fn port(port: &Value, path: &str, errors: &mut Errors) {
     if let Some(name) = port.as_str() {
         add_invalid(path, name, names::validate_port_name(name), errors);
@@ -176,7 +176,7 @@ pub(super) fn port(port: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// What is done to a container: one thing of those in `kinds`.
+/// Validates a probe or hook handler, which must set exactly one of `kinds`.
 fn action(handler: &Value, path: &str, kinds: &[&str], grace_s: i64, errors: &mut Errors) {
     let specified: Vec<&&str> = kinds.iter().filter(|kind| !handler[**kind].is_null()).collect();
     for extra in specified.iter().skip(1) {

@@ -1,4 +1,4 @@
-//! Rules for ConfigMaps and Secrets.
+//! Validation of ConfigMaps and Secrets.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value};
@@ -6,11 +6,11 @@ use serde_json::{Map, Value};
 use super::{Errors, add_invalid, names};
 use crate::{meta::text, status::FieldError};
 
-/// Bytes that the data of a ConfigMap or Secret may have.
+/// Maximum data size of a ConfigMap or Secret.
 const BYTES_MAX: usize = 1 << 20;
 const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
-/// The data of a ConfigMap or Secret.
+/// Validates the data of a ConfigMap or Secret.
 pub(super) fn data(kind: &str, object: &Value, errors: &mut Errors) {
     let mut bytes = 0;
     for field in ["data", "binaryData"] {
@@ -34,7 +34,7 @@ pub(super) fn data(kind: &str, object: &Value, errors: &mut Errors) {
     }
 }
 
-/// What secrets of a type must have.
+/// Checks the keys that the Secret's type requires.
 fn secret(object: &Value, errors: &mut Errors) {
     let has_key = |key: &str| !object["data"][key].is_null();
     let required: &[&str] = match text(object, "type") {
@@ -42,7 +42,7 @@ fn secret(object: &Value, errors: &mut Errors) {
         "kubernetes.io/dockerconfigjson" => &[".dockerconfigjson"],
         "kubernetes.io/dockercfg" => &[".dockercfg"],
         "kubernetes.io/ssh-auth" => &["ssh-privatekey"],
-        // One of them is enough.
+        // Either key is sufficient.
         "kubernetes.io/basic-auth" if !has_key("username") && !has_key("password") => {
             &["username", "password"]
         }
@@ -70,7 +70,7 @@ fn secret(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Why bytes are no JSON object, in Go's words.
+/// Returns Go's error message if the decoded value is not a JSON object.
 fn json_error(encoded: &Value) -> Option<String> {
     let bytes = STANDARD.decode(encoded.as_str()?).ok()?;
     let error = serde_json::from_slice::<Map<String, Value>>(&bytes).err()?;

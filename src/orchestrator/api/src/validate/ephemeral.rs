@@ -1,4 +1,4 @@
-//! Containers that somebody adds to a running pod: they come, and never change or go.
+//! Validation of ephemeral containers, which can be added but never changed or removed.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use crate::{
 };
 
 const PATH: &str = "spec.ephemeralContainers";
-/// What makes no sense in a container that ends when it wants to.
+/// Fields that ephemeral containers must not set.
 const FORBIDDEN: [&str; 6] =
     ["ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle", "restartPolicy"];
 
-/// What is wrong with the ephemeral containers of a pod, beside those that it had.
+/// Validates an update to a pod's ephemeral containers.
 #[must_use]
 pub fn ephemeral_containers(old: &Value, new: &Value) -> Errors {
     let mut errors = Errors::new();

@@ -1,4 +1,4 @@
-//! Rules for what leads to services, and who may talk to whom.
+//! Validation of Ingresses and NetworkPolicies.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use crate::{
 
 const PATH_TYPES: [&str; 3] = ["Exact", "ImplementationSpecific", "Prefix"];
 
-/// An Ingress's `spec`.
+/// Validates an Ingress's `spec`.
 pub(super) fn ingress(spec: &Value, errors: &mut Errors) {
     if spec["defaultBackend"].is_null() && items(spec, "rules").next().is_none() {
         let detail = "either `defaultBackend` or `rules` must be specified";
@@ -118,7 +118,7 @@ fn backend(backend: &Value, path: &str, errors: &mut Errors) {
     errors.push(FieldError::invalid(path, "", detail));
 }
 
-/// A NetworkPolicy's `spec`.
+/// Validates a NetworkPolicy's `spec`.
 pub(super) fn policy(spec: &Value, errors: &mut Errors) {
     affinity::selector(&spec["podSelector"], "spec.podSelector", errors);
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {

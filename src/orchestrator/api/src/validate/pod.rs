@@ -1,4 +1,4 @@
-//! Rules for pods and templates.
+//! Validation of pods and pod templates.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use crate::{
     status::FieldError,
 };
 
-/// Name servers that a pod may have, as in the library that asks them.
+/// Maximum number of name servers, the limit of the libc resolver.
 const NAME_SERVERS_MAX: usize = 3;
 
-/// A template inside a workload.
+/// Validates a pod template.
 pub(super) fn template(template: &Value, path: &str, errors: &mut Errors) {
     labels(&template["metadata"]["labels"], &format!("{path}.labels"), errors);
     spec(&template["spec"], &format!("{path}.spec"), errors);
@@ -23,7 +23,7 @@ pub(super) fn template(template: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A pod's `spec`.
+/// Validates a pod's `spec`.
 pub(super) fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     let volumes = volumes(spec, path, errors);
     containers(spec, path, &volumes, errors);
@@ -137,7 +137,7 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
     one_of(toleration, path, "effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"], errors);
 }
 
-/// Names of the volumes.
+/// Validates the volumes and returns their names.
 fn volumes(spec: &Value, path: &str, errors: &mut Errors) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for (index, volume) in items(spec, "volumes").enumerate() {

@@ -1,4 +1,4 @@
-//! Rules for amounts: what containers ask for, and what namespaces allow.
+//! Validation of container resources, ResourceQuotas and LimitRanges.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ use crate::{
     status::FieldError,
 };
 
-/// Amounts that containers have by themselves.
+/// The standard container resources.
 const CONTAINER_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// Kinds that are counted under their plain names.
+/// Object count quotas that need no `count/` prefix.
 const OBJECT_COUNT_RESOURCES: [&str; 9] = [
     "pods",
     "resourcequotas",
@@ -39,7 +39,7 @@ fn is_huge_pages(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
-/// Kubernetes itself knows it: everything else comes from a plugin and is counted in whole ones.
+/// Returns whether a resource is built in. All others are extended resources and must be integers.
 fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
@@ -53,7 +53,7 @@ fn is_quota_resource(name: &str) -> bool {
         || bare.is_some_and(|bare| CONTAINER_RESOURCES.contains(&bare) || is_huge_pages(bare))
 }
 
-/// A name that stands for something; `true` if it is well formed.
+/// Validates a resource name. Returns whether it is syntactically valid.
 fn resource_name(name: &str, path: &str, errors: &mut Errors) -> bool {
     let details = names::validate_qualified_name(name);
     let is_well_formed = details.is_empty();
@@ -90,7 +90,7 @@ fn resource_quantity(name: &str, value: &Value, path: &str, errors: &mut Errors)
     }
 }
 
-/// A container's `resources`.
+/// Validates a container's `resources`.
 pub(super) fn requirements(resources: &Value, path: &str, errors: &mut Errors) {
     let quantities = |kind: &str| resources[kind].as_object().into_iter().flatten();
     for kind in ["limits", "requests"] {
@@ -101,7 +101,7 @@ pub(super) fn requirements(resources: &Value, path: &str, errors: &mut Errors) {
         }
     }
     for (name, value) in quantities("requests") {
-        // What is not shared is had as a whole: its limit is its request.
+        // A resource that cannot be overcommitted must have equal request and limit.
         let can_overcommit = is_native(name) && !is_huge_pages(name);
         let read = |value: &Value| value.as_str().and_then(Quantity::parse);
         let limit = &resources["limits"][name];
@@ -126,7 +126,7 @@ pub(super) fn requirements(resources: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A ResourceQuota's `spec`.
+/// Validates a ResourceQuota's `spec`.
 pub(super) fn quota(spec: &Value, errors: &mut Errors) {
     for (name, value) in spec["hard"].as_object().into_iter().flatten() {
         let path = format!("spec.hard[{name}]");
@@ -152,7 +152,7 @@ pub(super) fn quota(spec: &Value, errors: &mut Errors) {
     }
 }
 
-/// A LimitRange's `spec`.
+/// Validates a LimitRange's `spec`.
 pub(super) fn limit_range(spec: &Value, errors: &mut Errors) {
     const FIELDS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
     let mut seen = BTreeSet::new();
@@ -198,9 +198,9 @@ pub(super) fn limit_range(spec: &Value, errors: &mut Errors) {
     }
 }
 
-/// The bounds of one resource must leave room for each other.
+/// Checks that `min <= defaultRequest <= default <= max` for one resource.
 fn bounds_order(limit: &Value, name: &str, path: &str, errors: &mut Errors) {
-    // The lesser with its name, the greater with its, and the field that is blamed.
+    // (lower field, its label, upper field, its label, field to report)
     const PAIRS: [(&str, &str, &str, &str, &str); 6] = [
         ("min", "min value", "max", "max value", "min"),
         ("min", "min value", "defaultRequest", "default request value", "defaultRequest"),
@@ -217,7 +217,7 @@ fn bounds_order(limit: &Value, name: &str, path: &str, errors: &mut Errors) {
     ];
     let read = |field: &str| {
         let text = limit[field][name].as_str()?;
-        // Pods have no defaults, which is told elsewhere.
+        // Defaults on a Pod limit are already reported by the caller.
         let applies = limit["type"] != "Pod" || !field.starts_with("default");
         Some((Quantity::parse(text).filter(|_| applies)?, text))
     };
@@ -225,7 +225,7 @@ fn bounds_order(limit: &Value, name: &str, path: &str, errors: &mut Errors) {
         let (Some((min, low)), Some((max, high))) = (read(lower), read(upper)) else { continue };
         if min > max {
             let detail = format!("{lower_name} {low} is greater than {upper_name} {high}");
-            // The last two show the bound, not what is beyond it.
+            // The last two pairs report the bound instead of the offending value.
             let value = match (lower, reported) {
                 ("min", "default") => low,
                 ("default", _) => high,

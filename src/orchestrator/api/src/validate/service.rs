@@ -1,4 +1,4 @@
-//! Rules for services.
+//! Service validation.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -10,7 +10,7 @@ use crate::{
     status::FieldError,
 };
 
-/// A Service's `spec`.
+/// Validates a Service's `spec`.
 pub(super) fn service(spec: &Value, errors: &mut Errors) {
     let service_type = text(spec, "type");
     let is_headless = text(spec, "clusterIP") == "None";
@@ -25,7 +25,7 @@ pub(super) fn service(spec: &Value, errors: &mut Errors) {
         }
         "ExternalName" => {
             let name = text(spec, "externalName");
-            // It may end with a dot.
+            // A trailing dot is allowed.
             let bare = name.strip_suffix('.').unwrap_or(name);
             if bare.is_empty() {
                 errors.push(FieldError::required("spec.externalName", ""));
@@ -45,7 +45,7 @@ pub(super) fn service(spec: &Value, errors: &mut Errors) {
     one_of(spec, "spec", "sessionAffinity", &["ClientIP", "None"], errors);
     one_of(spec, "spec", "internalTrafficPolicy", &["Cluster", "Local"], errors);
     one_of(spec, "spec", "externalTrafficPolicy", &["Cluster", "Local"], errors);
-    // Without a selector and an address it is only a name, for addresses of any kind.
+    // A headless Service without a selector may use any IP family.
     if service_type != "ExternalName" && !(is_headless && spec["selector"].is_null()) {
         ip_families(spec, errors);
     }
@@ -53,7 +53,7 @@ pub(super) fn service(spec: &Value, errors: &mut Errors) {
     one_of(spec, "spec", "type", &types, errors);
 }
 
-/// Why no service can be reached at an address from outside.
+/// Returns the reason if `address` is not a valid external IP.
 fn external_ip_error(address: &str) -> Option<&'static str> {
     let Ok(address) = address.parse::<IpAddr>() else {
         return Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
@@ -75,7 +75,7 @@ fn external_ip_error(address: &str) -> Option<&'static str> {
     }
 }
 
-/// This cluster has IPv4 and nothing else.
+/// Validates the IP families. Only IPv4 is supported.
 fn ip_families(spec: &Value, errors: &mut Errors) {
     let policy = text(spec, "ipFamilyPolicy");
     if policy == "RequireDualStack" {

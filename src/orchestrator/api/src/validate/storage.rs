@@ -1,4 +1,4 @@
-//! Rules for volumes, claims and classes of storage.
+//! Validation of PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::{
 
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
-/// Fields of a volume's `spec` that say nothing about where it is.
+/// Fields of a PersistentVolume `spec` that are not volume sources.
 pub(super) const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
@@ -53,7 +53,7 @@ fn class_and_mode(spec: &Value, errors: &mut Errors) {
     one_of(spec, "spec", "volumeMode", &["Block", "Filesystem"], errors);
 }
 
-/// A PersistentVolume's `spec`.
+/// Validates a PersistentVolume's `spec`.
 pub(super) fn volume(spec: &Value, errors: &mut Errors) {
     access_modes(spec, "", errors);
     let capacity = &spec["capacity"];
@@ -97,7 +97,7 @@ pub(super) fn volume(spec: &Value, errors: &mut Errors) {
     class_and_mode(spec, errors);
 }
 
-/// A PersistentVolumeClaim's `spec`.
+/// Validates a PersistentVolumeClaim's `spec`.
 pub(super) fn claim(spec: &Value, errors: &mut Errors) {
     access_modes(spec, "at least 1 access mode is required", errors);
     affinity::selector(&spec["selector"], "spec.selector", errors);
@@ -110,7 +110,7 @@ pub(super) fn claim(spec: &Value, errors: &mut Errors) {
     class_and_mode(spec, errors);
 }
 
-/// A StorageClass.
+/// Validates a StorageClass.
 pub(super) fn class(class: &Value, errors: &mut Errors) {
     let provisioner = text(class, "provisioner");
     if provisioner.is_empty() {

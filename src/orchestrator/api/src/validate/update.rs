@@ -1,4 +1,4 @@
-//! What must not change in an object that is there.
+//! Update validation: immutable fields.
 
 use serde_json::Value;
 
@@ -12,8 +12,8 @@ use crate::{
 
 const IMMUTABLE: &str = "field is immutable";
 
-/// What is wrong with `new` in the place of `old`. What was accepted once holds nothing up: neither a change elsewhere
-/// nor a controller's release.
+/// Validates an update from `old` to `new`. Errors that `old` already had are ignored, so they
+/// block neither unrelated changes nor a controller releasing the object.
 #[must_use]
 pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     let mut errors = super::object(resource, new);
@@ -25,7 +25,7 @@ pub fn on_update(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldErro
     errors
 }
 
-/// What is wrong with a change from `old` to `new`.
+/// Checks that the update changes no immutable field.
 fn immutable_fields(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let immutable: &[&str] = match resource.kind {
@@ -107,7 +107,7 @@ fn immutable_fields(resource: &Resource, old: &Value, new: &Value) -> Vec<FieldE
     errors
 }
 
-/// Where a volume's data is: what is none of its other fields.
+/// Returns the volume source fields of a PersistentVolume.
 fn volume_source(volume: &Value) -> Vec<(&String, &Value)> {
     let fields = volume["spec"].as_object().into_iter().flatten();
     fields.filter(|(field, _)| !NON_SOURCE_FIELDS.contains(&field.as_str())).collect()
@@ -143,7 +143,7 @@ fn stateful_set(old: &Value, new: &Value, errors: &mut Errors) {
     }
 }
 
-/// Numbered pods may become more or fewer together with those that run at once.
+/// `completions` may change only for Indexed Jobs, and only together with `parallelism`.
 fn completions(old: &Value, new: &Value, errors: &mut Errors) {
     let (field, requested) = ("spec.completions", &new["completions"]);
     if old["completions"] == *requested {
@@ -159,7 +159,7 @@ fn completions(old: &Value, new: &Value, errors: &mut Errors) {
 
 fn claim(old: &Value, new: &Value, errors: &mut Errors) {
     let is_bound = text(new, "status.phase") == "Bound";
-    // It gets a volume once; a bound one may grow.
+    // The volume name and class can be set once. A bound claim can be expanded.
     let mut mutable = Vec::new();
     if text(old, "spec.volumeName").is_empty() {
         mutable.push("volumeName");
@@ -179,7 +179,7 @@ fn claim(old: &Value, new: &Value, errors: &mut Errors) {
             .unwrap_or_default()
     };
     let requested = size(new, "spec.resources.requests");
-    // Less than was asked for last is fine while there is more than that not yet.
+    // The request may shrink as long as it stays above the current capacity.
     if requested < size(old, "spec.resources.requests") && requested <= size(old, "status.capacity")
     {
         let detail = "field can not be less than status.capacity";
@@ -193,7 +193,7 @@ fn without(spec: &Value, fields: &[&str]) -> Value {
     remaining.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Of a pod only a few fields may change.
+/// Checks that only the mutable pod fields have changed.
 fn pod(old: &Value, new: &Value, errors: &mut Errors) {
     const DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
          `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),\

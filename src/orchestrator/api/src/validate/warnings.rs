@@ -1,4 +1,4 @@
-//! What Kubernetes takes and warns of, in its words.
+//! Kubernetes-compatible warnings for objects that are valid but suspicious.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::{
     quantity::Quantity,
 };
 
-/// Labels of nodes that have new names.
+/// Deprecated node labels as (label, deprecated since, replacement).
 const DEPRECATED_NODE_LABELS: [(&str, &str, &str); 4] = [
     ("beta.kubernetes.io/arch", "v1.14", "kubernetes.io/arch"),
     ("beta.kubernetes.io/os", "v1.14", "kubernetes.io/os"),
@@ -18,7 +18,7 @@ const DEPRECATED_NODE_LABELS: [(&str, &str, &str); 4] = [
     ("failure-domain.beta.kubernetes.io/zone", "v1.17", "topology.kubernetes.io/zone"),
 ];
 
-/// What to tell whoever writes an object.
+/// Returns the warnings for a create or update.
 #[must_use]
 pub fn warnings(resource: &Resource, object: &Value) -> Vec<String> {
     let path = match resource.kind {
@@ -53,7 +53,7 @@ fn container_warnings(container: &Value, path: &str, messages: &mut Vec<String>)
     let mut names: Vec<&str> = Vec::new();
     for (index, variable) in items(container, "env").enumerate() {
         let name = text(variable, "name");
-        // Who refers to the earlier one means it.
+        // A redefinition that references the earlier value is intentional.
         let is_self_reference = text(variable, "value").contains(&format!("$({name})"));
         if names.contains(&name) && !is_self_reference {
             messages.push(format!(

@@ -1,4 +1,4 @@
-//! Rules for what makes pods.
+//! Validation of workloads, autoscalers and disruption budgets.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::{
     status::FieldError,
 };
 
-/// Deployments, ReplicaSets, DaemonSets and ReplicationControllers.
+/// Validates a Deployment, ReplicaSet, DaemonSet, StatefulSet or ReplicationController.
 pub(super) fn workload(kind: &str, object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let numbers =
@@ -48,7 +48,7 @@ pub(super) fn workload(kind: &str, object: &Value, errors: &mut Errors) {
     }
 }
 
-/// The template with the volumes that a StatefulSet's claims become.
+/// Returns the pod template with a placeholder volume for each volume claim template.
 fn with_claims(spec: &Value) -> Value {
     let mut template = spec["template"].clone();
     let claims = items(spec, "volumeClaimTemplates").map(|claim| text(claim, "metadata.name"));
@@ -62,7 +62,7 @@ fn with_claims(spec: &Value) -> Value {
     template
 }
 
-/// How a StatefulSet goes about things.
+/// Validates a StatefulSet's pod management policy and update strategy.
 fn stateful_set_policies(spec: &Value, errors: &mut Errors) {
     let order = text(spec, "podManagementPolicy");
     if !["OrderedReady", "Parallel"].contains(&order) {
@@ -88,7 +88,7 @@ fn stateful_set_policies(spec: &Value, errors: &mut Errors) {
     }
 }
 
-/// A HorizontalPodAutoscaler's `spec`.
+/// Validates a HorizontalPodAutoscaler's `spec`.
 pub(super) fn autoscaler(spec: &Value, errors: &mut Errors) {
     let (min, max) =
         (spec["minReplicas"].as_i64().unwrap_or(1), spec["maxReplicas"].as_i64().unwrap_or(0));
@@ -165,7 +165,7 @@ fn selector_mismatch(spec: &Value, errors: &mut Errors) {
     errors.push(FieldError::invalid("spec.template.metadata.labels", value, detail));
 }
 
-/// What is wrong with a number, or a part of all in percent.
+/// Validates a non-negative integer or percentage.
 fn int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
     if value.as_i64().is_some_and(|number| number < 0) {
         errors.push(FieldError::invalid(path, value.clone(), NEGATIVE_ERROR));
@@ -179,7 +179,7 @@ fn int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// The same of a part that cannot be more than all.
+/// Like [`int_or_percent`], but at most 100%.
 fn bounded_int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
     int_or_percent(value, path, errors);
     let percent = value.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u32>().ok());
@@ -188,7 +188,7 @@ fn bounded_int_or_percent(value: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A PodDisruptionBudget's `spec`.
+/// Validates a PodDisruptionBudget's `spec`.
 pub(super) fn disruption_budget(spec: &Value, errors: &mut Errors) {
     if !spec["minAvailable"].is_null() && !spec["maxUnavailable"].is_null() {
         let detail = "minAvailable and maxUnavailable cannot be both set";
@@ -201,7 +201,8 @@ pub(super) fn disruption_budget(spec: &Value, errors: &mut Errors) {
     super::one_of(spec, "spec", "unhealthyPodEvictionPolicy", &policies, errors);
 }
 
-/// How a DaemonSet replaces its pods: more on a node before fewer, or the other way.
+/// Validates a DaemonSet's update strategy. Exactly one of `maxSurge` and `maxUnavailable` must be
+/// nonzero.
 fn daemon_set_strategy(strategy: &Value, errors: &mut Errors) {
     match text(strategy, "type") {
         "OnDelete" => return,

@@ -1,4 +1,4 @@
-//! LimitRanges: what containers get that say nothing, and what they may say.
+//! LimitRange admission: default requests and limits, and their bounds.
 
 use serde_json::{Map, Value};
 use tripod_kube_api::{
@@ -16,7 +16,8 @@ use crate::{
 const LIMIT_RANGER_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 impl Registry {
-    /// Completes a new pod by the limits of its namespace, and refuses what is beyond them.
+    /// Applies the namespace's LimitRange defaults to a new pod, and rejects it if it violates the
+    /// bounds.
     pub(super) fn admit_limits(&self, namespace: &str, pod: &mut Value) -> Result<(), Status> {
         let ranges = self.cache.objects(limit_ranges(), namespace);
         let limits: Vec<Value> = ranges
@@ -66,7 +67,7 @@ impl Registry {
         Err(Status::forbidden(pods(), crate::admission::display_name(pod), &reason))
     }
 
-    /// Refuses a new claim that is beyond the limits of its namespace.
+    /// Rejects a new claim that violates a LimitRange in its namespace.
     pub(super) fn admit_claim(&self, namespace: &str, claim: &Value) -> Result<(), Status> {
         for range in self.cache.objects(limit_ranges(), namespace) {
             let range = range.value();
@@ -80,7 +81,7 @@ impl Registry {
     }
 }
 
-/// Why a claim asks for too little or too much storage.
+/// Returns the reason if a claim's storage request is out of bounds.
 fn check_claim(limit: &Value, claim: &Value) -> Option<String> {
     let requested = claim["spec"]["resources"]["requests"]["storage"].as_str()?;
     let bound = |field: &str| limit[field]["storage"].as_str();
@@ -96,7 +97,7 @@ fn check_claim(limit: &Value, claim: &Value) -> Option<String> {
     ))
 }
 
-/// What all containers of a pod say together, if any says something.
+/// Returns the pod's total for a resource, or `None` if no container specifies it.
 fn pod_total(spec: &Value, kind: &str, name: &str) -> Option<Quantity> {
     items(spec, "containers").find(|container| !container["resources"][kind][name].is_null())?;
     let resources = ResourceList::from_pod_spec(spec, kind);
@@ -108,7 +109,7 @@ fn pod_total(spec: &Value, kind: &str, name: &str) -> Option<Quantity> {
     })
 }
 
-/// Fills in what a container does not say; tells what it was given.
+/// Sets a container's missing requests and limits. Returns descriptions of the defaulted values.
 fn apply_defaults(limit: &Value, container: &mut Value, is_init: bool) -> Vec<String> {
     let name = text(container, "name").to_owned();
     let resources = child_object_mut(container, "resources");

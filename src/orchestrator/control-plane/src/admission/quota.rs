@@ -1,5 +1,6 @@
-//! ResourceQuotas: what a namespace may have. Whoever makes an object is charged for it in the same transaction, so that
-//! no two together take more than there is; the controller of quotas gives back what went.
+//! ResourceQuota admission. Usage is charged in the transaction that writes the object, so
+//! concurrent writes cannot exceed a quota. The quota controller releases the usage of deleted
+//! objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +20,10 @@ use crate::{
     store::object_key,
 };
 
-/// Amounts by the names that quotas give them.
+/// Quantities by quota resource name.
 type Usage = BTreeMap<String, Quantity>;
 
-/// Kinds that are counted by their plain names too.
+/// Resources that are also counted without the `count/` prefix.
 const LEGACY_COUNT_RESOURCES: [&str; 6] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -36,7 +37,7 @@ fn count(number: usize) -> Quantity {
     Quantity::from_milli(i64::try_from(number).unwrap_or(0).saturating_mul(1000))
 }
 
-/// What an object takes.
+/// Returns the quota usage of an object.
 fn usage(resource: &Resource, object: &Value) -> Usage {
     let mut usage = Usage::from([(format!("count/{}", resource.qualified_name()), count(1))]);
     if resource.group.is_empty() && LEGACY_COUNT_RESOURCES.contains(&resource.plural) {
@@ -85,7 +86,7 @@ fn add_pod_usage(spec: &Value, usage: &mut Usage) {
     }
 }
 
-/// A quota without scopes is for everything, one with scopes for some pods.
+/// Returns whether a quota applies to an object. A scoped quota applies only to matching pods.
 fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
     let names = items(quota, "spec.scopes").filter_map(Value::as_str);
     let mut scopes: Vec<(&str, &str, Vec<&str>)> =
@@ -116,7 +117,7 @@ fn matches_scopes(quota: &Value, resource: &Resource, object: &Value) -> bool {
     scopes.is_empty() || resource.kind == "Pod" && scopes.iter().all(scope_matches)
 }
 
-/// What all objects of a namespace take of what a quota limits, as its status tells it.
+/// Computes a quota's `status.used` from the objects in its namespace.
 pub(crate) fn calculate_usage<'a>(
     quota: &Value,
     objects: impl Iterator<Item = (&'a Resource, Value)>,
@@ -147,7 +148,7 @@ fn format_quantity(name: &str, amount: Quantity) -> String {
     amount.format(name.ends_with("memory") || name.ends_with("storage"))
 }
 
-/// What a pod must say because a quota limits it.
+/// Returns the requests and limits that the quota requires but the pod omits.
 fn missing_requirements(hard: &Usage, pod: &Value) -> Vec<String> {
     let mut missing = Vec::new();
     for name in hard.keys() {
@@ -176,7 +177,7 @@ fn format_usage(names: &[&String], amounts: &Usage) -> String {
 }
 
 impl Registry {
-    /// What is written beside a new object so that the quotas of its namespace count it.
+    /// Returns the comparisons and writes that charge an object to its namespace's quotas.
     pub(crate) async fn charge_quotas(
         &self,
         resource: &'static Resource,
@@ -203,7 +204,7 @@ impl Registry {
         Ok((compares, writes))
     }
 
-    /// A quota that has counted an object; `None` if it does not concern it.
+    /// Returns the quota with the object's usage added, or `None` if it is unaffected.
     fn charge_quota(
         &self,
         resource: &Resource,
@@ -228,7 +229,7 @@ impl Registry {
             return reject(format!("failed quota: {name}: must specify {}", missing.join("; ")));
         }
         let mut requested = usage(resource, object);
-        // Of one that is there already only what it takes besides.
+        // On update, charge only the increase.
         let previous = if old.is_null() { Usage::default() } else { usage(resource, old) };
         for (name, amount) in &mut requested {
             *amount = amount.saturating_sub(previous.get(name).copied().unwrap_or_default());
@@ -238,7 +239,7 @@ impl Registry {
             return Ok(None);
         }
         if quota["status"]["used"].is_null() {
-            // Nobody has counted yet.
+            // The controller has not computed the usage yet.
             let kinds = RESOURCES
                 .iter()
                 .filter(|kind| kind.is_namespaced && kind.is_stored() && kind.kind != "Event");

@@ -1,4 +1,4 @@
-//! Server-side apply, and who wrote which field.
+//! Server-side apply and field ownership.
 
 use hyper::header::USER_AGENT;
 use serde_json::Value;
@@ -22,15 +22,15 @@ use super::{
 };
 use crate::{authz::Action, strategy::Subresource};
 
-/// Attempts while others create and delete the object.
+/// Maximum attempts when racing with concurrent creates and deletes.
 const ATTEMPTS_MAX: usize = 5;
-/// Longest name of a manager, in characters, as in Kubernetes.
+/// Maximum length of a field manager name in characters, as in Kubernetes.
 const MANAGER_NAME_MAX: usize = 128;
-/// Kinds that change all the time and that nobody applies.
+/// Kinds without `managedFields`: they change constantly and are not applied.
 const UNTRACKED_KINDS: [&str; 2] = ["Event", "Lease"];
 
 impl ApiServer {
-    /// Who sends a request, as the fields that he writes name him.
+    /// Returns the field manager of a request.
     pub(super) fn field_manager(&self, resource: &Resource, ctx: &RequestContext) -> FieldManager {
         let agent =
             ctx.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -47,7 +47,8 @@ impl ApiServer {
         }
     }
 
-    /// An object as it is to be stored, with its writer; `old` as it is stored, or null.
+    /// Converts `new` to its storage version and updates `managedFields`. `old` is the stored
+    /// object, or null on create.
     pub(super) fn track_managed_fields(
         resource: &Resource,
         old: &Value,
@@ -58,16 +59,16 @@ impl ApiServer {
         if let Some(schema) = Schema::by_name(&stored.schema_name())
             .filter(|_| !UNTRACKED_KINDS.contains(&resource.kind))
         {
-            // Whoever leaves a field to its default has the default.
+            // The manager also owns defaulted fields.
             defaults::apply_defaults(stored, &mut new);
-            // The fields are those of the stored form.
+            // Field paths refer to the storage version.
             let manager = FieldManager { api_version: stored.api_version(), ..manager.clone() };
             managed_fields::track_update(old, &mut new, schema, &manager);
         }
         new
     }
 
-    /// Applies what a manager wants to an object, or makes it of that.
+    /// Applies a configuration to an object, creating the object if it does not exist.
     pub(super) async fn apply(
         &self,
         target: &Target,
@@ -106,7 +107,7 @@ impl ApiServer {
                 if applied["metadata"]["resourceVersion"].is_null() {
                     child_object_mut(&mut new, "metadata").remove("resourceVersion");
                 }
-                // Of the whole: what is applied may add to what is there.
+                // Authorize the merged object, since the configuration may add to existing fields.
                 self.authorize_write(&ctx.user, target, &new)?;
                 Ok(convert::to_storage(resource, new))
             };
@@ -122,7 +123,7 @@ impl ApiServer {
                     );
                 }
             }
-            // To make something takes the right to make it.
+            // Creating through apply requires the `create` permission.
             let create = Action { verb: "create", ..target.action(&ctx.method, &ctx.query) };
             self.authorize(&ctx.user, &create, target)?;
             let new = managed_fields::apply(&Value::Null, &applied, schema, &manager, force)?;

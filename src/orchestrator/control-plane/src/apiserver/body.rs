@@ -1,4 +1,4 @@
-//! Bodies of requests: JSON, YAML or protobuf, checked against the shape of their kind.
+//! Decodes JSON, YAML and protobuf request bodies and checks them against the kind's schema.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -15,13 +15,13 @@ use tripod_kube_api::{
 
 use super::{Body, RequestContext, target::Target};
 
-/// Longest body of a request, in bytes, as in Kubernetes.
+/// Maximum request body size, as in Kubernetes.
 const BODY_BYTES_MAX: usize = 3 << 20;
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-/// What becomes of fields that are not known, or there twice.
+/// How unknown and duplicate fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FieldValidation {
     Strict,
@@ -30,19 +30,19 @@ enum FieldValidation {
 }
 
 impl RequestContext {
-    /// The whole body.
+    /// Reads the entire body.
     pub(super) async fn bytes(&mut self) -> Result<Bytes, Status> {
         let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
         read(body).await
     }
 
-    /// The type of the body, without its parameters.
+    /// Returns the media type of the body without parameters.
     pub(super) fn content_type(&self) -> &str {
         let value = self.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
         value.and_then(|value| value.split(';').next()).map_or("", str::trim)
     }
 
-    /// The body as an object of a shape, and warnings about it.
+    /// Decodes the body according to `schema`. Returns the object and any warnings.
     pub(super) async fn object(&mut self, schema: &str) -> Result<(Value, Vec<String>), Status> {
         let bytes = self.bytes().await?;
         let (mut object, mut violations) = parse(self.content_type(), &bytes)?;
@@ -51,7 +51,7 @@ impl RequestContext {
         Ok((object, warnings))
     }
 
-    /// A parameter that cannot be as it is.
+    /// Builds the error for an invalid query parameter.
     pub(super) fn invalid_option(&self, error: &FieldError) -> Status {
         let kind = match self.method {
             Method::POST => "CreateOptions",
@@ -63,7 +63,7 @@ impl RequestContext {
         Status::invalid_kind("meta.k8s.io", kind, "", std::slice::from_ref(error))
     }
 
-    /// The request changes nothing.
+    /// Returns whether the request is a dry run.
     pub(super) fn is_dry_run(&self) -> Result<bool, Status> {
         match self.query.get("dryRun") {
             "" => Ok(false),
@@ -88,7 +88,7 @@ impl RequestContext {
         }
     }
 
-    /// Checks an object against its shape; warnings about what is dropped.
+    /// Checks an object against its schema. Returns it with warnings about dropped fields.
     pub(super) fn conform(
         &self,
         mut object: Value,
@@ -99,7 +99,7 @@ impl RequestContext {
         Ok((object, warnings))
     }
 
-    /// The same for what a patch has made: errors show the patch, or the object that came of it.
+    /// Like `conform`, but for a patched object. Errors quote the patch or the resulting object.
     pub(super) fn conform_patched(
         &self,
         mut object: Value,
@@ -128,7 +128,7 @@ impl RequestContext {
         }
     }
 
-    /// Findings are an error, warnings or nothing, as the caller wants it.
+    /// Rejects, warns about or ignores `violations`, depending on `fieldValidation`.
     pub(super) fn enforce_field_validation(
         &self,
         object: &Value,
@@ -147,7 +147,7 @@ impl RequestContext {
     }
 }
 
-/// Brings an object into its shape; the unknown fields that are dropped.
+/// Conforms an object to its schema. Returns the unknown fields that were dropped.
 fn conform_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, Status> {
     let Some(schema_type) = Schema::by_name(schema) else { return Ok(Vec::new()) };
     let unknown_fields = decode::normalize(object, schema_type);
@@ -156,7 +156,7 @@ fn conform_to_schema(object: &mut Value, schema: &str) -> Result<Vec<String>, St
     })
 }
 
-/// A value as Go prints it: `map[data:map[a:1]]`.
+/// Formats a value like Go's `%v`: `map[data:map[a:1]]`.
 fn format_as_go(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
@@ -187,11 +187,11 @@ pub(super) async fn read(body: Body) -> Result<Bytes, Status> {
     match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(Status::too_large(BODY_BYTES_MAX)),
-        Err(error) => Err(Status::bad_request(format!("the body did not arrive: {error}"))),
+        Err(error) => Err(Status::bad_request(format!("failed to read request body: {error}"))),
     }
 }
 
-/// Reads a body in whatever form it has; with the fields that are there twice.
+/// Parses a body in any supported format. Also returns duplicate fields.
 pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let parse_error = |error: String| {
         Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
@@ -215,19 +215,19 @@ pub(super) fn parse(content_type: &str, bytes: &[u8]) -> Result<(Value, Vec<Stri
     }
 }
 
-/// Reads a configuration to apply: YAML, of which JSON is a part.
+/// Parses an apply configuration, which is YAML or JSON.
 pub(super) fn parse_applied(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let is_json = bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
     let (applied, duplicates) = parse(if is_json { JSON } else { YAML }, bytes)?;
     let parsed = applied.is_object().then_some((applied, duplicates));
-    parsed.ok_or_else(|| Status::bad_request("error decoding YAML: the body is no object"))
+    parsed.ok_or_else(|| Status::bad_request("error decoding YAML: the body is not an object"))
 }
 
-/// An object must be where its path says.
+/// Checks that the object's name and namespace match the URL.
 pub(super) fn check_name_and_namespace(target: &Target, object: &Value) -> Result<(), Status> {
     let (name, namespace) = (text(object, "metadata.name"), text(object, "metadata.namespace"));
     let namespace_differs = !namespace.is_empty() && namespace != target.namespace;
-    // What is in none may name one: it is forgotten.
+    // A namespace on a cluster-scoped object is ignored.
     if namespace_differs && !target.namespace.is_empty() {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
@@ -248,7 +248,7 @@ pub(super) fn check_name_and_namespace(target: &Target, object: &Value) -> Resul
     Ok(())
 }
 
-/// The object must be of the kind that its path names.
+/// Checks that the object's kind matches the URL.
 pub(super) fn check_kind(resource: &Resource, object: &Value) -> Result<(), Status> {
     let (version, kind) = (object["apiVersion"].as_str(), object["kind"].as_str());
     let matches = version.is_none_or(|version| version == resource.api_version())

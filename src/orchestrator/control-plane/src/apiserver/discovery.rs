@@ -1,4 +1,4 @@
-//! What there is: versions, groups, resources, OpenAPI, health.
+//! Discovery, version, OpenAPI and health endpoints.
 
 use hyper::header::{ACCEPT, HeaderValue};
 use serde_json::{Value, json};
@@ -13,15 +13,15 @@ use super::{
     response::{Content, Reply},
 };
 
-/// The version of Kubernetes' API that is spoken.
+/// Minor version of the Kubernetes API that is served.
 pub(super) const MINOR: u8 = 36;
-/// Verbs of what is stored.
+/// Verbs supported by stored resources.
 const VERBS: [&str; 8] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
-/// An OpenAPI v2 document with nothing but its version: kubectl asks for one before it reads a `List`.
+/// An empty OpenAPI v2 document. kubectl requests one before it reads a `List`.
 const EMPTY_OPENAPI_V2: &[u8] = b"\x0a\x032.0";
 
-/// Answers a path that names no resource.
+/// Handles a non-resource URL.
 pub(super) fn handle(path: &str, ctx: &RequestContext, version: &str) -> Result<Reply, Status> {
     let accept = ctx.headers.get(ACCEPT).and_then(|value: &HeaderValue| value.to_str().ok());
     let is_aggregated = accept.is_some_and(|accept| {
@@ -116,7 +116,7 @@ fn categories(resource: &Resource) -> Option<Value> {
     resource.is_in_all.then(|| json!(["all"]))
 }
 
-/// The plain form: one list for each version of a group.
+/// Builds the unaggregated `APIResourceList` of a group version.
 fn resources(group: &str, version: &str) -> Value {
     let mut list = Vec::new();
     for resource in
@@ -150,7 +150,7 @@ fn resources(group: &str, version: &str) -> Value {
     json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": list })
 }
 
-/// All groups with all their resources in one answer.
+/// Builds the aggregated discovery response, which lists all resources of `groups`.
 fn aggregated_discovery(groups: &[&str]) -> Reply {
     let gvk = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
     let entry = |resource: &Resource| {

@@ -1,4 +1,4 @@
-//! Acting as somebody else: `kubectl --as`, for those who may.
+//! User impersonation (`kubectl --as`).
 
 use hyper::HeaderMap;
 use tripod_kube_api::{kinds::Resource, status::Status};
@@ -11,7 +11,7 @@ const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
 
 impl ApiServer {
-    /// The user whom a request names in its headers; its sender where it names none.
+    /// Returns the impersonated user, or `user` if the request has no impersonation headers.
     pub(super) fn impersonate(&self, user: User, headers: &HeaderMap) -> Result<User, Status> {
         let header_values = |name: &str| {
             let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
@@ -60,7 +60,8 @@ impl ApiServer {
             fields: "",
         };
         self.shared.authorizer.check(&self.registry.cache, user, &action).map_err(|reason| {
-            // Users and groups are no objects; only their names are in the answer.
+            // Users and groups are not resources, so the error is built for a placeholder and then
+            // corrected.
             let placeholder: &Resource = service_accounts();
             let mut denied = Status::forbidden(placeholder, name, &reason);
             denied.message = format!("{resource} \"{name}\" is forbidden: {reason}");

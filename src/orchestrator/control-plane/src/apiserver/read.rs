@@ -1,7 +1,7 @@
-//! Get and list.
+//! Get and list handlers.
 //!
-//! Lists come from the store at one revision, so that all pages of a list fit together; objects that the cache has in
-//! the same version are not read again.
+//! A list reads the store at a single revision, so its pages are consistent. Objects that the watch
+//! cache holds at the same version are not decoded again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,12 +29,12 @@ use crate::{
     store::key_prefix,
 };
 
-/// Objects read at once while a selector looks for enough.
+/// Maximum number of objects per store read when filtering a paginated list.
 const PAGE_SIZE: i64 = 1000;
 /// How long a list waits for a revision that the store has not reached.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Which objects a caller wants.
+/// The namespace and selectors of a list or watch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Filter {
     pub(super) labels: Selector,
@@ -69,7 +69,7 @@ impl Filter {
         let in_namespace = self.namespace.is_empty() || *object.key.namespace == *self.namespace;
         let field_matches = |(field, equal, value): &(String, bool, String)| {
             let actual = object.field(field).unwrap_or_default();
-            // A flag that is not set is false.
+            // An unset boolean is false.
             let actual = if actual.is_empty() && value == "false" { "false" } else { actual };
             (actual == value) == *equal
         };
@@ -79,7 +79,7 @@ impl Filter {
     }
 }
 
-/// Where the next page of a list begins.
+/// Position of the next page of a list.
 struct ContinueToken {
     revision: Revision,
     start: String,
@@ -102,7 +102,7 @@ impl ContinueToken {
     }
 }
 
-/// Objects of one revision.
+/// A page of objects read at one revision.
 pub(super) struct Page {
     pub(super) revision: Revision,
     pub(super) objects: Vec<Arc<Object>>,
@@ -116,7 +116,7 @@ impl ApiServer {
         Ok(self.render(target.resource, object, ctx).into())
     }
 
-    /// An object in the form that the caller wants.
+    /// Renders an object in the requested version and format.
     pub(super) fn render(&self, resource: &Resource, object: Value, ctx: &RequestContext) -> Value {
         let form = Accepts::from_headers(&ctx.headers).format;
         render(resource, convert::from_storage(resource, object), form, self.registry.env.now())
@@ -191,7 +191,7 @@ impl ApiServer {
         })
     }
 
-    /// The objects that a list asks for.
+    /// Reads one page of a list.
     pub(super) async fn read_page(
         &self,
         target: &Target,
@@ -267,7 +267,7 @@ impl ApiServer {
         }
     }
 
-    /// Waits a moment for a revision that a caller has seen elsewhere.
+    /// Waits briefly for this member to reach a revision that the client saw on another member.
     async fn wait_for_revision(&self, revision: Revision) -> Result<(), Status> {
         let range = Range { key: "/registry".into(), ..Range::default() };
         let (current_revision, _) = self.registry.store().range(range, true).await?;
@@ -284,7 +284,7 @@ impl ApiServer {
         Err(Status::resource_version_too_large(revision, current_revision))
     }
 
-    /// A pair of the store as an object; the cache's own where it is the same version.
+    /// Decodes a key-value pair, reusing the cached object if it has the same revision.
     fn decode_cached(&self, resource: &'static Resource, kv: &KeyValue) -> Option<Arc<Object>> {
         let key = std::str::from_utf8(&kv.key).ok()?;
         let resource = resource.storage_resource();
@@ -300,7 +300,7 @@ impl ApiServer {
     }
 }
 
-/// What `resourceVersionMatch` says of the revision that a list names.
+/// Validates `resourceVersionMatch` and returns whether it is `Exact`.
 fn is_exact_match(match_mode: &str, query: &Query) -> Result<bool, Status> {
     const FIELD: &str = "resourceVersionMatch";
     let revision = query.get("resourceVersion");
@@ -324,11 +324,11 @@ fn is_exact_match(match_mode: &str, query: &Query) -> Result<bool, Status> {
     Err(Status::invalid_kind("meta.k8s.io", "ListOptions", "", &[invalid]))
 }
 
-/// The first key behind all that start with a prefix.
+/// Returns the exclusive end of the key range for `prefix`.
 fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
-        // It is a slash.
+        // The last byte is a slash, so this cannot overflow.
         *last += 1;
     }
     end

@@ -1,4 +1,4 @@
-//! Answers: objects, lists and tables as their clients want them.
+//! Response encoding: objects, lists and tables in the negotiated format.
 
 use std::io::Write as _;
 
@@ -15,26 +15,26 @@ use tripod_kube_api::{kinds::Resource, status::Status, table};
 use super::{ApiResponse, Body};
 use crate::object::Object;
 
-/// Answers from this length on are compressed for clients that take it, as in Kubernetes.
+/// Minimum size at which a response is gzipped if the client accepts it, as in Kubernetes.
 const GZIP_THRESHOLD_BYTES: usize = 128 << 10;
-/// Longest text of one warning, in bytes.
+/// Maximum length of a warning.
 const WARNING_BYTES_MAX: usize = 4096;
 
-/// In which form a client wants objects.
+/// The object representation requested by a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Format {
-    /// As they are.
+    /// The complete object.
     #[default]
     Full,
-    /// Rows for people.
+    /// A `Table` for display.
     Table,
-    /// `metadata` alone.
+    /// Only `metadata`.
     Metadata,
-    /// None that there is.
+    /// None of the accepted formats is supported.
     Unsupported,
 }
 
-/// What a client takes.
+/// The result of content negotiation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Accepts {
     pub(super) format: Format,
@@ -54,7 +54,7 @@ impl Accepts {
     }
 }
 
-/// The form that one entry of `Accept` asks for, if there is such a one.
+/// Parses one `Accept` entry. Returns `None` if it is unsupported.
 fn parse_format(entry: &str) -> Option<Format> {
     let mut parts = entry.split(';').map(str::trim);
     if !["application/json", "application/*", "*/*", "text/plain", ""].contains(&parts.next()?) {
@@ -68,7 +68,7 @@ fn parse_format(entry: &str) -> Option<Format> {
     })
 }
 
-/// What a handler answers.
+/// A handler's response before encoding.
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) content: Content,
@@ -76,13 +76,13 @@ pub(super) struct Reply {
 }
 
 pub(super) enum Content {
-    /// JSON as it is.
+    /// A JSON value.
     Json(Value),
-    /// Bytes of a type, compressed already or not.
+    /// An encoded body, possibly already gzipped.
     Bytes { content_type: &'static str, bytes: Bytes, is_gzipped: bool },
-    /// A body that goes on.
+    /// A streaming body.
     Stream { content_type: &'static str, body: Body },
-    /// The connection leaves HTTP, maybe for as long as its client listens.
+    /// A protocol upgrade, possibly long-running.
     Upgraded { headers: Vec<(&'static str, String)>, is_long_running: bool },
 }
 
@@ -155,14 +155,14 @@ impl Reply {
     }
 }
 
-/// `299 - "text"`, as clients print it.
+/// Formats a `Warning` header value: `299 - "text"`.
 fn warning_header(text: &str) -> Option<HeaderValue> {
     let clean: String = text.chars().filter(|c| !c.is_control()).take(WARNING_BYTES_MAX).collect();
     let quoted = clean.replace('\\', "\\\\").replace('"', "\\\"");
     HeaderValue::from_str(&format!("299 - \"{quoted}\"")).ok()
 }
 
-/// Compresses what is long, and unpacks what the client cannot.
+/// Compresses large bodies, or decompresses gzipped ones if the client does not accept gzip.
 fn encode_body(
     bytes: Bytes,
     is_gzipped: bool,
@@ -181,14 +181,14 @@ fn encode_body(
         let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 8), Compression::fast());
         return match encoder.write_all(&bytes).and_then(|()| encoder.finish()) {
             Ok(compressed) => compressed.into(),
-            Err(_) => unreachable!("memory can be written to"),
+            Err(_) => unreachable!("writing to a Vec cannot fail"),
         };
     }
     if !is_gzipped {
         return bytes;
     }
     let mut decompressed = Vec::new();
-    // It is our own document.
+    // The input is an embedded document, so it is valid gzip.
     let _ =
         std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(&*bytes), &mut decompressed);
     decompressed.into()
@@ -198,7 +198,7 @@ pub(super) fn full_body(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// An error as clients read it.
+/// Encodes a `Status` as an error response.
 pub(super) fn error(status: &Status) -> ApiResponse {
     let mut reply = Reply::from(status.to_json());
     reply.status = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -209,7 +209,7 @@ pub(super) fn error(status: &Status) -> ApiResponse {
     response
 }
 
-/// One object in the form that its reader wants.
+/// Renders an object in the requested format.
 pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i64) -> Value {
     match format {
         Format::Full | Format::Unsupported => object,
@@ -222,7 +222,7 @@ pub(super) fn render(resource: &Resource, object: Value, format: Format, now: i6
     }
 }
 
-/// `metadata` alone, as an object of its own kind.
+/// Returns the `PartialObjectMetadata` of an object.
 pub(super) fn partial_metadata(object: &Value) -> Value {
     json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"] })
 }
@@ -234,13 +234,13 @@ pub(super) fn build_table(metadata: Value, columns: Value, rows: Vec<Value>) -> 
     })
 }
 
-/// One row, with the object or its metadata behind it.
+/// Builds a table row that embeds the object or only its metadata.
 pub(super) fn row(resource: &Resource, object: &Value, now: i64, with_object: bool) -> Value {
     let embedded = if with_object { object.clone() } else { partial_metadata(object) };
     json!({ "cells": table::cells(resource, object, now), "object": embedded })
 }
 
-/// A list's items as JSON, without reading them.
+/// Writes comma-separated list items without parsing their JSON.
 pub(super) fn write_items<'a>(objects: impl Iterator<Item = &'a Object>, out: &mut Vec<u8>) {
     for (index, object) in objects.enumerate() {
         if index > 0 {

@@ -1,4 +1,4 @@
-//! Questions that leave nothing behind: who am I, may I, whose token is this.
+//! Token and access reviews, and authorization checks that depend on the object being written.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ use crate::{
     strategy::Subresource,
 };
 
-/// Life of a token in a secret: ten years, for those who cannot renew it.
+/// Lifetime of a token stored in a Secret: ten years, for clients that cannot renew it.
 const SECRET_TOKEN_TTL_S: i64 = 315_360_000;
-/// Names the account that a secret is to hold a token of.
+/// Annotation that names the service account of a token Secret.
 const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
@@ -103,8 +103,8 @@ impl ApiServer {
         }
     }
 
-    /// Whether somebody may write an object can depend on another one, which he may have made just before: then the cache
-    /// has to have it, too.
+    /// Waits until the cache has the object that authorization of this write depends on. The client
+    /// may have created it immediately before.
     pub(super) async fn wait_for_dependency(&self, target: &Target, object: &Value) {
         const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
         let role = &object["roleRef"];
@@ -133,7 +133,7 @@ impl ApiServer {
         }
     }
 
-    /// What depends on the object that is written, not only on its name.
+    /// Runs the authorization checks that depend on the object's content.
     pub(super) fn authorize_write(
         &self,
         user: &User,
@@ -155,10 +155,10 @@ impl ApiServer {
         }
     }
 
-    /// Who approves requests for certificates does so for signers that he is named for; who writes certificates, too.
+    /// Checks that the user may approve or sign for the CSR's signer.
     fn authorize_signer(&self, user: &User, target: &Target) -> Result<(), Status> {
         let cache = &self.registry.cache;
-        // As it is stored: what he sends may name another.
+        // Use the stored CSR, since the request body could name a different signer.
         let request = cache.object(signing_requests(), "", &target.name);
         let request = request.ok_or_else(|| Status::not_found(target.resource, &target.name))?;
         let request = request.value();
@@ -187,7 +187,8 @@ impl ApiServer {
         Err(Status::forbidden(target.resource, &target.name, &reason))
     }
 
-    /// Nobody gives rights that he does not have, unless he may `escalate` or `bind` them.
+    /// Prevents users from granting permissions they do not hold, unless they may `escalate` or
+    /// `bind`.
     fn check_escalation(&self, user: &User, target: &Target, object: &Value) -> Result<(), Status> {
         let (resource, cache) = (target.resource, &self.registry.cache);
         let role = &object["roleRef"];
@@ -216,13 +217,13 @@ impl ApiServer {
         let rules: Vec<Value> = if is_binding {
             let roles = find(RBAC, "v1", plural).ok_or_else(Status::no_such_path)?;
             let existing = cache.object(roles, if is_cluster_role { "" } else { namespace }, name);
-            // Whoever makes it later may give it any rights.
+            // A missing role could later be created with arbitrary permissions.
             let role = existing.ok_or_else(|| Status::not_found(roles, name))?;
             items(&role.value(), "rules").cloned().collect()
         } else {
             items(object, "rules").cloned().collect()
         };
-        // It gathers whatever rules there are, and will be.
+        // An aggregated role can collect any current or future rule.
         if !object["aggregationRule"].is_null()
             && !self
                 .shared
@@ -247,7 +248,7 @@ impl ApiServer {
         Err(Status::forbidden(resource, text(object, "metadata.name"), &reason))
     }
 
-    /// Fills in what only the server knows of a request.
+    /// Sets the fields that the server populates on create.
     pub(super) fn fill_server_fields(
         &self,
         resource: &Resource,
@@ -267,7 +268,7 @@ impl ApiServer {
         Ok(object)
     }
 
-    /// Puts an account's token into a secret that is made for one.
+    /// Populates a service account token Secret.
     fn fill_token(&self, secret: &mut Value) -> Result<(), Status> {
         const UID: &str = "kubernetes.io/service-account.uid";
         let namespace = text(secret, "metadata.namespace").to_owned();
@@ -279,7 +280,7 @@ impl ApiServer {
         else {
             return Ok(());
         };
-        // It ends with the secret, so it has to know the name.
+        // The token is bound to the Secret, so the name must be generated first.
         if text(secret, "metadata.name").is_empty() {
             let name = self.registry.generate_name(text(secret, "metadata.generateName"));
             secret["metadata"]["name"] = name.into();
@@ -302,7 +303,7 @@ impl ApiServer {
     }
 }
 
-/// What an administrator may do.
+/// Returns the rules of `cluster-admin`.
 fn cluster_admin_rules() -> [Value; 2] {
     [
         json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }),
@@ -310,7 +311,7 @@ fn cluster_admin_rules() -> [Value; 2] {
     ]
 }
 
-/// A rule as refusals show it.
+/// Formats a rule for an error message.
 fn format_rule(rule: &Value) -> String {
     const FIELDS: [(&str, &str); 5] = [
         ("apiGroups", "APIGroups"),
@@ -326,8 +327,8 @@ fn format_rule(rule: &Value) -> String {
 }
 
 impl ApiServer {
-    /// Approves at once what nobody has to look at: the certificate of a node that asks for itself, or whose request comes
-    /// from somebody who may add nodes.
+    /// Approves a node client CSR if it comes from the node itself or from a user that may add
+    /// nodes.
     pub(super) async fn auto_approve_node_csr(
         &self,
         user: &User,
@@ -355,7 +356,7 @@ impl ApiServer {
             fields: "",
         };
         let (cache, authorizer) = (&self.registry.cache, &self.shared.authorizer);
-        // To add a node is not to become one that is there.
+        // Permission to add nodes must not allow impersonating an existing node.
         let update_node = Action {
             verb: "update",
             group: "",
@@ -374,7 +375,7 @@ impl ApiServer {
         let timestamp = time::format(self.registry.env.now());
         let approved = json!({
             "type": "Approved", "status": "True", "reason": "AutoApproved", "lastUpdateTime": timestamp,
-            "lastTransitionTime": timestamp, "message": "the node itself asks, or somebody who may add nodes",
+            "lastTransitionTime": timestamp, "message": "requested by the node itself or by a user authorized to add nodes",
         });
         let change = |request: &Value| {
             let mut request = request.clone();
@@ -395,7 +396,7 @@ impl ApiServer {
     }
 }
 
-/// A user as reviews tell him.
+/// Returns the `UserInfo` of a user.
 fn user_info(user: &User) -> Value {
     let mut info = json!({ "username": user.name, "groups": user.groups });
     if !user.uid.is_empty() {

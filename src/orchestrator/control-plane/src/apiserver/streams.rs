@@ -1,14 +1,14 @@
-//! Logs, exec, attach and port-forward: bytes between a client and a container, through the tunnel of its node.
+//! Logs, exec, attach and port-forward, proxied to a container through its node's tunnel.
 //!
 //! ```text
 //! client --websocket or SPDY--> channels --> frames --> tunnels --> agent --> container
 //! ```
 //!
-//! | module | holds |
+//! | module | responsibility |
 //! |---|---|
-//! | `websocket`, `spdy` | how clients speak: channels, in one of two ways |
-//! | `frames` | how agents speak |
-//! | `commands`, `forward` | what joins them: exec and attach; port-forward |
+//! | `websocket`, `spdy` | client-facing channel protocols |
+//! | `frames` | agent-facing framing |
+//! | `exec`, `port_forward` | proxying for exec and attach; for port-forward |
 
 mod exec;
 mod frames;
@@ -43,18 +43,18 @@ use crate::{
     tunnels::{Error, TunnelStream},
 };
 
-/// Bytes of a channel, or word that it is closed.
+/// A channel ID and its data. `None` closes the channel.
 type Chunk = (u32, Option<Bytes>);
-/// Headers of an answer.
+/// Response headers.
 type Headers = Vec<(&'static str, String)>;
 
-/// Bytes read at once.
+/// Read buffer size.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Pieces that wait to be written.
+/// Maximum number of chunks queued for writing.
 const QUEUED_CHUNKS_MAX: usize = 16;
-/// Where agents dial.
+/// Path prefix of the endpoints that agents connect to.
 pub(super) const AGENT_PATH_PREFIX: &str = "/tripod.io/nodes/";
-/// Protocols of commands, the best first.
+/// Subprotocols for exec and attach, in order of preference.
 const EXEC_PROTOCOLS: [&str; 5] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
@@ -62,20 +62,20 @@ const EXEC_PROTOCOLS: [&str; 5] = [
     "channel.k8s.io",
     "base64.channel.k8s.io",
 ];
-/// SPDY in a websocket.
+/// Subprotocol for SPDY tunneled over a websocket.
 const SPDY_OVER_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
-/// Protocols of port-forward.
+/// Subprotocols for port-forward.
 const PORT_FORWARD_PROTOCOLS: [&str; 3] =
     [SPDY_OVER_WEBSOCKET, "v4.channel.k8s.io", "v4.base64.channel.k8s.io"];
 
-/// How a client goes on after HTTP.
+/// The protocol that a connection is upgraded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Transport {
     Websocket(&'static str),
     Spdy,
 }
 
-/// All entries of a header that is a list.
+/// Returns the entries of a comma-separated header.
 fn header_list<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values
@@ -86,7 +86,7 @@ fn header_list<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
 }
 
 impl Transport {
-    /// The way that a client asks for, and the headers that accept it.
+    /// Returns the requested transport and the response headers that accept it.
     fn negotiate(
         headers: &HeaderMap,
         websocket: &[&'static str],
@@ -106,7 +106,7 @@ impl Transport {
     }
 }
 
-/// The container that a query names, or the only one.
+/// Returns the container named in the query, or the pod's only container.
 fn select_container(pod: &Value, query: &Query) -> Result<String, Status> {
     let name = text(pod, "metadata.name");
     let names_in = |list: &str| {
@@ -134,7 +134,7 @@ fn select_container(pod: &Value, query: &Query) -> Result<String, Status> {
     }
 }
 
-/// A container waits for its next run.
+/// Returns whether a container has terminated and is waiting to restart.
 fn is_awaiting_restart(pod: &Value, container: &str) -> bool {
     ["status.containerStatuses", "status.initContainerStatuses"].iter().any(|list| {
         items(pod, list).any(|status| {
@@ -145,7 +145,7 @@ fn is_awaiting_restart(pod: &Value, container: &str) -> bool {
     })
 }
 
-/// What a reader of a log wants, for the agent.
+/// Validates the log options and builds the request for the agent.
 fn log_request(target: &Target, query: &Query) -> Result<Value, Status> {
     let [tail, bytes, seconds] =
         ["tailLines", "limitBytes", "sinceSeconds"].map(|name| query.number(name));
@@ -178,7 +178,7 @@ fn log_request(target: &Target, query: &Query) -> Result<Value, Status> {
     }))
 }
 
-/// Why a container has no log: an agent knows neither the name of the pod nor what is told of it.
+/// Adds the pod name and waiting reason, which the agent does not have, to an agent's log error.
 fn log_error_message(pod: &Value, container: &str, agent_error: String) -> String {
     let name = text(pod, "metadata.name");
     if agent_error.starts_with("previous ") {
@@ -208,7 +208,7 @@ fn log_error_message(pod: &Value, container: &str, agent_error: String) -> Strin
 }
 
 impl ApiServer {
-    /// The tunnel of a node, or a stream that its agent was asked for.
+    /// Accepts an agent's tunnel connection, or a stream that was requested over the tunnel.
     pub(super) fn handle_agent(&self, path: &str, ctx: RequestContext) -> Result<Reply, Status> {
         let parts = path.strip_prefix(AGENT_PATH_PREFIX).and_then(|rest| rest.split_once('/'));
         let (name, endpoint) = parts.ok_or_else(Status::no_such_path)?;
@@ -223,7 +223,7 @@ impl ApiServer {
             (Arc::clone(&self.shared.tunnels), name.to_owned(), stream.map(str::to_owned));
         let response_headers =
             vec![("upgrade", "tripod-tunnel".to_owned()), ("connection", "Upgrade".to_owned())];
-        // Nobody waits for the end of a tunnel, which has none.
+        // A tunnel never ends, so shutdown must not wait for it.
         accept_upgrade(ctx, response_headers, stream.is_none(), |io| {
             Box::pin(async move {
                 match stream {
@@ -234,7 +234,7 @@ impl ApiServer {
         })
     }
 
-    /// The pod that a stream is about, on a node.
+    /// Returns the target pod. Fails if it is not bound to a node.
     async fn get_scheduled_pod(&self, target: &Target) -> Result<Value, Status> {
         let pod = self.registry.get(pods(), &target.namespace, &target.name).await?;
         if text(&pod, "spec.nodeName").is_empty() {
@@ -246,7 +246,7 @@ impl ApiServer {
         Ok(pod)
     }
 
-    /// Has the agent of a pod's node do something with one of its containers.
+    /// Sends a request for a container to the pod's node agent and returns the resulting stream.
     async fn open(
         &self,
         pod: &Value,
@@ -267,7 +267,7 @@ impl ApiServer {
             return Ok(Reply::text(""));
         }
         if is_awaiting_restart(&pod, &container) {
-            // The run before the next one is the newest that there is.
+            // While a restart is pending, the previous run is the agent's most recent one.
             request["previous"] = false.into();
         }
         if sim::is_simulated(&pod) {
@@ -295,7 +295,7 @@ impl ApiServer {
         target: &Target,
         ctx: RequestContext,
     ) -> Result<Reply, Status> {
-        // A websocket begins with GET, but whoever runs something does more than read.
+        // A websocket handshake is a GET, but these operations need more than read access.
         let action = target.action(&ctx.method, &ctx.query);
         self.authorize(&ctx.user, &Action { verb: "create", ..action }, target)?;
         let pod = self.get_scheduled_pod(target).await?;
@@ -319,7 +319,7 @@ impl ApiServer {
         let tunnel = match self.open(&pod, &container, request).await {
             Ok(tunnel) => tunnel,
             Err(error) => {
-                // Clients put their own words before it.
+                // Plain text, because clients add their own prefix.
                 let status = StatusCode::INTERNAL_SERVER_ERROR;
                 return Ok(Reply { status, ..Reply::text(&error.to_string()) });
             }
@@ -366,7 +366,7 @@ impl ApiServer {
     }
 }
 
-/// Accepts that a connection leaves HTTP.
+/// Accepts an HTTP upgrade and passes the connection to `handler`.
 fn accept_upgrade(
     ctx: RequestContext,
     response_headers: Headers,
@@ -378,7 +378,7 @@ fn accept_upgrade(
     Ok(Reply::new(Content::Upgraded { headers: response_headers, is_long_running }))
 }
 
-/// Joins a client with a command, or with the first process of a container.
+/// Connects a client to an exec command or, for attach, to the container's main process.
 async fn serve_exec(
     io: Box<dyn Duplex>,
     transport: Transport,
@@ -389,7 +389,7 @@ async fn serve_exec(
     let (to_client, outbound) = mpsc::channel(QUEUED_CHUNKS_MAX);
     match transport {
         Transport::Websocket(protocol) => {
-            // Says that all is ready.
+            // An empty first message signals that the streams are ready.
             let _ = to_client.send((options.first_channel(), Some(Bytes::new()))).await;
             let relay = websocket::relay(io, protocol, inbound, outbound);
             tokio::join!(exec::proxy(tunnel, options, from_client, to_client), relay);

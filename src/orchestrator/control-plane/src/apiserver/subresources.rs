@@ -1,4 +1,4 @@
-//! What lies below an object: scale, binding, eviction, tokens.
+//! Subresource handlers: scale, binding, eviction and token.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ use crate::{
     strategy::{DeleteOptions, Subresource},
 };
 
-/// Shortest and longest life of a token, in seconds.
+/// Allowed range of token lifetimes, in seconds.
 const TOKEN_TTL_RANGE_S: std::ops::RangeInclusive<i64> = 600..=4_294_967_296;
 const TOKEN_TTL_DEFAULT_S: i64 = 3600;
 
@@ -137,7 +137,7 @@ impl ApiServer {
                 let meta = child_object_mut(&mut pod, "metadata");
                 meta.remove("resourceVersion");
                 if let Some(uid) = &uid {
-                    // Another pod of this name is refused.
+                    // Makes the update fail if the pod was replaced by another with the same name.
                     meta.insert("uid".to_owned(), uid.as_str().into());
                 }
                 Ok(pod)
@@ -158,7 +158,7 @@ impl ApiServer {
         ))
     }
 
-    /// Takes one of the disruptions that the pod's budget allows.
+    /// Consumes one disruption from the pod's PodDisruptionBudget.
     async fn consume_disruption_budget(&self, pod: &Value) -> Result<(), Status> {
         let namespace = text(pod, "metadata.namespace");
         let budgets = self.registry.cache.objects(disruption_budgets(), namespace);
@@ -176,7 +176,7 @@ impl ApiServer {
                 return Err(Status::internal(reason));
             }
         };
-        // Who is not ready is none of those that it protects.
+        // An unready pod does not count toward the budget.
         let is_ready = condition(pod, "Ready").is_some_and(|ready| text(ready, "status") == "True");
         let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
         let (healthy, desired) = (number("currentHealthy"), number("desiredHealthy"));
@@ -214,7 +214,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// A node's agent gets tokens for the pods that it runs, and no others.
+    /// Restricts a node to tokens bound to its own pods.
     fn authorize_token_request(
         &self,
         user: &User,
@@ -299,7 +299,7 @@ impl ApiServer {
     }
 }
 
-/// How many replicas an object has, in the common form.
+/// Returns the `Scale` representation of an object.
 fn to_scale(object: &Value) -> Value {
     let meta = &object["metadata"];
     let selector = &object["spec"]["selector"];

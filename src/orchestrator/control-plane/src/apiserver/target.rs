@@ -1,23 +1,23 @@
-//! What a path and its query mean.
+//! Parsing of request paths and query strings.
 
 use hyper::Method;
 use tripod_kube_api::{kinds, kinds::Resource, status::Status};
 
 use crate::authz::Action;
 
-/// The object or objects that a request is about.
+/// The object or collection that a request addresses.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) resource: &'static Resource,
-    /// Empty for all namespaces, and for what is in none.
+    /// Empty for all namespaces and for cluster-scoped resources.
     pub(super) namespace: String,
-    /// Empty for all objects.
+    /// Empty for a collection.
     pub(super) name: String,
     pub(super) subresource: String,
 }
 
 impl Target {
-    /// Reads a path below `/api/v1/` or `/apis/GROUP/VERSION/`; `None` for any other one.
+    /// Parses a path under `/api/v1/` or `/apis/GROUP/VERSION/`. Returns `None` for other paths.
     pub(super) fn parse(path: &str) -> Option<Result<Self, Status>> {
         let (group, version, rest) = if let Some(rest) = path.strip_prefix("/api/") {
             let (version, rest) = rest.split_once('/')?;
@@ -38,7 +38,8 @@ impl Target {
     fn from_segments(group: &str, version: &str, parts: &[String]) -> Result<Self, Status> {
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let (namespace, rest) = match parts.as_slice() {
-            // What follows a namespace is one of its resources, unless it belongs to the namespace itself.
+            // The next segment is a namespaced resource, unless it is a subresource of the
+            // Namespace.
             ["namespaces", namespace, segment, rest @ ..]
                 if !["status", "finalize"].contains(segment) =>
             {
@@ -61,7 +62,7 @@ impl Target {
         Ok(Self { resource, namespace, name, subresource })
     }
 
-    /// What is done to it.
+    /// Returns the authorization attributes of the request.
     pub(super) fn action<'a>(&'a self, method: &Method, query: &'a Query) -> Action<'a> {
         let has_name = !self.name.is_empty();
         let verb = match *method {
@@ -89,7 +90,7 @@ impl Target {
     }
 }
 
-/// Undoes the escapes of a part of a URL.
+/// Percent-decodes a path segment.
 fn decode(part: &str) -> Result<String, Status> {
     // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
     percent_encoding::percent_decode_str(part)
@@ -100,7 +101,7 @@ fn decode(part: &str) -> Result<String, Status> {
         .ok_or_else(|| Status::bad_request("the path is not UTF-8"))
 }
 
-/// The parameters of a request.
+/// The query parameters of a request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Query(Vec<(String, String)>);
 
@@ -109,12 +110,12 @@ impl Query {
         Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
     }
 
-    /// The first value of a parameter; empty where it is missing.
+    /// Returns the first value of a parameter, or an empty string if it is missing.
     pub(super) fn get(&self, key: &str) -> &str {
         self.0.iter().find(|(name, _)| name == key).map_or("", |(_, value)| value)
     }
 
-    /// All values of a parameter.
+    /// Returns all values of a parameter.
     pub(super) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
@@ -124,7 +125,7 @@ impl Query {
         values.next().is_some_and(|value| value != "false" && value != "0")
     }
 
-    /// A whole number; an error for anything else.
+    /// Parses an optional integer parameter.
     pub(super) fn number(&self, key: &str) -> Result<Option<i64>, Status> {
         let value = self.get(key);
         if value.is_empty() {

@@ -1,7 +1,7 @@
-//! Watches: what is there, then every change, for as long as the client listens.
+//! The watch handler: sends the initial state, then streams changes.
 //!
-//! A watch is a position in the hub. A client that does not read is not read for either: when it comes back too late,
-//! it is told to list again.
+//! A watch is a cursor into the watch cache that advances only as the client reads. A client that
+//! falls too far behind gets an `Expired` error and must relist.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -26,34 +26,34 @@ use crate::{
     settings::Environment,
 };
 
-/// Time between two bookmarks.
+/// Interval between bookmark events.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
-/// A watch without a time of its own ends after this, so that clients spread over the members again.
+/// Timeout for watches without `timeoutSeconds`, so that clients rebalance across members.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
 /// Upper bound on `timeoutSeconds`, which could otherwise overflow an `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Bytes of events sent in one piece.
+/// Target size of one chunk of events.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// How events are written.
+/// Encodes watch events in the negotiated format.
 struct EventEncoder {
     resource: &'static Resource,
     format: Format,
     with_object: bool,
     env: Arc<dyn Environment>,
-    /// Column definitions go with the first table alone.
+    /// Only the first table includes column definitions.
     columns_sent: bool,
 }
 
-/// One watch on its way.
+/// State of an active watch.
 struct WatchStream {
     filter: Filter,
     encoder: EventEncoder,
     watch: Watch,
     pending: VecDeque<Arc<Change>>,
-    /// What comes before any change.
+    /// Encoded events to send before any change.
     initial_events: Option<Vec<u8>>,
-    /// When the next bookmark is due, and the time from one to the next.
+    /// Time of the next bookmark, and the bookmark interval.
     bookmarks: Option<(Instant, Duration)>,
     deadline: Instant,
     is_done: bool,
@@ -104,7 +104,7 @@ impl ApiServer {
             start_revision
         };
         let mut watch = self.registry.cache.watch(target.resource, after);
-        // A revision that is too old is told in the stream, as by Kubernetes.
+        // As in Kubernetes, an expired resource version is reported in the stream.
         let (pending, is_done) = match watch.try_next() {
             Ok(pending) => (pending, false),
             Err(error) => {
@@ -135,7 +135,7 @@ impl ApiServer {
 }
 
 impl WatchStream {
-    /// The next events, at least one; `None` at the end.
+    /// Returns the next non-empty chunk of events, or `None` when the watch is over.
     async fn next(&mut self) -> Option<Vec<u8>> {
         if let Some(initial_events) = self.initial_events.take() {
             return Some(initial_events);
@@ -169,7 +169,7 @@ impl WatchStream {
         }
     }
 
-    /// What waits, as far as it is for this client and fits one piece.
+    /// Encodes up to one chunk of the pending changes that match the filter.
     fn encode_pending(&mut self) -> Vec<u8> {
         let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES
@@ -183,7 +183,7 @@ impl WatchStream {
                 (Some(_), Some(new)) => {
                     self.encoder.event("MODIFIED", &new, change.revision, &mut chunk)
                 }
-                // Its last state, with the revision at which it went.
+                // The object's last state, with the revision of the deletion.
                 (Some(old), None) => {
                     self.encoder.event("DELETED", &old, change.revision, &mut chunk)
                 }
@@ -194,7 +194,7 @@ impl WatchStream {
     }
 }
 
-/// What ends a watch whose client must list again.
+/// Encodes the final error event that makes the client relist.
 fn expired_event(error: &TooOld) -> Vec<u8> {
     json_line(&json!({ "type": "ERROR", "object": Status::expired(error.to_string()).to_json() }))
 }
@@ -296,6 +296,6 @@ mod tests {
             assert!(event["object"]["metadata"]["resourceVersion"].is_string(), "{event}");
             assert!(now.elapsed() >= interval * number, "{:?}", now.elapsed());
         }
-        assert_eq!(watch_stream.next().await, None, "its time is over");
+        assert_eq!(watch_stream.next().await, None, "watch timed out");
     }
 }

@@ -23,9 +23,9 @@ use crate::{
     strategy::{DeleteOptions, Subresource},
 };
 
-/// Namespaces that stay.
+/// Namespaces that cannot be deleted.
 const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
-/// Kinds whose deletion is answered with the object, not with its name alone.
+/// Kinds for which a delete returns the object instead of a `Status`.
 const RETURN_DELETED_OBJECT_KINDS: [&str; 7] = [
     "PersistentVolume",
     "PersistentVolumeClaim",
@@ -36,10 +36,10 @@ const RETURN_DELETED_OBJECT_KINDS: [&str; 7] = [
     "ServiceAccount",
 ];
 
-/// The type of a configuration that is applied.
+/// Content type of server-side apply.
 const APPLY_CONTENT_TYPE: &str = "application/apply-patch+yaml";
 
-/// The part of an object behind a subresource.
+/// Maps a subresource name to the part of the object that it updates.
 pub(super) fn parse_subresource(subresource: &str) -> Subresource {
     match subresource {
         "status" => Subresource::Status,
@@ -50,13 +50,13 @@ pub(super) fn parse_subresource(subresource: &str) -> Subresource {
     }
 }
 
-/// Whoever writes a part of an object does not say who has the rest.
+/// Removes `managedFields`, which a subresource write must not change.
 fn strip_managed_fields(mut object: Value) -> Value {
     child_object_mut(&mut object, "metadata").remove("managedFields");
     object
 }
 
-/// What is stored here and done by nobody, told to whoever writes it.
+/// Returns a warning for kinds that are stored but have no effect.
 fn unenforced_warning(target: &Target) -> Option<String> {
     let message = match target.resource.kind {
         "NetworkPolicy" => "NetworkPolicies are stored and not enforced yet",
@@ -132,7 +132,7 @@ impl ApiServer {
         self.wait_for_dependency(target, &object).await;
         self.authorize_write(&ctx.user, target, &object)?;
         if resource.kind == "Secret" && text(&object, "data.token").is_empty() {
-            // Written anew, it holds a new token.
+            // Replacing the Secret without a token generates a new one.
             child_object_mut(&mut object, "metadata")
                 .insert("namespace".to_owned(), target.namespace.clone().into());
             object = self.fill_server_fields(resource, object, &ctx.user)?;
@@ -178,7 +178,7 @@ impl ApiServer {
         let change = |old: &Value| {
             let mut new = convert::from_storage(resource, old.clone());
             apply(&mut new)?;
-            // A patch that does not name a revision fits any.
+            // A patch that does not set `resourceVersion` is unconditional.
             if new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"] {
                 child_object_mut(&mut new, "metadata").remove("resourceVersion");
             }
@@ -274,7 +274,7 @@ impl ApiServer {
                 Ok(DeleteOutcome::Deleted(object) | DeleteOutcome::Terminating(object)) => {
                     deleted.push(object)
                 }
-                // Somebody else has deleted it.
+                // Deleted concurrently.
                 Err(error) if error.is_not_found() || error.is_conflict() => {}
                 Err(error) => return Err(error),
             }
@@ -290,7 +290,7 @@ impl ApiServer {
 
 type PatchFn = Box<dyn Fn(&mut Value) -> Result<(), Status>>;
 
-/// A patch in one of the three forms, ready to be applied as often as needed.
+/// Parses a JSON, merge or strategic merge patch into a function that can be reapplied on retry.
 pub(super) fn parse_patch(
     content_type: &str,
     bytes: &[u8],
@@ -327,7 +327,7 @@ pub(super) fn parse_patch(
     }))
 }
 
-/// How a deletion is to go: from its body, or from its query.
+/// Parses `DeleteOptions` from the body, falling back to the query.
 async fn parse_delete_options(
     ctx: &mut RequestContext,
 ) -> Result<(DeleteOptions, Preconditions, bool), Status> {

@@ -1,4 +1,5 @@
-//! What the agent of a node may do: see to its own node and the pods on it, and read what they use.
+//! The node authorizer. An agent may manage its own node and pods, and read the objects that they
+//! use.
 
 use serde_json::Value;
 use tripod_kube_api::{
@@ -15,16 +16,16 @@ use crate::{
     resources::pods,
 };
 
-/// What the names of agents begin with; their node's follows.
+/// Prefix of node user names, followed by the node name.
 pub const USER_PREFIX: &str = "system:node:";
 
-/// The node that a user is the agent of.
+/// Returns the node name if `user` is a node agent.
 #[must_use]
 pub fn node_name(user: &User) -> Option<&str> {
     user.name.strip_prefix(USER_PREFIX).filter(|_| user.is_in_group(NODES_GROUP))
 }
 
-/// Whether the agent of a node may do something.
+/// Returns whether the agent of `node` may perform `action`.
 pub(super) fn allows(cache: &WatchCache, node: &str, action: &Action<'_>) -> bool {
     let Action { verb, resource, subresource, namespace, name, .. } = *action;
     let is_read = ["get", "list", "watch"].contains(&verb);
@@ -78,7 +79,7 @@ fn is_account_used(cache: &WatchCache, node: &str, namespace: &str, name: &str) 
     pods_on_node(cache, node, namespace).any(|pod| text(&pod, "spec.serviceAccountName") == name)
 }
 
-/// A pod on the node names the Secret or ConfigMap.
+/// Returns whether a pod on the node references the Secret or ConfigMap.
 fn is_referenced(
     cache: &WatchCache,
     node: &str,
@@ -90,7 +91,7 @@ fn is_referenced(
         .any(|pod| referenced_names(&pod, resource == "secrets").iter().any(|used| used == name))
 }
 
-/// The Secrets or ConfigMaps that a pod uses.
+/// Returns the names of the Secrets or ConfigMaps that a pod references.
 fn referenced_names(pod: &Value, secrets: bool) -> Vec<String> {
     let (volume, field, environment, key) = if secrets {
         ("secret", "secretName", "secretRef", "secretKeyRef")
@@ -112,7 +113,7 @@ fn referenced_names(pod: &Value, secrets: bool) -> Vec<String> {
     names.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// Why an agent must not write this object, if it must not.
+/// Returns the reason if the agent of `node` is not allowed to write `object`.
 #[must_use]
 pub fn write_violation(node: &str, resource: &Resource, object: &Value) -> Option<String> {
     let name = text(object, "metadata.name");

@@ -1,11 +1,11 @@
-//! The roles that every cluster has from its first day.
+//! The default ClusterRoles and ClusterRoleBindings.
 
 use serde_json::{Value, json};
 
 const READ: [&str; 3] = ["get", "list", "watch"];
 const WRITE: [&str; 5] = ["create", "delete", "deletecollection", "patch", "update"];
 
-/// What users work with, by group.
+/// Resources that the `edit` role can write, by API group.
 const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
     (
         "",
@@ -40,7 +40,8 @@ const EDITABLE_RESOURCES: [(&str, &[&str]); 8] = [
     ("policy", &["poddisruptionbudgets"]),
 ];
 
-/// What they only see. Whoever writes endpoints sends a service's traffic to other namespaces (CVE-2021-25740).
+/// Resources that it can only read. Write access to endpoints would allow forwarding traffic across
+/// namespaces (CVE-2021-25740).
 const READ_ONLY_RESOURCES: [(&str, &[&str]); 7] = [
     (
         "",
@@ -75,10 +76,10 @@ fn rules(groups: &[(&str, &[&str])], verbs: &[&str]) -> Vec<Value> {
     groups.iter().map(rule).collect()
 }
 
-/// Roles that have the rules of all with their label, and the next one that has theirs.
+/// The aggregated roles, each with the role that it aggregates into.
 const AGGREGATED_ROLES: [(&str, &str); 3] = [("admin", ""), ("edit", "admin"), ("view", "edit")];
 
-/// The labels of a ClusterRole that every cluster has, and which others it gathers, or null.
+/// Returns the labels of a default ClusterRole and its `aggregationRule`, which may be null.
 #[must_use]
 pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
     let label = |target: &str| format!("rbac.authorization.k8s.io/aggregate-to-{target}");
@@ -94,7 +95,7 @@ pub fn labels_and_aggregation(role: &str) -> (Value, Value) {
     (labels, aggregated.map_or(Value::Null, aggregation_rule))
 }
 
-/// Names and rules of the ClusterRoles.
+/// Returns the names and rules of the default ClusterRoles.
 #[must_use]
 pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
     let secrets =
@@ -156,7 +157,7 @@ pub fn cluster_roles() -> Vec<(&'static str, Vec<Value>)> {
     ]
 }
 
-/// Names, roles and groups of the ClusterRoleBindings.
+/// Returns the name, role and group of each default ClusterRoleBinding.
 #[must_use]
 pub fn cluster_role_bindings() -> [(&'static str, &'static str, &'static str); 4] {
     [

@@ -1,4 +1,5 @@
-//! All objects as the controllers see them: one consistent state, with the ways between objects that they follow.
+//! The controllers' view of the cluster: a consistent snapshot of all objects, with secondary
+//! indexes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -14,25 +15,25 @@ use crate::{
     resources,
 };
 
-/// Where an object is: the place of its kind, and its key.
+/// The resource index and key of an object.
 type Location = (usize, Key);
 
-/// See the module.
+/// All objects at one revision, indexed by UID, owner and node.
 #[derive(Debug, Default)]
 pub struct Snapshot {
     revision: Revision,
     kinds: Vec<BTreeMap<Key, Arc<Object>>>,
     by_uid: HashMap<Box<str>, Location>,
-    /// Objects by the uid of each of their owners.
+    /// Objects by owner UID.
     by_owner: HashMap<Box<str>, BTreeSet<Location>>,
     /// Pods by the node they are bound to.
     by_node: HashMap<Box<str>, BTreeSet<Key>>,
-    /// Pods that nobody controls.
+    /// Pods without a controller.
     orphans: BTreeSet<Key>,
 }
 
 impl Snapshot {
-    /// The state at a revision.
+    /// Creates a snapshot of `objects` at `revision`.
     #[must_use]
     pub fn new(revision: Revision, objects: Vec<Arc<Object>>) -> Self {
         let mut snapshot = Self {
@@ -46,13 +47,13 @@ impl Snapshot {
         snapshot
     }
 
-    /// Everything up to this revision is in it.
+    /// Returns the revision up to which the snapshot is complete.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Takes in a change.
+    /// Applies a change.
     pub fn apply(&mut self, change: &Change) {
         self.revision = self.revision.max(change.revision);
         if let Some(old) = &change.old {
@@ -63,7 +64,7 @@ impl Snapshot {
         }
     }
 
-    /// It has seen everything up to here, though nothing changed.
+    /// Advances the revision without changing any object.
     pub(crate) fn advance_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
@@ -110,23 +111,23 @@ impl Snapshot {
         }
     }
 
-    /// One object.
+    /// Returns an object by key.
     #[must_use]
     pub fn get(&self, resource: &Resource, key: &Key) -> Option<&Arc<Object>> {
         self.kinds.get(resource_index(resource))?.get(key)
     }
 
-    /// All objects of all kinds.
+    /// Returns the objects of all resources.
     pub fn all_objects(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.kinds.iter().flat_map(BTreeMap::values)
     }
 
-    /// All objects of a kind.
+    /// Returns all objects of a resource.
     pub fn all(&self, resource: &Resource) -> impl Iterator<Item = &Arc<Object>> {
         self.kinds.get(resource_index(resource)).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Those of one namespace.
+    /// Returns the objects of a resource in `namespace`.
     pub fn in_namespace<'a>(
         &'a self,
         resource: &Resource,
@@ -140,20 +141,20 @@ impl Snapshot {
         range.into_iter().flatten().take_while(in_namespace).map(|(_, object)| object)
     }
 
-    /// The object with a uid.
+    /// Returns an object by UID.
     #[must_use]
     pub fn get_by_uid(&self, uid: &str) -> Option<&Arc<Object>> {
         let (index, key) = self.by_uid.get(uid)?;
         self.kinds[*index].get(key)
     }
 
-    /// Objects of any kind that name an owner.
+    /// Returns all objects with an owner reference to `uid`.
     pub fn owned_by<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let locations = self.by_owner.get(uid).into_iter().flatten();
         locations.filter_map(|(index, key)| self.kinds[*index].get(key))
     }
 
-    /// Objects of a kind that an owner controls.
+    /// Returns the objects of a resource whose controller is `uid`.
     pub fn controlled_by<'a>(
         &'a self,
         resource: &Resource,
@@ -167,7 +168,7 @@ impl Snapshot {
         self.owned_by(uid).filter(is_controlled)
     }
 
-    /// Pods of a namespace that nobody controls.
+    /// Returns the pods in `namespace` that have no controller.
     pub fn orphan_pods<'a>(
         &'a self,
         namespace: &'a str,
@@ -177,7 +178,7 @@ impl Snapshot {
         range.take_while(move |key| &*key.namespace == namespace).filter_map(|key| pods.get(key))
     }
 
-    /// Pods bound to a node.
+    /// Returns the pods bound to `node`.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         let pods = &self.kinds[resource_index(resources::pods())];
         self.by_node.get(node).into_iter().flatten().filter_map(|key| pods.get(key))

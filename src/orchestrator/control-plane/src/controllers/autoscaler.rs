@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers: as many pods as the bounds allow. Nobody measures pods here yet, so that between the bounds
-//! the number stays as it is, and the autoscaler says why.
+//! The HorizontalPodAutoscaler controller. Pod metrics are not available yet, so it only enforces
+//! `minReplicas` and `maxReplicas` and reports the missing metrics in a condition.
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
@@ -18,7 +18,6 @@ use crate::{
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct HpaController;
 

@@ -1,4 +1,4 @@
-//! What every cluster has from its first moment: namespaces, roles, priorities, and the service of the API itself.
+//! Creates the system namespaces, default roles, priority classes and the `kubernetes` Service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,15 +29,15 @@ const SYSTEM_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "
 const RBAC: &str = "rbac.authorization.k8s.io/v1";
 /// The service through which pods reach the API.
 const SERVICE: &str = "kubernetes";
-/// The label of a slice that names its service.
+/// Label that links an EndpointSlice to its Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// See the module.
+/// Ensures that the cluster's built-in objects exist.
 #[derive(Clone, Debug)]
 pub struct BootstrapController {
     /// The cluster's settings.
     pub settings: Settings,
-    /// Where this member's API server answers, if it has one; the others say it in their leases.
+    /// Address of this member's API server, if any. Other members publish theirs in Leases.
     pub local_address: Option<SocketAddr>,
 }
 
@@ -61,7 +61,8 @@ impl Controller for BootstrapController {
             "Endpoints",
             "Lease",
         ];
-        // The leader's own lease is there before anything else. A renewed one may be of a member that was gone.
+        // The leader's Lease is the first object of a new cluster. A renewal may mean that a member
+        // is back.
         let is_renewed = object.resource.kind == "Lease" && advertised_address(object).is_some();
         if kinds.contains(&object.resource.kind)
             && (change.new.is_none() || change.old.is_none() || is_renewed)
@@ -93,7 +94,7 @@ impl Controller for BootstrapController {
             let (labels, aggregation_rule) = labels_and_aggregation(name);
             let mut role =
                 json!({ "metadata": { "name": name, "labels": labels }, "rules": rules });
-            // What somebody added to a role before it gathered others' rules stays among these.
+            // Preserve custom rules that were added to the role before it became aggregated.
             let aggregate_role = name.strip_prefix("system:aggregate-to-");
             let aggregate_role =
                 aggregate_role.and_then(|name| snapshot.get(roles, &Key::new("", name)));
@@ -107,7 +108,8 @@ impl Controller for BootstrapController {
             }
             if !aggregation_rule.is_null() {
                 role["aggregationRule"] = aggregation_rule;
-                // Clusters from before have it without. It gathers once its own rules are among the others'.
+                // In older clusters the role is not aggregated. Migrate it only after its rules
+                // were copied to the source role.
                 let source_role = Key::new("", &format!("system:aggregate-to-{name}"));
                 let source_exists = snapshot.get(roles, &source_role).is_some();
                 let existing = snapshot
@@ -148,7 +150,7 @@ impl Controller for BootstrapController {
 }
 
 impl Registry {
-    /// Waits until the cluster has its first objects: a new one has none before it has a leader.
+    /// Waits for the bootstrap objects, which are created once a new cluster has a leader.
     pub async fn wait_for_bootstrap(&self) {
         let mut revisions = self.cache.revisions();
         while self.cache.object(namespaces(), "", "default").is_none() {
@@ -160,7 +162,7 @@ impl Registry {
 }
 
 impl BootstrapController {
-    /// The service `kubernetes`, which leads to the members.
+    /// Syncs the `kubernetes` Service and its endpoints, which point to the members.
     fn sync_kubernetes_service(&self, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
         let key = Key::new("default", SERVICE);
         if snapshot.get(services(), &key).is_none() {
@@ -186,7 +188,7 @@ impl BootstrapController {
             "subsets": subsets.collect::<Vec<_>>(),
         });
         create_or_update(endpoints(), legacy, &["subsets"], snapshot, plan);
-        // A slice has one set of ports: members that listen on different ones need several.
+        // A slice has one set of ports, so each distinct port needs its own slice.
         let mut names = BTreeSet::new();
         for (port, ips) in &members {
             let name =
@@ -208,7 +210,8 @@ impl BootstrapController {
         plan.writes.extend(surplus.map(|slice| Write::delete(slice)));
     }
 
-    /// Where live members answer, by port: this leader, and those whose lease is fresh.
+    /// Returns the addresses of this leader and of members with an unexpired Lease, grouped by
+    /// port.
     fn live_members(
         &self,
         snapshot: &Snapshot,
@@ -235,7 +238,7 @@ impl BootstrapController {
     }
 }
 
-/// Makes an object of the namespace `default`, or brings these fields of it up to date.
+/// Creates an object in the `default` namespace, or updates its `fields`.
 fn create_or_update(
     resource: &'static Resource,
     object: Value,
@@ -305,7 +308,7 @@ mod tests {
         };
         let source = written(&[&old], "system:aggregate-to-view").unwrap();
         assert!(items(&source, "rules").any(|value| *value == rule));
-        assert_eq!(written(&[&old], "view"), None, "not before its rules are kept");
+        assert_eq!(written(&[&old], "view"), None, "rules must be copied first");
         let view = written(&[&old, &source], "view").unwrap();
         assert_eq!(view["metadata"]["labels"]["mine"], "1");
         assert!(view["aggregationRule"].is_object());
@@ -330,7 +333,7 @@ mod tests {
         assert_eq!(
             plan.requeue_delay,
             Some(Duration::from_secs(20)),
-            "when the first of them would be too old"
+            "requeued at the earliest lease expiry"
         );
         let created = |kind_name: &str| -> Vec<&Value> {
             let objects = plan.writes.iter().filter_map(|write| match write {

@@ -1,4 +1,4 @@
-//! What nobody else cleans up: pods of nodes that are gone, and old events.
+//! Garbage collection of pods on deleted nodes and of expired Events.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::{
 
 /// How long events are kept, in seconds.
 const EVENT_TTL_S: i64 = 3600;
-/// Time between two looks for old ones.
+/// Interval between scans for expired Events.
 const EVENT_GC_INTERVAL: Duration = Duration::from_secs(60);
-/// Events deleted in one step.
+/// Maximum number of Events deleted per reconcile.
 const DELETE_BATCH_MAX: usize = 512;
-/// A pod may be seen before its new node.
+/// How long to wait for a missing node, since a pod may be observed before its new node.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Pods whose node is gone.
+/// Deletes pods whose node no longer exists.
 #[derive(Debug)]
 pub(super) struct PodGcController;
 
@@ -60,11 +60,11 @@ impl Controller for PodGcController {
             plan.requeue_after(ORPHAN_GRACE_PERIOD.saturating_sub(age));
             return plan;
         }
-        // Deleted already: it waits for whoever has a finalizer on it.
+        // Already deleted and only waiting for finalizers.
         if pod.is_blocked_by_finalizers() {
             return Plan::default();
         }
-        // Nobody is left who could end its containers.
+        // Force deletion, because there is no agent to stop the containers.
         let options =
             DeleteOptions { grace_s: Some(0), propagation: Some("Background".to_owned()) };
         let mut marked = pod.value();
@@ -83,7 +83,7 @@ impl Controller for PodGcController {
     }
 }
 
-/// Events that are old enough.
+/// Deletes expired Events.
 #[derive(Debug)]
 pub(super) struct EventGcController;
 
@@ -103,7 +103,7 @@ impl Controller for EventGcController {
 
     fn reconcile(&self, _key: &Key, snapshot: &Snapshot, now: Now) -> Plan {
         let is_expired = |event: &&std::sync::Arc<crate::object::Object>| {
-            // Only what has been here for a while can be old: the rest need not be read.
+            // Skip decoding recently observed Events, which cannot have expired.
             if now.monotonic.saturating_sub(event.observed_at).as_secs() < 60
                 && now.monotonic.as_secs() > 120
             {

@@ -1,4 +1,4 @@
-//! CronJobs: a Job whenever one is due.
+//! The CronJob controller, which creates Jobs on a schedule.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,10 +20,9 @@ use crate::{
 };
 
 const COMPONENT: &str = "cronjob-controller";
-/// `kubectl create job --from=cronjob/…` marks what it makes.
+/// Annotation set by `kubectl create job --from=cronjob/…`.
 const INSTANTIATE_ANNOTATION: &str = "cronjob.kubernetes.io/instantiate";
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct CronJobController;
 
@@ -51,7 +50,7 @@ impl Controller for CronJobController {
         let (finished, active): (Vec<_>, Vec<_>) = owned.into_iter().partition(|(_, job)| {
             is_condition_true(job, "Complete") || is_condition_true(job, "Failed")
         });
-        // What somebody began by hand goes on beside the others.
+        // Manually created Jobs are exempt from the concurrency policy.
         let is_scheduled = |(_, job): &(_, Value)| {
             job["metadata"]["annotations"][INSTANTIATE_ANNOTATION].is_null()
         };
@@ -86,7 +85,7 @@ impl Controller for CronJobController {
             let since = last
                 .or(time::parse(text(&value, "metadata.creationTimestamp")))
                 .unwrap_or(now.seconds);
-            // Of those that were missed the latest counts.
+            // Only the most recent missed schedule is run.
             if let Some(due) = schedule.latest(since, now.seconds)
                 && start_job(object, &value, &active, due, snapshot, now, &mut plan)
             {
@@ -110,7 +109,7 @@ impl Controller for CronJobController {
     }
 }
 
-/// Makes the Job of a time; whether that time is done with.
+/// Creates the Job scheduled at `due`. Returns `true` once that run exists or has been skipped.
 fn start_job(
     object: &Arc<Object>,
     value: &Value,
@@ -120,7 +119,7 @@ fn start_job(
     now: Now,
     plan: &mut Plan,
 ) -> bool {
-    // The same time has the same name: it is never made twice.
+    // The name is derived from the scheduled time, which prevents duplicates.
     let name = format!("{}-{}", object.key.name, due / 60);
     if snapshot.get(jobs(), &Key::new(&object.key.namespace, &name)).is_some() {
         let text = format!("Created job {name}");
@@ -136,7 +135,7 @@ fn start_job(
             plan.events.push(Event::warning(value, COMPONENT, "MissSchedule", text));
             return true;
         }
-        // Its turn comes when they are over.
+        // Retry when the active Jobs finish.
         "Forbid" if !active.is_empty() => return false,
         "Replace" => plan.writes.extend(active.iter().map(|(job, _)| Write::delete(job))),
         _ => {}
@@ -155,7 +154,7 @@ fn start_job(
         namespace: object.key.namespace.to_string(),
         object: job,
     });
-    // It may be refused.
+    // The create may still be rejected.
     false
 }
 

@@ -1,4 +1,4 @@
-//! Signs the requests for certificates that somebody has approved: those of nodes, and those of users.
+//! Signs approved CertificateSigningRequests for node and user client certificates.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// See the module.
+/// Signs approved CSRs with the cluster CA.
 #[derive(Debug)]
 pub struct CsrSigner(pub ClusterCa);
 
@@ -54,7 +54,7 @@ impl Controller for CsrSigner {
         let is_approved = has_condition(&request, "Approved")
             && !has_condition(&request, "Denied")
             && !has_condition(&request, "Failed");
-        // Others sign for their own names.
+        // Other signer names are left to external signers.
         let is_supported = SIGNERS.contains(&text(&request, "spec.signerName"));
         if !is_supported || !is_approved || !text(&request, "status.certificate").is_empty() {
             return Plan::default();

@@ -1,4 +1,4 @@
-//! DaemonSets: one pod on every node that fits.
+//! The DaemonSet controller, which runs one pod on every eligible node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,7 @@ use crate::{
     scheduler::{filter::PodConstraints, nodes::NodeInfo},
 };
 
-/// What these pods live with: they see to their node when it is ill.
+/// Tolerations added to every daemon pod, so that it keeps running on an unhealthy node.
 const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -37,11 +37,10 @@ const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct DaemonSetController;
 
-/// The node that a pod is on or is meant for.
+/// Returns the node that a pod is bound to or pinned to by affinity.
 fn target_node(pod: &Object) -> String {
     if !pod.pod().node.is_empty() {
         return pod.pod().node.to_string();
@@ -53,7 +52,7 @@ fn target_node(pod: &Object) -> String {
     names.filter_map(Value::as_str).next().unwrap_or_default().to_owned()
 }
 
-/// A pod for one node.
+/// Builds the daemon pod for `node`.
 fn build_pod(node: &str, template: &Value, hash: &str, owner: &Object) -> Value {
     let mut pod = pod_from_template(template, owner);
     child_object_mut(&mut pod["metadata"], "labels").insert(HASH.to_owned(), hash.into());
@@ -86,10 +85,10 @@ fn ensure_array<'a>(value: &'a mut Value, key: &str) -> &'a mut Vec<Value> {
     if !value[key].is_array() {
         value[key] = json!([]);
     }
-    value[key].as_array_mut().expect("it was just made one")
+    value[key].as_array_mut().expect("set to an array above")
 }
 
-/// Whether a pod of the template belongs on a node, and whether one that is there may stay.
+/// Returns whether a new pod should run on `node`, and whether an existing one may keep running.
 fn should_run_on(template: &Value, owner: &Object, node: &Arc<Object>) -> (bool, bool) {
     let pod = build_pod(&node.key.name, template, "", owner);
     let constraints = PodConstraints::from_pod(&pod, owner);
@@ -127,7 +126,8 @@ impl Controller for DaemonSetController {
         let (claimed, writes) = claim_objects(pods(), object, &selector, snapshot);
         let mut plan = Plan::from(writes);
         let mut by_node: BTreeMap<String, Vec<&Arc<Object>>> = BTreeMap::new();
-        // The next one waits for the end of the last: both may need the same files or ports.
+        // A replacement waits until the old pod has terminated, since both may need the same files
+        // or ports.
         let mut nodes_with_terminating = BTreeSet::new();
         for pod in claimed {
             if !pod.is_terminating {
@@ -159,7 +159,7 @@ impl Controller for DaemonSetController {
             let (mut live, finished): (Vec<&Arc<Object>>, Vec<_>) =
                 node_pods.into_iter().partition(|pod| is_active(pod));
             plan.writes.extend(finished.into_iter().map(|pod| Write::delete(pod)));
-            // Of several the one that serves stays.
+            // Among duplicates, keep a ready pod.
             live.sort_by_key(|pod| !pod.pod().is_ready);
             let is_new = |pod: &Arc<Object>| pod.label(HASH) == Some(&hash);
             let has_old = live.iter().any(|pod| !is_new(pod));
@@ -167,7 +167,7 @@ impl Controller for DaemonSetController {
                 let next = live.remove(index);
                 match is_available(next.pod(), min_ready_s, now) {
                     Ok(()) => live.insert(0, next),
-                    // The old one serves until then.
+                    // Keep the old pod until the new one is available.
                     Err(remaining) => {
                         remaining.into_iter().for_each(|remaining| plan.requeue_after(remaining));
                         counts.surging += 1;
@@ -204,7 +204,7 @@ impl Controller for DaemonSetController {
                 old.push((*pod, available.is_ok()));
             }
         }
-        // Pods where none belongs.
+        // The remaining pods are on ineligible nodes.
         counts.misscheduled = by_node.len();
         by_node.retain(|node, _| !keep_running.contains(&**node));
         plan.writes.extend(by_node.into_values().flatten().map(|pod| Write::delete(pod)));
@@ -242,11 +242,11 @@ struct Counts {
     available: usize,
     updated: usize,
     misscheduled: usize,
-    /// New pods that are not available yet, beside old ones.
+    /// New pods that run alongside an old pod and are not available yet.
     surging: usize,
 }
 
-/// How many nodes may have a new pod beside the old one during an update.
+/// Returns how many nodes may run both an old and a new pod during an update.
 fn max_surge(value: &Value, desired: usize) -> usize {
     let strategy = &value["spec"]["updateStrategy"];
     if text(strategy, "type") != "RollingUpdate" {
@@ -257,7 +257,7 @@ fn max_surge(value: &Value, desired: usize) -> usize {
         .unwrap_or(0)
 }
 
-/// Replaces pods of an old template, a few at a time.
+/// Deletes outdated pods within the `maxUnavailable` limit.
 fn rolling_update(value: &Value, old: &[(&Arc<Object>, bool)], counts: &Counts, plan: &mut Plan) {
     if text(value, "spec.updateStrategy.type") != "RollingUpdate" {
         return;

@@ -1,8 +1,8 @@
-//! Deployments: from one template to the next, never with more pods than allowed, never with fewer that are ready.
+//! The Deployment controller: rolls out templates within `maxSurge` and `maxUnavailable`.
 //!
-//! One ReplicaSet for each template. A step changes the wanted numbers so far that the bounds hold whatever the
-//! ReplicaSets have done by then: what counts against `maxSurge` is the larger of wanted and present pods, what counts
-//! for availability the smaller of wanted and available ones.
+//! Each template has one ReplicaSet. Every step sets replica counts so that the limits hold however
+//! far the ReplicaSets have converged: `maxSurge` uses the larger of desired and active pods, and
+//! availability uses the smaller of desired and available pods.
 
 mod status;
 
@@ -27,11 +27,11 @@ use crate::{
 };
 
 const COMPONENT: &str = "deployment-controller";
-/// Counts the templates of a Deployment; kubectl reads it for `rollout history` and `undo`.
+/// Revision annotation, which kubectl reads for `rollout history` and `rollout undo`.
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
-/// Annotations that belong to the Deployment alone.
+/// Deployment annotations that are not copied to ReplicaSets.
 const UNCOPIED_ANNOTATIONS: [&str; 5] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -40,19 +40,18 @@ const UNCOPIED_ANNOTATIONS: [&str; 5] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct DeploymentController;
 
-/// A ReplicaSet of a Deployment, with its pods counted.
+/// A Deployment's ReplicaSet and its pod counts.
 #[derive(Clone, Debug)]
 struct ReplicaSetState {
     object: Arc<Object>,
     value: Value,
     desired: i64,
-    /// Pods that are neither gone nor going.
+    /// Pods that are neither finished nor terminating.
     active: i64,
-    /// Those and the ones on their way out.
+    /// Active and terminating pods.
     running: i64,
     ready: i64,
     available: i64,
@@ -85,12 +84,12 @@ impl ReplicaSetState {
         Self { object: Arc::clone(object), value, desired, active, running, ready, available }
     }
 
-    /// As many pods as there may be of it.
+    /// Returns an upper bound on the number of active pods.
     fn max_pods(&self) -> i64 {
         self.desired.max(self.active)
     }
 
-    /// As many as will be available when it has done what is wanted.
+    /// Returns the number of pods that remain available after scaling.
     fn min_available(&self) -> i64 {
         self.desired.min(self.available)
     }
@@ -102,7 +101,7 @@ impl ReplicaSetState {
             .unwrap_or(0)
     }
 
-    /// How many pods its Deployment wanted when it was scaled last.
+    /// Returns the Deployment's replica count at the time this ReplicaSet was last scaled.
     fn annotated_replicas(&self) -> Option<i64> {
         self.value["metadata"]["annotations"][DESIRED_REPLICAS].as_str()?.parse().ok()
     }
@@ -115,7 +114,7 @@ impl ReplicaSetState {
     }
 }
 
-/// Numbers that a rollout keeps to.
+/// The replica count, `maxSurge` and `maxUnavailable` as absolute numbers.
 #[derive(Clone, Copy, Debug)]
 struct RolloutLimits {
     desired: i64,
@@ -134,7 +133,7 @@ impl RolloutLimits {
         let surge = resolve_int_or_percent(&rolling["maxSurge"], desired, true);
         let unavailable =
             resolve_int_or_percent(&rolling["maxUnavailable"], desired, false).min(desired);
-        // Both zero by rounding: one must give.
+        // If both round to zero, allow one unavailable pod so that the rollout can progress.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         Self { desired, surge, unavailable }
     }
@@ -154,7 +153,7 @@ impl Controller for DeploymentController {
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         let mut keys = owner_keys(change, deployments());
         keys.extend(key_if_kind(change, deployments()));
-        // Pods belong to a ReplicaSet, and that to a Deployment.
+        // Map a pod to its Deployment through its ReplicaSet.
         for object in
             [&change.old, &change.new].into_iter().flatten().filter(|object| object.pod.is_some())
         {
@@ -163,7 +162,7 @@ impl Controller for DeploymentController {
                 set.and_then(|set| set.controller()).filter(|owner| &*owner.kind == "Deployment");
             keys.extend(owner.map(|owner| Key::new(&object.key.namespace, &owner.name)));
         }
-        // A set of nobody may be what a Deployment of its namespace lacks.
+        // Any Deployment in the namespace may adopt an orphaned ReplicaSet.
         let orphan = change.new.as_ref().filter(|set| {
             set.resource.kind == "ReplicaSet" && set.controller().is_none() && !set.is_terminating
         });
@@ -186,7 +185,7 @@ impl Controller for DeploymentController {
         };
         let (owned, writes) = claim_objects(replica_sets(), object, &selector, snapshot);
         if !writes.is_empty() {
-            // Whose sets they are decides what is to be done.
+            // Resolve ownership first, since the rollout depends on it.
             return writes.into();
         }
         let min_ready_s = deployment["spec"]["minReadySeconds"].as_i64().unwrap_or(0);
@@ -197,7 +196,7 @@ impl Controller for DeploymentController {
         let template = &deployment["spec"]["template"];
         let is_new =
             |set: &ReplicaSetState| without_hash(&set.value["spec"]["template"]) == *template;
-        // The oldest, if two are alike.
+        // If several match the template, use the oldest.
         let newest = sets.iter().filter(|set| is_new(set)).min_by_key(|set| set.object.revision);
         let newest = newest.map(|set| set.object.uid.clone());
         let (new, old): (Vec<ReplicaSetState>, Vec<ReplicaSetState>) =
@@ -222,7 +221,8 @@ impl Controller for DeploymentController {
                 let set = build_replica_set(object, &deployment, &old, &limits);
                 let name = text(&set, "metadata.name");
                 if snapshot.get(replica_sets(), &Key::new(&key.namespace, name)).is_some() {
-                    // Somebody else's: with another count the same template has another name.
+                    // Name collision. Incrementing `collisionCount` changes the hash and thus the
+                    // name.
                     let mut next = deployment;
                     let count = next["status"]["collisionCount"].as_i64().unwrap_or(0) + 1;
                     child_object_mut(&mut next, "status")
@@ -246,12 +246,12 @@ impl Controller for DeploymentController {
     }
 }
 
-/// The highest revision of these sets.
+/// Returns the highest revision among `sets`.
 fn max_revision(sets: &[ReplicaSetState]) -> i64 {
     sets.iter().map(ReplicaSetState::revision).max().unwrap_or(0)
 }
 
-/// The hash of a Deployment's template, as its ReplicaSet has it.
+/// Returns the `pod-template-hash` of the Deployment's current template.
 fn current_hash(deployment: &Value) -> String {
     let collisions = deployment["status"]["collisionCount"].as_i64().unwrap_or(0);
     template_hash(&deployment["spec"]["template"], collisions)
@@ -261,7 +261,7 @@ fn replica_set_name(deployment: &Value) -> String {
     format!("{}-{}", text(deployment, "metadata.name"), current_hash(deployment))
 }
 
-/// The ReplicaSet of a new template.
+/// Builds the ReplicaSet for a new template.
 fn build_replica_set(
     object: &Arc<Object>,
     deployment: &Value,
@@ -297,7 +297,7 @@ fn ensure_child<'a>(value: &'a mut Value, key: &str) -> &'a mut Value {
     &mut value[key]
 }
 
-/// How many pods a new set begins with.
+/// Returns the initial replica count of a new ReplicaSet.
 fn initial_replicas(deployment: &Value, old: &[ReplicaSetState], limits: &RolloutLimits) -> i64 {
     if text(deployment, "spec.strategy.type") == "Recreate" {
         return if old.iter().all(|set| set.desired + set.running == 0) {
@@ -316,7 +316,7 @@ fn record_scaling_event(deployment: &Value, set: &str, from: i64, to: i64, plan:
     plan.events.push(Event::normal(deployment, COMPONENT, "ScalingReplicaSet", text));
 }
 
-/// What a Deployment says of itself, why it was changed for example, belongs to its newest set, too.
+/// Returns the Deployment annotations, such as the change cause, to copy to the new ReplicaSet.
 fn copied_annotations(deployment: &Value) -> Map<String, Value> {
     let mut annotations =
         deployment["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
@@ -324,7 +324,7 @@ fn copied_annotations(deployment: &Value) -> Map<String, Value> {
     annotations
 }
 
-/// A template that comes back becomes the latest revision, and has what its Deployment says of it.
+/// Copies annotations to the new ReplicaSet and, after a rollback, gives it the latest revision.
 fn sync_annotations(
     deployment: &Value,
     new: &ReplicaSetState,
@@ -342,8 +342,8 @@ fn sync_annotations(
     }
 }
 
-/// More pods are wanted in the middle of a rollout: each set gets its share, lest a template that never becomes ready
-/// gets them all.
+/// Distributes a scale-up during a rollout proportionally, so that a template that never becomes
+/// ready does not get all of the new replicas.
 fn scale_proportionally(
     deployment: &Value,
     new: &ReplicaSetState,
@@ -367,13 +367,13 @@ fn scale_proportionally(
     sets.sort_by_key(|set| std::cmp::Reverse((set.desired, set.revision())));
     let mut shares = Vec::new();
     for set in &sets {
-        // Rounded to the nearest.
+        // Round to the nearest integer.
         let share = (set.desired * allowed).saturating_add(total / 2) / total - set.desired;
         let share = share.clamp(0, remaining);
         remaining -= share;
         shares.push(share);
     }
-    // What rounding leaves goes to the largest.
+    // The largest ReplicaSet gets the remainder.
     shares[0] += remaining;
     for (set, share) in sets.into_iter().zip(shares) {
         let target = set.desired + share;
@@ -384,7 +384,7 @@ fn scale_proportionally(
     }
 }
 
-/// One step from old sets to the new one.
+/// Advances the rollout by one step.
 fn rollout_step(
     deployment: &Value,
     new: &ReplicaSetState,
@@ -397,7 +397,7 @@ fn rollout_step(
     let must_wait = is_recreate && old.iter().any(|set| set.desired + set.running > 0);
     let capacity = if must_wait { 0 } else { limits.desired + limits.surge - old_pods };
     let target = capacity.clamp(0, limits.desired);
-    // Never down because others are still there: only because fewer are wanted.
+    // Scale the new ReplicaSet down only if the desired count dropped, never because of old pods.
     let target = target.max(new.desired.min(limits.desired));
     if target != new.desired {
         record_scaling_event(deployment, &new.object.key.name, new.desired, target, plan);
@@ -406,7 +406,7 @@ fn rollout_step(
     scale_down_old(deployment, new, old, limits, is_recreate, plan);
 }
 
-/// Takes from the old sets what is not needed for the pods that must be available.
+/// Scales down old ReplicaSets as far as minimum availability allows.
 fn scale_down_old(
     deployment: &Value,
     new: &ReplicaSetState,
@@ -420,7 +420,7 @@ fn scale_down_old(
     if !is_recreate {
         spare = new.min_available() + old.iter().map(ReplicaSetState::min_available).sum::<i64>()
             - needed;
-        // Old pods that may still become ready are not given up for new ones that are not either.
+        // Do not replace old pods that may still become ready with new pods that are also unready.
         let total = new.desired + old.iter().map(|set| set.desired).sum::<i64>();
         cleanup_max = total - needed - (new.desired - new.available).max(0);
         if cleanup_max <= 0 {
@@ -430,7 +430,7 @@ fn scale_down_old(
     let mut old: Vec<&ReplicaSetState> = old.iter().filter(|set| set.desired > 0).collect();
     old.sort_by_key(|set| set.revision());
     for set in old {
-        // Pods that are not available help nobody.
+        // Remove unavailable pods first, since that does not reduce availability.
         let unhealthy = (set.desired - set.available).clamp(0, cleanup_max);
         cleanup_max -= unhealthy;
         let healthy = (set.desired - unhealthy).min(spare.max(0));
@@ -443,7 +443,7 @@ fn scale_down_old(
     }
 }
 
-/// A paused Deployment still has the number of pods that is wanted, in the proportions that it has.
+/// Scales a paused Deployment, preserving the proportions of its ReplicaSets.
 fn scale_paused(
     deployment: &Value,
     new: Option<&ReplicaSetState>,
@@ -455,7 +455,7 @@ fn scale_paused(
         new.into_iter().chain(old).filter(|set| set.desired > 0).collect();
     let total: i64 = sets.iter().map(|set| set.desired).sum();
     let Some(largest) = sets.iter().max_by_key(|set| set.desired) else {
-        // Nothing runs: the newest one grows.
+        // No ReplicaSet is active, so scale up the newest.
         let newest = new.or(old.iter().max_by_key(|set| set.revision()));
         if let Some(newest) = newest.filter(|_| limits.desired > 0) {
             plan.writes.push(newest.scale_to(limits.desired, limits));
@@ -486,7 +486,7 @@ fn scale_paused(
     plan.writes.push(largest.scale_to((largest.desired + remaining).max(0), limits));
 }
 
-/// Deletes old sets beyond the history that is kept, once the new one is complete.
+/// Deletes empty old ReplicaSets beyond `revisionHistoryLimit`.
 fn prune_history(deployment: &Value, old: &[ReplicaSetState], plan: &mut Plan) {
     let limit = usize::try_from(deployment["spec"]["revisionHistoryLimit"].as_i64().unwrap_or(10))
         .unwrap_or(0);

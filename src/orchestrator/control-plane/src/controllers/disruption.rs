@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets: how many pods may be evicted now.
+//! Computes how many evictions each PodDisruptionBudget currently allows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,10 +17,9 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// An eviction that was allowed counts so long, until the pod is seen to go.
+/// How long an approved eviction counts against the budget if the pod's deletion is not observed.
 const DELETION_TIMEOUT_S: i64 = 120;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct DisruptionController;
 
@@ -49,7 +48,7 @@ impl Controller for DisruptionController {
             .in_namespace(pods(), &key.namespace)
             .filter(|pod| is_active(pod) && selector.matches(|key| pod.label(key)))
             .collect();
-        // Evictions on their way: allowed, and not seen yet.
+        // Approved evictions whose deletion has not been observed yet.
         let mut evicted = value["status"]["disruptedPods"].as_object().cloned().unwrap_or_default();
         evicted.retain(|name, evicted_at| {
             let is_recent = evicted_at
@@ -64,7 +63,7 @@ impl Controller for DisruptionController {
             .count();
         let healthy = i64::try_from(healthy).unwrap_or(0);
         let is_number = value["spec"]["minAvailable"].is_i64();
-        // A share is of what should be there, not of what is left.
+        // A percentage is relative to the desired replica count, not to the remaining pods.
         let expected =
             if is_number { selected.len() } else { expected_pod_count(&selected, snapshot) };
         let expected = i64::try_from(expected).unwrap_or(0);
@@ -108,7 +107,8 @@ impl Controller for DisruptionController {
     }
 }
 
-/// How many pods the owners of these want to have; pods without such an owner count as themselves.
+/// Returns the total desired replicas of the pods' owners. A pod without a scalable owner counts as
+/// one.
 fn expected_pod_count(pods: &[&Arc<Object>], snapshot: &Snapshot) -> usize {
     let (mut owners, mut unmanaged) = (BTreeMap::new(), 0);
     for pod in pods {
@@ -117,7 +117,7 @@ fn expected_pod_count(pods: &[&Arc<Object>], snapshot: &Snapshot) -> usize {
             owner.filter(|owner| !owner.value()["spec"]["replicas"].is_null()).cloned()
         };
         match scalable_owner(pod) {
-            // A Deployment wants more than one of its sets.
+            // Prefer the Deployment's replica count, which covers all of its ReplicaSets.
             Some(set) => {
                 let top = scalable_owner(&set).unwrap_or(set);
                 owners.insert(top.uid.clone(), top);

@@ -1,4 +1,4 @@
-//! Endpoints and EndpointSlices: where the pods of a service answer.
+//! Maintains the Endpoints and EndpointSlices of Services.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,12 +20,11 @@ use crate::{
 const COMPONENT: &str = "endpointslice-controller.k8s.io";
 pub(super) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 pub(super) const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
-/// The same on Endpoints.
+/// The managed-by label of Endpoints objects.
 const ENDPOINTS_MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
-/// Endpoints in one slice, as in Kubernetes.
+/// Same limit as in Kubernetes.
 pub(super) const ENDPOINTS_PER_SLICE_MAX: usize = 100;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct EndpointsController;
 
@@ -38,7 +37,7 @@ impl Controller for EndpointsController {
         if let Some(key) = key_if_kind(change, services()) {
             return vec![key];
         }
-        // Whoever writes them himself may do so before the service is there.
+        // Manually managed Endpoints may be created before their Service.
         if let Some(key) = key_if_kind(change, endpoints()) {
             let is_managed = change.object().label(ENDPOINTS_MANAGED_BY_LABEL).is_some();
             let service_exists = snapshot.get(services(), &key).is_some();
@@ -83,7 +82,7 @@ impl Controller for EndpointsController {
         };
         let value = service.value();
         let selector = Selector::from_labels(&value["spec"]["selector"]);
-        // Without a selector somebody else says where it leads.
+        // The endpoints of a Service without a selector are managed externally.
         if selector.is_empty() || text(&value, "spec.type") == "ExternalName" {
             return plan;
         }
@@ -94,7 +93,7 @@ impl Controller for EndpointsController {
     }
 }
 
-/// A change of a pod that its services hear of.
+/// Returns whether a pod change is relevant to endpoints.
 fn affects_endpoints(change: &Change) -> bool {
     let endpoint_state = |pod: &Option<Arc<Object>>| {
         pod.as_ref().map(|pod| {
@@ -111,7 +110,7 @@ fn affects_endpoints(change: &Change) -> bool {
     endpoint_state(&change.old) != endpoint_state(&change.new)
 }
 
-/// Pods of a service by the ports that they have for it: a named port may differ between them.
+/// A Service's pods grouped by resolved ports, since a named port can differ between pods.
 type PortGroups<'a> = BTreeMap<String, (Vec<Value>, Vec<&'a Arc<Object>>)>;
 
 fn group_by_ports<'a>(
@@ -139,13 +138,13 @@ fn group_by_ports<'a>(
     groups
 }
 
-/// A port of the service as the pod has it.
+/// Resolves a Service port's `targetPort` for a pod.
 fn resolve_port(port: &Value, pod: &Object) -> Option<Value> {
     let target = &port["targetPort"];
     let number = match target {
         Value::String(name) => {
             let value = pod.value();
-            // Those that begin first and stay listen, too.
+            // Sidecar containers can also expose ports.
             let is_sidecar = |container: &&Value| text(container, "restartPolicy") == "Always";
             let sidecars = items(&value, "spec.initContainers").filter(is_sidecar);
             let is_target = |candidate: &&Value| {
@@ -200,7 +199,7 @@ fn sync_slices(
 ) {
     let publish_not_ready = value["spec"]["publishNotReadyAddresses"] == true;
     let mut desired: Vec<Value> = Vec::new();
-    // What is no longer the service's goes.
+    // Rebuild the labels, so that those removed from the Service are dropped.
     let mut labels = value["metadata"]["labels"].as_object().cloned().unwrap_or_default();
     labels.insert(SERVICE_NAME_LABEL.to_owned(), (*service.key.name).into());
     labels.insert(MANAGED_BY_LABEL.to_owned(), COMPONENT.into());
@@ -220,7 +219,7 @@ fn sync_slices(
     reconcile_slices(service, &labels, desired, existing, plan);
 }
 
-/// Lets an owner's slices hold exactly this: known ones are changed, missing ones made, others deleted.
+/// Updates, creates and deletes an owner's EndpointSlices to match `desired`.
 pub(super) fn reconcile_slices(
     owner: &Object,
     labels: &Map<String, Value>,
@@ -245,7 +244,7 @@ pub(super) fn reconcile_slices(
                 slice[field] = content[field].clone();
             }
         }
-        // As it is stored, or it would be another one every time.
+        // Apply defaults, or the comparison with the stored slice would always differ.
         defaults::apply_defaults(endpoint_slices(), &mut slice);
         match old {
             Some(old) if before.as_ref() != Some(&slice) => {
@@ -262,7 +261,7 @@ pub(super) fn reconcile_slices(
     plan.writes.extend(existing.map(|slice| Write::delete(slice)));
 }
 
-/// The older form, one object a service, which kubectl and libraries still read.
+/// Syncs the legacy Endpoints object, which kubectl and client libraries still read.
 fn sync_endpoints(
     service: &Arc<Object>,
     value: &Value,

@@ -1,4 +1,4 @@
-//! Endpoints that somebody writes by hand are mirrored to EndpointSlices, where everybody reads them today.
+//! Mirrors manually managed Endpoints to EndpointSlices.
 
 use std::sync::Arc;
 
@@ -16,10 +16,9 @@ use crate::{
 };
 
 const COMPONENT: &str = "endpointslicemirroring-controller.k8s.io";
-/// The label of Endpoints that are to be left alone.
+/// Label that excludes an Endpoints object from mirroring.
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct MirroringController;
 
@@ -43,7 +42,7 @@ impl Controller for MirroringController {
 
     fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
         let mut plan = Plan::default();
-        // Without their Endpoints the slices have no owner, and go.
+        // The slices of deleted Endpoints are garbage-collected.
         let Some(object) = snapshot.get(endpoints(), key).filter(|object| !object.is_terminating)
         else {
             return plan;
@@ -52,7 +51,7 @@ impl Controller for MirroringController {
             .controlled_by(endpoint_slices(), &object.uid)
             .filter(|slice| slice.label(MANAGED_BY_LABEL) == Some(COMPONENT))
             .collect();
-        // With a selector the pods say where a service leads.
+        // The slices of a Service with a selector are derived from its pods.
         let has_no_selector = snapshot.get(services(), key).is_some_and(|service| {
             let selector = service.value()["spec"]["selector"].take();
             selector.as_object().is_none_or(serde_json::Map::is_empty)

@@ -1,4 +1,5 @@
-//! Objects whose owners are gone go too; owners that wait for their dependents, or leave them, are seen to.
+//! The garbage collector. It deletes objects whose owners no longer exist, and handles foreground
+//! and orphan deletion.
 
 use serde_json::Value;
 use tripod_kube_api::{kinds::RESOURCES, meta::child_object_mut};
@@ -10,7 +11,7 @@ use crate::{
     strategy::{FOREGROUND, ORPHAN},
 };
 
-/// See the module. Its keys are uids.
+/// Keyed by object UID.
 #[derive(Debug)]
 pub(super) struct GarbageCollector;
 
@@ -61,12 +62,13 @@ impl Controller for GarbageCollector {
                 .owners
                 .iter()
                 .all(|owner| snapshot.get_by_uid(&owner.uid).is_none() && is_served(&owner.kind));
-        // A uid is made by the store: whoever names one that the state does not have names an owner that is gone.
+        // UIDs are server-generated, so an owner UID that is missing from the snapshot belongs to a
+        // deleted object.
         if is_dangling { vec![Write::delete(object)].into() } else { Plan::default() }
     }
 }
 
-/// Owners of a kind that is not served may live elsewhere.
+/// Returns whether `kind` is stored here. Owners of other kinds may exist elsewhere.
 fn is_served(kind: &str) -> bool {
     RESOURCES.iter().any(|resource| resource.kind == kind && resource.is_stored())
 }
@@ -81,7 +83,7 @@ fn remove_finalizer(object: &Object, finalizer: &str) -> Write {
     Write::update(object, updated)
 }
 
-/// An object without one of its owners.
+/// Removes the reference to `owner` from `owned`.
 fn remove_owner_ref(owned: &Object, owner: &Object) -> Write {
     let mut updated = owned.value();
     if let Some(Value::Array(owners)) =
@@ -92,14 +94,15 @@ fn remove_owner_ref(owned: &Object, owner: &Object) -> Write {
     Write::update(owned, updated)
 }
 
-/// Dependents forget the owner; then it goes.
+/// Removes the owner reference from all dependents, then the owner's finalizer.
 fn orphan_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
     let owned = snapshot.owned_by(&object.uid);
     let writes: Vec<Write> = owned.map(|owned| remove_owner_ref(owned, object)).collect();
     if writes.is_empty() { vec![remove_finalizer(object, ORPHAN)].into() } else { writes.into() }
 }
 
-/// Dependents go first; then the owner. Those that somebody else needs stay, and forget it.
+/// Deletes the dependents, then removes the owner's finalizer. A dependent with another live owner
+/// only loses the reference.
 fn delete_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
     let owned: Vec<_> = snapshot.owned_by(&object.uid).collect();
     let blocks = |dependent: &&std::sync::Arc<Object>| {

@@ -1,4 +1,4 @@
-//! Jobs: pods that come to an end, as often as wanted.
+//! The Job controller, which runs pods until the desired number has succeeded.
 
 mod index_set;
 mod policies;
@@ -37,14 +37,14 @@ use crate::{
 
 const COMPONENT: &str = "job-controller";
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// First pause after a pod that failed; it doubles.
+/// Initial backoff after a pod failure. It doubles with each failure.
 const BACKOFF_MIN_S: i64 = 10;
 const BACKOFF_MAX_S: i64 = 600;
-/// What begins the key of a pod whose Job is gone.
+/// Prefix that marks a queue key as an orphaned pod instead of a Job.
 const ORPHAN_KEY_PREFIX: &str = "/";
-/// The condition of a Job that is to fail, until its pods are gone.
+/// Interim condition of a failing Job until its pods have terminated.
 const FAILURE_TARGET: &str = "FailureTarget";
-/// Why Jobs fail.
+/// Reasons of the `Failed` condition.
 const FAILURE_REASONS: [&str; 5] = [
     "BackoffLimitExceeded",
     "DeadlineExceeded",
@@ -53,7 +53,6 @@ const FAILURE_REASONS: [&str; 5] = [
     "MaxFailedIndexesExceeded",
 ];
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct JobController;
 
@@ -129,7 +128,7 @@ impl Controller for JobController {
             set_condition(&mut next, resumed);
             plan.events.push(normal_event("Resumed", "Job resumed"));
         }
-        // The time that it may take begins anew with each start.
+        // Resuming resets the start time and thus the active deadline.
         if !is_suspended && (was_suspended || value["status"]["startTime"].is_null()) {
             child_object_mut(&mut next, "status")
                 .insert("startTime".to_owned(), timestamp.clone().into());
@@ -148,7 +147,7 @@ impl Controller for JobController {
             if !is_condition_true(&value, interim) {
                 set_condition(&mut next, condition(interim, &reason, &message, &timestamp));
             }
-            // It is over when the last pod has gone or ended, and all are counted.
+            // The Job finishes once all pods have terminated and been counted.
             if counts.is_complete() && job_pods.iter().all(|pod| pod.pod().phase.is_terminal()) {
                 set_condition(&mut next, condition(terminal, &reason, &message, &timestamp));
                 if is_success {
@@ -204,20 +203,20 @@ impl Controller for JobController {
     }
 }
 
-/// What a Job has come to.
+/// The progress of a Job.
 struct Progress {
-    /// Completions.
+    /// Number of completions.
     succeeded: usize,
-    /// Pods that failed.
+    /// Number of failed pods.
     failed: usize,
-    /// The indexes that are done, where it has any.
+    /// Completed indexes of an Indexed Job.
     indexes: IndexSet,
-    /// Those that failed.
+    /// Per-index failures.
     failures: IndexFailures,
 }
 
 impl Progress {
-    /// The index of a pod is done, or given up.
+    /// Returns whether the pod's index has completed or permanently failed.
     fn is_pod_index_finished(&self, pod: &Object) -> bool {
         policies::completion_index(pod).is_some_and(|index| self.is_index_finished(index))
     }
@@ -227,14 +226,15 @@ impl Progress {
     }
 }
 
-/// A pod that is kept for a Job which is not there any more, or which it no longer belongs to.
+/// Returns whether a pod has the tracking finalizer but no Job.
 fn is_orphan(pod: &Object, snapshot: &Snapshot) -> bool {
     let has_job =
         || pod.controller().is_some_and(|owner| snapshot.get_by_uid(&owner.uid).is_some());
     is_tracked(pod) && !has_job()
 }
 
-/// Whether a Job has come to its end, and how: success, reason, message. What was once decided stays.
+/// Returns `(is_success, reason, message)` if the Job should finish. A recorded outcome never
+/// changes.
 fn final_outcome(
     value: &Value,
     next: &Value,
@@ -311,12 +311,12 @@ fn final_outcome(
     Some((is_success, reason.to_owned(), message.to_owned()))
 }
 
-/// The indexes that are done: those that were, and those of pods that are now.
+/// Returns the completed indexes from the status plus those of succeeded pods.
 fn completed_indexes(value: &Value, pods: &[&Arc<Object>]) -> IndexSet {
     let existing = parse_indexes(value, text(value, "status.completedIndexes"));
     let succeeded = pods.iter().filter(|pod| pod.pod().phase == Phase::Succeeded);
     let succeeded = succeeded.filter_map(|pod| policies::completion_index(pod));
-    // There may have been more once.
+    // `completions` may have been reduced.
     let desired =
         value["spec"]["completions"].as_u64().and_then(|count| usize::try_from(count).ok());
     let is_in_range = |index: &usize| desired.is_none_or(|desired| *index < desired);
@@ -325,7 +325,7 @@ fn completed_indexes(value: &Value, pods: &[&Arc<Object>]) -> IndexSet {
         .collect()
 }
 
-/// Reads indexes written as `0-2,5`, those that a Job has.
+/// Parses an index list such as `0-2,5`, dropping indexes beyond the Job's `completions`.
 fn parse_indexes<'a>(job: &Value, text: &'a str) -> impl Iterator<Item = Range<usize>> + use<'a> {
     let desired = job["spec"]["completions"].as_u64().and_then(|count| usize::try_from(count).ok());
     let end = desired.unwrap_or(0);
@@ -344,7 +344,7 @@ fn condition(condition_type: &str, reason: &str, message: &str, timestamp: &str)
     })
 }
 
-/// Makes the pods that are missing, after failures not at once, and dismisses those that are too many.
+/// Creates missing pods, subject to failure backoff, and marks excess pods for deletion.
 fn manage_pods(
     object: &Arc<Object>,
     value: &Value,
@@ -362,7 +362,7 @@ fn manage_pods(
             let completions = usize::try_from(completions).unwrap_or(0);
             completions.saturating_sub(succeeded + failures.failed_indexes.len()).min(parallelism)
         }
-        // The first success is the end: no new ones after it.
+        // Without `completions`, no pods are created after the first success.
         None if succeeded > 0 => active.len(),
         None => parallelism,
     };
@@ -372,7 +372,7 @@ fn manage_pods(
         let surplus = active.len().saturating_sub(desired);
         let mut excess = active.to_vec();
         if is_indexed {
-            // The last ones: those before them are needed first.
+            // Remove the highest indexes first.
             excess.sort_by_key(|pod| std::cmp::Reverse(policies::completion_index(pod)));
             excess.truncate(surplus);
         } else {
@@ -381,11 +381,11 @@ fn manage_pods(
         plan.writes.extend(excess.into_iter().map(|pod| mark_excess(pod)));
         return;
     }
-    // Time that is left of the pause after so many failures.
+    // Returns the backoff that remains after `failed` failures.
     let remaining_backoff = |failed: usize, filter: &dyn Fn(&Object) -> bool| {
         let failed_pods =
             job_pods.iter().filter(|pod| pod.pod().phase == Phase::Failed && filter(pod));
-        // Those that a policy ignores make it wait, too.
+        // Failures ignored by the pod failure policy also cause backoff.
         let failed = failed.max(failed_pods.clone().count());
         let last_failure = failed_pods.map(|pod| pod.observed_at).max()?;
         let backoff = (BACKOFF_MIN_S << (failed - 1).min(6)).min(BACKOFF_MAX_S);
@@ -448,7 +448,7 @@ fn manage_pods(
             }
             let name = format!("{}-{index}", object.key.name);
             pod["metadata"]["generateName"] = format!("{name}-").into();
-            // The pods find each other by it, through a headless service.
+            // Lets the pods address each other through a headless Service.
             pod["spec"]["hostname"] = name.into();
             for container in pod["spec"]["containers"].as_array_mut().into_iter().flatten() {
                 let variable = json!({ "name": "JOB_COMPLETION_INDEX", "value": index });
@@ -463,7 +463,7 @@ fn manage_pods(
     }
 }
 
-/// Deletes a Job that was to stay for a while only.
+/// Deletes a finished Job after `ttlSecondsAfterFinished`.
 fn delete_after_ttl(object: &Arc<Object>, value: &Value, now: Now, plan: &mut Plan) {
     let Some(ttl_s) =
         value["spec"]["ttlSecondsAfterFinished"].as_i64().filter(|_| !object.is_terminating)

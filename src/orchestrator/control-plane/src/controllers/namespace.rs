@@ -1,4 +1,4 @@
-//! Namespaces on their way out: everything in them goes first.
+//! Deletes the contents of terminating namespaces, then finalizes them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,10 +16,9 @@ use crate::{
     strategy::Subresource,
 };
 
-/// Objects deleted in one step.
+/// Maximum number of deletions per reconcile.
 const DELETE_BATCH_MAX: usize = 256;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct NamespaceController;
 
@@ -72,7 +71,7 @@ impl Controller for NamespaceController {
         }
         let mut to_delete: Vec<_> =
             contents.into_iter().filter(|object| !object.is_terminating).collect();
-        // Who makes pods goes before them, or new ones come.
+        // Delete pods last, or their controllers would recreate them.
         to_delete.sort_by_key(|object| (object.pod.is_some(), object.key.clone()));
         let is_marked = text(&value, "status.phase") == "Terminating";
         let mut plan = Plan::from(
@@ -91,7 +90,7 @@ impl Controller for NamespaceController {
     }
 }
 
-/// Says what the namespace waits for: somebody must take away the finalizers of what is left.
+/// Sets conditions that list the resources and finalizers that block deletion.
 fn set_remaining_conditions(namespace: &mut Value, remaining: &[&Arc<Object>], now: Now) {
     let (mut kinds, mut finalizers) = (BTreeMap::new(), BTreeMap::new());
     for object in remaining {

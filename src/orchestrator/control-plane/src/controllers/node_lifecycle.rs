@@ -1,9 +1,11 @@
-//! The life of nodes: who does not answer takes no pods, and loses those it has after a while.
+//! The node lifecycle controller, which taints unhealthy nodes and evicts their pods.
 //!
-//! A heartbeat is a change of the node's lease. Its age runs from when this leader saw it change: neither a new leader
-//! nor a laptop that slept takes nodes for dead.
+//! A heartbeat is an update of the node's Lease. Its age is measured on the monotonic clock from
+//! when this member observed it, so neither a leader change nor a system suspend marks nodes
+//! unreachable.
 //!
-//! Pods wait five minutes for a silent node, in case it comes back. Where its whole center is lost they go at once.
+//! By default, pods tolerate an unreachable node for five minutes. If its entire center is lost,
+//! they are evicted immediately.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -23,17 +25,18 @@ use crate::{
 };
 
 const COMPONENT: &str = "node-controller";
-/// The namespace of heartbeats.
+/// Namespace of node Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Silence after which a node is not ready: four heartbeats.
+/// Time without a heartbeat after which a node is not ready: four heartbeat intervals.
 const MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(40);
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// Time between two looks whether the center of a silent node is lost.
+/// How often to check whether an unreachable node's center is lost.
 const CENTER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// See the module. The function says of a center that no member of the store answers there.
+/// Monitors node health. The callback returns `true` for a center in which no store member is
+/// reachable.
 pub struct NodeLifecycleController(pub Box<dyn Fn(&str) -> bool + Send + Sync>);
 
 impl fmt::Debug for NodeLifecycleController {
@@ -50,7 +53,8 @@ impl Controller for NodeLifecycleController {
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         let heartbeat =
             key_if_kind(change, leases()).filter(|key| &*key.namespace == LEASE_NAMESPACE);
-        // Only the first sign after a silence matters; the clock sees to the rest.
+        // Only the first heartbeat after an outage matters here. Timeouts are detected by
+        // requeueing.
         let heartbeat = heartbeat.map(|key| Key::new("", &key.name));
         heartbeat.or(key_if_kind(change, nodes())).into_iter().collect()
     }
@@ -62,7 +66,7 @@ impl Controller for NodeLifecycleController {
         };
         let value = node.value();
         if node.label(sim::LABEL).is_some() {
-            // It has no heartbeat, and is always well.
+            // Simulated nodes send no heartbeats and are always healthy.
             match sync_taints(&value, None, now) {
                 Some(tainted) => plan.writes.push(Write::update(node, tainted)),
                 None => evict(&value, false, snapshot, now, &mut plan),
@@ -100,8 +104,8 @@ impl Controller for NodeLifecycleController {
             return plan;
         }
         if is_unreachable {
-            // Nobody knows whether they answer: services and budgets do not count on them.
-            // One that says so itself since then is back, and the node's next heartbeat on its way.
+            // Mark the pods not ready, so that Services and disruption budgets stop counting them.
+            // Skip pods that reported ready since then, because their node is recovering.
             let since = condition(&value, "Ready").map(|entry| text(entry, "lastTransitionTime"));
             let since = since.and_then(time::parse).unwrap_or(now.seconds);
             let ready = snapshot.pods_on(&key.name).filter(|pod| pod.pod().is_ready);
@@ -121,7 +125,7 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Marks what is no longer known of a node.
+/// Sets all conditions of an unreachable node to `Unknown`.
 fn mark_conditions_unknown(node: &mut Value, now: Now) {
     let existing: Vec<String> =
         items(node, "status.conditions").map(|entry| text(entry, "type").to_owned()).collect();
@@ -143,7 +147,7 @@ fn mark_conditions_unknown(node: &mut Value, now: Now) {
     }
 }
 
-/// A pod whose node is silent.
+/// Sets `Ready=False` on a pod of an unreachable node.
 fn mark_pod_not_ready(pod: &Object, now: Now) -> Write {
     let mut next = pod.value();
     let timestamp = time::format(now.seconds);
@@ -152,7 +156,7 @@ fn mark_pod_not_ready(pod: &Object, now: Now) -> Write {
     Write::status(pod, next)
 }
 
-/// The node with exactly the taints that its state asks for; `None` if it has them.
+/// Returns the node with the taints that its state requires, or `None` if it already has them.
 fn sync_taints(node: &Value, desired: Option<&str>, now: Now) -> Option<Value> {
     let is_health_taint = |taint: &Value| [NOT_READY, UNREACHABLE].contains(&text(taint, "key"));
     let cordon = "node.kubernetes.io/unschedulable";
@@ -177,7 +181,7 @@ fn sync_taints(node: &Value, desired: Option<&str>, now: Now) -> Option<Value> {
             }
         }
     }
-    // Patience runs from then on.
+    // `tolerationSeconds` counts from `timeAdded`.
     for taint in taints
         .iter_mut()
         .filter(|taint| text(taint, "effect") == "NoExecute" && taint["timeAdded"].is_null())
@@ -198,7 +202,8 @@ fn sync_taints(node: &Value, desired: Option<&str>, now: Now) -> Option<Value> {
     Some(changed)
 }
 
-/// Pods leave a node whose taints they do not tolerate, or no longer. Nobody waits for a node that `is_lost`.
+/// Evicts pods whose toleration of a `NoExecute` taint is missing or expired. Timed tolerations
+/// expire immediately if the center is lost.
 fn evict(node: &Value, is_center_lost: bool, snapshot: &Snapshot, now: Now, plan: &mut Plan) {
     let taints: Vec<&Value> =
         items(node, "spec.taints").filter(|taint| text(taint, "effect") == "NoExecute").collect();

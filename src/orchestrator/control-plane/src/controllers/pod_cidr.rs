@@ -1,4 +1,4 @@
-//! Every real node gets a range of pod addresses of its own.
+//! Allocates a pod CIDR to every node that is not simulated.
 
 use std::collections::BTreeSet;
 
@@ -14,17 +14,16 @@ use crate::{
     sim,
 };
 
-/// Addresses of one node's pods: 254.
+/// Prefix length of a node's pod CIDR, which gives 254 addresses.
 const NODE_CIDR_MASK_SIZE: u8 = 24;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct PodCidrAllocator {
     pub(super) pods: Subnet,
     pub(super) services: Subnet,
 }
 
-/// Where a node finds the whole ranges, of which it knows a part only.
+/// Node annotations that pass the cluster-wide pod and service CIDRs to the agent.
 const CLUSTER_CIDR_ANNOTATIONS: [&str; 2] = ["tripod.io/pod-network", "tripod.io/service-network"];
 
 impl Controller for PodCidrAllocator {
@@ -32,7 +31,7 @@ impl Controller for PodCidrAllocator {
         "range-controller"
     }
 
-    /// One key for all nodes: two that come at once are looked at together, or one after the other is written.
+    /// All nodes share one key, which serializes allocations.
     fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
         key_if_kind(change, nodes()).map(|_| Key::new("", "all")).into_iter().collect()
     }

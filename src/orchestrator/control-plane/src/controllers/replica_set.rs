@@ -1,4 +1,4 @@
-//! ReplicaSets and ReplicationControllers: as many pods as are wanted.
+//! Keeps ReplicaSets and ReplicationControllers at their desired replica count.
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
@@ -24,12 +24,12 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
 };
 
-/// Pods made or deleted in one step.
+/// Maximum number of pods created or deleted per reconcile.
 const BURST_REPLICAS_MAX: usize = 500;
-/// The condition of a set whose pods are refused; its Deployment has it too.
+/// Condition set when pod creation is rejected. It is copied to the owning Deployment.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 
-/// See the module.
+/// The controller for either ReplicaSets or ReplicationControllers.
 #[derive(Debug)]
 pub(super) struct ReplicaSetController {
     resource: &'static Resource,
@@ -63,7 +63,7 @@ impl Controller for ReplicaSetController {
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         let mut keys = owner_keys(change, self.resource);
         keys.extend(key_if_kind(change, self.resource));
-        // A pod of nobody may be what somebody lacks.
+        // Any set in the namespace may adopt an orphaned pod.
         let pod = change
             .new
             .as_ref()
@@ -87,7 +87,7 @@ impl Controller for ReplicaSetController {
         let active: Vec<_> = owned.into_iter().filter(|pod| is_active(pod)).collect();
         let desired = usize::try_from(value["spec"]["replicas"].as_i64().unwrap_or(1)).unwrap_or(0);
         if !object.is_terminating && plan.writes.is_empty() {
-            // Where one was refused, one is enough to find out whether that has changed.
+            // After a rejection, probe with a single pod.
             let batch_size =
                 if is_condition_true(&value, REPLICA_FAILURE) { 1 } else { BURST_REPLICAS_MAX };
             let mut budget = CreateBudget::default();
@@ -121,7 +121,8 @@ impl Controller for ReplicaSetController {
         let mut value = object.value();
         let Some(event) = failed_create_event(&value, self.component, error) else { return plan };
         plan.events.push(event);
-        // The first refusal stands until there are enough pods: each has another name in it.
+        // Keep the first failure until there are enough pods, since each message has a different
+        // pod name.
         if !is_condition_true(&value, REPLICA_FAILURE) {
             let timestamp = time::format(now.seconds);
             set_condition(
@@ -157,7 +158,7 @@ fn compute_status(
     let labeled = active.iter().filter(|pod| labels.matches(|key| pod.label(key))).count();
     let mut status =
         json!({ "replicas": active.len(), "observedGeneration": value["metadata"]["generation"] });
-    // Zeros are left out, as in Go.
+    // Omit zero values, like Go's `omitempty`.
     for (field, count) in [
         ("readyReplicas", ready),
         ("availableReplicas", available),

@@ -1,4 +1,4 @@
-//! ResourceQuotas: counts what is there. New objects are counted by those who make them; see `registry::quota`.
+//! Recalculates ResourceQuota usage. New objects are charged earlier, by quota admission.
 
 use serde_json::json;
 use tripod_kube_api::kinds::RESOURCES;
@@ -11,7 +11,6 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct ResourceQuotaController;
 
@@ -24,7 +23,7 @@ impl Controller for ResourceQuotaController {
         if let Some(key) = key_if_kind(change, quotas()) {
             return vec![key];
         }
-        // What has come, gone, or ended.
+        // Detects creation, deletion and pod phase changes.
         let phase = |object: &Option<std::sync::Arc<crate::object::Object>>| {
             object.as_ref().map(|object| object.pod().phase)
         };

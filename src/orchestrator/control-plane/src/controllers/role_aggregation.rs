@@ -1,4 +1,4 @@
-//! ClusterRoles that gather the rules of others by their labels.
+//! Fills aggregated ClusterRoles with the rules of the roles that they select.
 
 use serde_json::Value;
 use tripod_kube_api::{kinds::Resource, meta::items, selector::Selector};
@@ -10,7 +10,6 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct RoleAggregationController;
 
@@ -23,7 +22,7 @@ impl Controller for RoleAggregationController {
         "clusterrole-aggregation-controller"
     }
 
-    /// Any role may be part of any other.
+    /// Requeues all roles, since any of them may aggregate the changed one.
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         if key_if_kind(change, roles()).is_none() {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Every namespace has its default service account and the cluster's authority, also after somebody deleted them.
+//! Ensures that every namespace has the default ServiceAccount and the root CA ConfigMap.
 
 use serde_json::json;
 
@@ -10,10 +10,9 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// The account of pods that name none.
+/// Service account of pods that do not specify one.
 const DEFAULT_ACCOUNT: &str = "default";
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct ServiceAccountController;
 
@@ -52,7 +51,7 @@ impl Controller for ServiceAccountController {
             });
         }
         if snapshot.get(config_maps(), &Key::new(&name, ROOT_CA_CONFIG_MAP)).is_none() {
-            // Any other namespace has a copy.
+            // Copy the CA from any other namespace.
             let existing = snapshot
                 .all(config_maps())
                 .find(|config_map| &*config_map.key.name == ROOT_CA_CONFIG_MAP);

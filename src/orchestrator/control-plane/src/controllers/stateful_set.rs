@@ -1,7 +1,7 @@
-//! StatefulSets: pods with a number each, made in order and replaced under their names.
+//! The StatefulSet controller, which manages pods with stable ordinals and names.
 //!
-//! One step at a time unless the set asks for `Parallel`: the next pod waits until those before it are available, the
-//! last one goes first, and an update begins at the highest number.
+//! Unless the pod management policy is `Parallel`, a pod is created only when its predecessors are
+//! available. Scale-down and updates start at the highest ordinal.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,30 +30,29 @@ use crate::{
 const COMPONENT: &str = "statefulset-controller";
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// Pause before a claim is looked at again that was deleted and is still there.
+/// How often to check whether a terminating claim has been deleted.
 const CLAIM_DELETION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The name of a pod's own claim.
+/// Returns the name of a pod's claim for a volume claim template.
 fn claim_name(volume: &str, pod: &str) -> String {
     format!("{volume}-{pod}")
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct StatefulSetController;
 
-/// A set as it is to be looked at.
+/// A StatefulSet and its pods during one reconcile.
 struct SetState<'a> {
     object: &'a Arc<Object>,
     value: &'a Value,
     snapshot: &'a Snapshot,
     now: Now,
-    /// Names of the templates: of the last complete rollout, and the one that is wanted.
+    /// Revision names of the last complete rollout and of the desired template.
     current: String,
     updated: String,
-    /// The first number and the one behind the last.
+    /// The desired ordinals.
     ordinals: std::ops::Range<i64>,
-    /// Pods of the set by number.
+    /// The set's pods, sorted by ordinal.
     pods: Vec<(i64, &'a Arc<Object>)>,
 }
 
@@ -81,7 +80,7 @@ impl Controller for StatefulSetController {
             return Plan::default();
         };
         let (claimed, mut changes) = claim_objects(pods(), object, &selector, snapshot);
-        // Of pods that nobody controls only those with a name of the set are taken in.
+        // Adopt only orphans whose names match the set's naming scheme.
         changes.retain(|change| match change {
             Write::Update { object, .. } => parse_ordinal(text(object, "metadata.name")).is_some(),
             _ => true,
@@ -108,7 +107,7 @@ impl Controller for StatefulSetController {
         if !object.is_terminating {
             sync_revision_history(object, &value, &hash, snapshot, &mut plan);
             set.sync_claim_owners(&mut plan);
-            // Before a pod goes its claims must know whether they go with it.
+            // Claim ownership must be up to date before any pod is deleted.
             if plan.writes.is_empty() {
                 set.sync_pods(&mut plan);
             }
@@ -142,7 +141,8 @@ impl SetState<'_> {
         plan.writes.push(Write::delete(pod));
     }
 
-    /// Claims go with the set, or with a pod that is no longer wanted, if the set says so: then that one owns them.
+    /// Implements the claim retention policy by making the set or a scaled-down pod the owner of a
+    /// claim.
     fn sync_claim_owners(&self, plan: &mut Plan) {
         let policy = &self.value["spec"]["persistentVolumeClaimRetentionPolicy"];
         let deletes = |when: &str| text(policy, when) == "Delete";
@@ -171,7 +171,7 @@ impl SetState<'_> {
         }
     }
 
-    /// The next step towards what is wanted.
+    /// Takes the next step toward the desired state.
     fn sync_pods(&self, plan: &mut Plan) {
         let in_order = text(self.value, "spec.podManagementPolicy") != "Parallel";
         let mut budget = CreateBudget::default();
@@ -223,7 +223,7 @@ impl SetState<'_> {
         self.rolling_update(plan);
     }
 
-    /// Replaces the last pod of an old template, if all behind it are well.
+    /// Deletes the highest outdated pod if all pods with higher ordinals are available.
     fn rolling_update(&self, plan: &mut Plan) {
         let strategy = &self.value["spec"]["updateStrategy"];
         if text(strategy, "type") != "RollingUpdate" {
@@ -231,7 +231,7 @@ impl SetState<'_> {
         }
         let partition =
             self.ordinals.start + strategy["rollingUpdate"]["partition"].as_i64().unwrap_or(0);
-        // One that was just made is not well yet.
+        // A pod that is still being created is not available.
         let exists = |ordinal: i64| self.pods.iter().any(|(existing, _)| *existing == ordinal);
         if !(partition.max(self.ordinals.start)..self.ordinals.end).all(exists) {
             return;
@@ -248,7 +248,8 @@ impl SetState<'_> {
         }
     }
 
-    /// The template of a number: during an update the low ones keep the old one.
+    /// Returns the template and revision for an ordinal. During an update, low ordinals keep the
+    /// current revision.
     fn template(&self, ordinal: i64) -> (Value, &str) {
         let strategy = &self.value["spec"]["updateStrategy"];
         let partition =
@@ -269,7 +270,7 @@ impl SetState<'_> {
         }
     }
 
-    /// Makes the pod of a number with its claims, or takes in one that nobody controls.
+    /// Creates the pod for an ordinal together with its claims, or adopts a matching orphan.
     fn create_pod(&self, ordinal: i64, budget: &mut CreateBudget, plan: &mut Plan) {
         let namespace = &*self.object.key.namespace;
         let name = format!("{}-{ordinal}", self.object.key.name);
@@ -291,7 +292,7 @@ impl SetState<'_> {
         let mut existing =
             claim_names.filter_map(|name| self.snapshot.get(claims(), &Key::new(namespace, &name)));
         if existing.any(|claim| claim.is_terminating) {
-            // The pod gets a new one, once the old one is gone.
+            // Wait for the old claim to be deleted, then create a new one.
             plan.requeue_after(CLAIM_DELETION_POLL_INTERVAL);
             return;
         }
@@ -323,7 +324,8 @@ impl SetState<'_> {
         });
     }
 
-    /// A claim of the pod's own, which outlives it.
+    /// Creates the pod's claim if it is missing, and adds the volume to the pod. The claim outlives
+    /// the pod.
     fn ensure_claim(&self, template: &Value, pod_name: &str, pod: &mut Value, plan: &mut Plan) {
         let namespace = self.object.key.namespace.to_string();
         let volume = text(template, "metadata.name");

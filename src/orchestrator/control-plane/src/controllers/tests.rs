@@ -1,5 +1,5 @@
-//! Controllers at work in a cluster in memory, one decision at a time: in any order, with leaders that are replaced and
-//! users who change their minds.
+//! Controller tests against an in-memory cluster. Reconciles run one at a time in arbitrary order,
+//! interleaved with leader changes and user edits.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ mod jobs;
 mod misc;
 mod with_manager;
 
-/// Rounds after which everything has found its place.
+/// Upper bound on the rounds needed to converge.
 const ROUNDS_MAX: usize = 100;
 
 fn template(image: usize) -> Value {
@@ -39,7 +39,7 @@ fn template(image: usize) -> Value {
     })
 }
 
-/// Pods that are neither gone nor going.
+/// Returns the pods that are neither finished nor terminating.
 fn active(cluster: &TestCluster) -> Vec<Arc<Object>> {
     cluster
         .pods()
@@ -52,7 +52,7 @@ fn ready(cluster: &TestCluster) -> i64 {
     i64::try_from(active(cluster).iter().filter(|pod| pod.pod().is_ready).count()).unwrap()
 }
 
-/// An agent takes the pod, and says whether it is ready.
+/// Binds a pod if needed and reports its readiness, as an agent would.
 fn run_pod(cluster: &mut TestCluster, pod: &Object, is_ready: bool) {
     if pod.pod().node.is_empty() {
         let (key, uid, node) = (pod.key.clone(), pod.uid.to_string(), "n".to_owned());
@@ -61,7 +61,7 @@ fn run_pod(cluster: &mut TestCluster, pod: &Object, is_ready: bool) {
     cluster.set_ready(&pod.key, is_ready);
 }
 
-/// All agents do what they should until nothing changes.
+/// Runs the controllers and simulates healthy agents until nothing changes.
 fn converge(cluster: &mut TestCluster) {
     for _ in 0..ROUNDS_MAX {
         cluster.run_until_idle();
@@ -83,12 +83,12 @@ fn converge(cluster: &mut TestCluster) {
             }
         }
     }
-    panic!("it finds no rest");
+    panic!("cluster did not converge");
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The next decision, and how many of its writes are made before the leader is lost.
+    /// Runs one reconcile, optionally losing leadership after the given number of writes.
     Reconcile(usize, Option<usize>),
     Ready(usize),
     Unready(usize),
@@ -112,7 +112,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Its set has more pods than it wants.
+/// Returns whether the pod's ReplicaSet has more pods than desired.
 fn is_surplus(cluster: &TestCluster, pod: &Object) -> bool {
     let Some(set) = pod.controller().and_then(|owner| cluster.snapshot.get_by_uid(&owner.uid))
     else {
@@ -123,15 +123,15 @@ fn is_surplus(cluster: &TestCluster, pod: &Object) -> bool {
     set.value()["spec"]["replicas"].as_u64() < u64::try_from(count).ok()
 }
 
-/// A Deployment under test, with the bounds that hold for it.
+/// A Deployment under test and its rollout limits.
 struct Rollout {
     cluster: TestCluster,
     key: Key,
     surge: i64,
     unavailable: i64,
-    /// Most pods, and fewest ready ones, by any wish that may still be under way.
+    /// Maximum total and minimum ready pods, over all specs that may still be in effect.
     bounds: (i64, i64),
-    /// Pods that have failed since, which no decision under way could know.
+    /// Pods that became unready, which in-flight scaling decisions could not account for.
     failed: i64,
 }
 
@@ -164,7 +164,7 @@ impl Rollout {
             .unwrap()
     }
 
-    /// One decision, each write of it judged: none may make too many pods, none may take one that is needed.
+    /// Runs one reconcile and checks that no write violates `maxSurge` or `maxUnavailable`.
     fn reconcile(&mut self, choice: usize, applied: usize) {
         let Some((_, plan)) = self.cluster.reconcile_next(choice) else { return };
         let desired = self.replicas();
@@ -179,11 +179,11 @@ impl Rollout {
             let (after, total) = (ready(&self.cluster), active(&self.cluster).len());
             assert!(
                 !is_new_pod || i64::try_from(total).unwrap() <= max_pods,
-                "{total} pods, {max_pods} are allowed"
+                "{total} pods, at most {max_pods} allowed"
             );
             assert!(
                 after == before || after >= min_ready - self.failed,
-                "{after} are ready, {min_ready} must be"
+                "{after} ready, at least {min_ready} required"
             );
         }
         if self.is_up_to_date() {
@@ -191,7 +191,7 @@ impl Rollout {
         }
     }
 
-    /// Everybody knows what is wanted now, and has done what was wanted before.
+    /// Returns whether the latest spec was observed and all ReplicaSets have converged.
     fn is_up_to_date(&self) -> bool {
         let snapshot = &self.cluster.snapshot;
         let deployment = snapshot.get(deployments(), &self.key).unwrap().value();
@@ -218,7 +218,8 @@ impl Rollout {
                 self.cluster.restart();
             }
             Step::Ready(choice) => {
-                // Pods that were given up while they were of no use go, even if they become ready after all.
+                // Pods that were scaled down while unready are deleted even if they become ready
+                // later.
                 let pod = pick(active(cluster), choice);
                 if let Some(pod) = pod.filter(|pod| !is_surplus(cluster, pod)) {
                     run_pod(cluster, &pod, true);
@@ -254,7 +255,7 @@ proptest! {
     fn rollout_respects_limits_and_completes(
         replicas in 0..7_i64, surge in 0..4_i64, unavailable in 0..4_i64, steps in prop::collection::vec(step(), 0..400),
     ) {
-        // Both zero is refused by the API.
+        // Validation rejects both being zero.
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
         let mut rollout = Rollout::new(replicas, surge, unavailable);
         for step in steps {
@@ -329,7 +330,7 @@ fn honors_deletion_propagation_policies() {
         cluster.run_until_idle();
         cluster.advance(Duration::from_secs(3));
         cluster.run_until_idle();
-        assert_eq!(counts(cluster), during, "{policy}, while pods end");
+        assert_eq!(counts(cluster), during, "{policy}, while pods terminate");
         converge(cluster);
         cluster.advance(Duration::from_secs(3));
         cluster.run_until_idle();
@@ -353,13 +354,13 @@ fn deployment_adopts_orphans_and_resolves_name_collisions() {
     converge(&mut rollout.cluster);
     rollout.cluster.create(deployments(), "default", manifest.clone());
     converge(&mut rollout.cluster);
-    assert_eq!(names(&rollout.cluster), before, "it is taken in");
+    assert_eq!(names(&rollout.cluster), before, "the ReplicaSet is adopted");
     assert_eq!(
         (&status(&rollout)["availableReplicas"], active(&rollout.cluster).len()),
         (&json!(2), 2)
     );
 
-    // Now the set has other labels: it is let go, and its name is no longer free.
+    // Relabeling releases the ReplicaSet, whose name then causes a collision.
     let released = Key::new("default", &before[0]);
     rollout
         .cluster
@@ -376,14 +377,14 @@ fn deployment_adopts_orphans_and_resolves_name_collisions() {
 }
 
 impl Rollout {
-    /// What the Deployment says by a condition: status, reason, message.
+    /// Returns the status, reason and message of a Deployment condition.
     fn condition(&self, condition_type: &str) -> Option<[String; 3]> {
         let deployment = self.cluster.snapshot.get(deployments(), &self.key).unwrap().value();
         let found = condition(&deployment, condition_type)?;
         Some(["status", "reason", "message"].map(|field| text(found, field).to_owned()))
     }
 
-    /// The first controller's next decision, which is the Deployment's.
+    /// Runs one reconcile of the Deployment controller, which is registered first.
     fn reconcile_deployment(&mut self) {
         let (_, plan) = self.cluster.reconcile_next(0).unwrap();
         plan.writes.into_iter().for_each(|write| self.cluster.write(write).unwrap());
@@ -410,7 +411,7 @@ fn reports_replica_failure_until_pods_exist() {
     let expected = r#"Error creating: pods \"d-x-1\" is forbidden: exceeded quota: q"#;
     assert!(events.contains(expected) && events.contains("FailedCreate"), "{events}");
     plan.writes.into_iter().for_each(|write| rollout.cluster.write(write).unwrap());
-    assert_eq!(reject(&rollout, &error).writes, [], "it is said once");
+    assert_eq!(reject(&rollout, &error).writes, [], "the condition is written once");
     assert_eq!(reject(&rollout, &Status::timeout("late")), Plan::default());
     rollout.reconcile_deployment();
     let [status, reason, message] = rollout.condition("ReplicaFailure").unwrap();
@@ -444,7 +445,8 @@ fn deployment_reports_pause_and_resume() {
 
 #[test]
 fn stalled_rollout_scales_proportionally() {
-    // The example of Kubernetes' documentation: from 10 to 15, with 3 more and 2 fewer allowed.
+    // Example from the Kubernetes documentation: scale from 10 to 15 with maxSurge 3 and
+    // maxUnavailable 2.
     let mut rollout = Rollout::new(10, 3, 2);
     let key = rollout.key.clone();
     converge(&mut rollout.cluster);
@@ -498,13 +500,13 @@ fn daemon_set_runs_one_pod_per_eligible_node() {
     node(&mut cluster, "b", json!([]));
     node(&mut cluster, "c", json!([{ "key": "dedicated", "effect": "NoSchedule" }]));
     cluster.run_until_idle();
-    assert_eq!(node_names(&cluster), ["a", "b"], "not where a taint keeps it away");
+    assert_eq!(node_names(&cluster), ["a", "b"], "skips the tainted node");
     let b = Key::new("", "b");
     cluster.edit(nodes(), &b, |node| node["spec"]["unschedulable"] = true.into());
     let deleted = active(&cluster).into_iter().find(|pod| &*pod.pod().node == "b").unwrap();
     cluster.force_delete_pod(&deleted.key);
     cluster.run_until_idle();
-    assert_eq!(node_names(&cluster), ["a", "b"], "a cordon is none for it");
+    assert_eq!(node_names(&cluster), ["a", "b"], "tolerates a cordoned node");
     assert!(cluster.snapshot.get(pods(), &deleted.key).is_none());
     let set = cluster.snapshot.all(daemon_sets()).next().unwrap().value();
     assert_eq!(
@@ -514,7 +516,7 @@ fn daemon_set_runs_one_pod_per_eligible_node() {
     let taint = json!([{ "key": "dedicated", "effect": "NoSchedule" }]);
     cluster.edit(nodes(), &Key::new("", "a"), |node| node["spec"]["taints"] = taint);
     cluster.run_until_idle();
-    assert_eq!(node_names(&cluster), ["a", "b"], "who is there stays");
+    assert_eq!(node_names(&cluster), ["a", "b"], "NoSchedule does not evict");
     let set = cluster.snapshot.all(daemon_sets()).next().unwrap().value();
     assert_eq!(set["status"]["numberMisscheduled"], 1);
     let taint = json!([{ "key": "dedicated", "effect": "NoExecute" }]);

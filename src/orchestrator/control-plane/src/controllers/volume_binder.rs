@@ -1,6 +1,6 @@
-//! Volumes that somebody has made, and claims to them: each claim gets the smallest volume that fits.
+//! Binds each PersistentVolumeClaim to the smallest matching PersistentVolume.
 //!
-//! Nothing here makes volumes: a claim that none fits waits, and says so.
+//! There is no dynamic provisioning. A claim without a match stays pending and gets an Event.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
 
 const COMPONENT: &str = "persistentvolume-controller";
 
-/// See the module. Keys with a namespace are claims, others volumes.
+/// The PV binder. Namespaced keys refer to claims, and all others to volumes.
 #[derive(Debug)]
 pub(super) struct VolumeBinder;
 
@@ -29,7 +29,7 @@ fn capacity(object: &Value, path: &str) -> Quantity {
     Quantity::parse(text(object, path)).unwrap_or_default()
 }
 
-/// The claim that a volume is for, if it is for one.
+/// Returns the claim that a volume is bound to or reserved for.
 pub(super) fn claim_ref(volume: &Value) -> Option<Key> {
     let claim = &volume["spec"]["claimRef"];
     claim.is_object().then(|| Key::new(text(claim, "namespace"), text(claim, "name")))
@@ -61,7 +61,7 @@ impl Controller for VolumeBinder {
 
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key> {
         if let Some(volume) = key_if_kind(change, volumes()) {
-            // Somebody may wait for it.
+            // Any unbound claim may match this volume.
             let is_unbound = |claim: &&Arc<Object>| text(&claim.value(), "status.phase") != "Bound";
             return snapshot
                 .all(claims())
@@ -85,7 +85,7 @@ impl Controller for VolumeBinder {
     }
 }
 
-/// Where a volume is in its life.
+/// Updates the phase of a volume.
 fn sync_volume(key: &Key, snapshot: &Snapshot) -> Plan {
     let Some(object) = snapshot.get(volumes(), key).filter(|pv| !pv.is_terminating) else {
         return Plan::default();
@@ -133,7 +133,7 @@ fn sync_claim(key: &Key, snapshot: &Snapshot) -> Plan {
         "uid": *object.uid,
     });
     if bound["spec"]["claimRef"]["uid"] != reference["uid"] {
-        // First the volume: two claims cannot have it.
+        // Bind the volume first, so that two claims cannot both get it.
         bound["spec"]["claimRef"] = reference;
         plan.writes.push(Write::update(volume, bound));
         return plan;

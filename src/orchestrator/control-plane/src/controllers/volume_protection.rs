@@ -1,4 +1,4 @@
-//! Claims and volumes that somebody deletes stay until nobody uses them any more.
+//! Delays the deletion of PersistentVolumeClaims and PersistentVolumes until they are unused.
 
 use std::sync::Arc;
 
@@ -16,11 +16,10 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write, key_if_kind},
 };
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct VolumeProtectionController;
 
-/// The claims that a pod uses.
+/// Returns the names of the claims that a pod uses.
 fn claim_names(pod: &Value) -> impl Iterator<Item = &str> {
     items(pod, "spec.volumes")
         .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
@@ -65,7 +64,7 @@ impl Controller for VolumeProtectionController {
             let claim = claim_ref(&value).and_then(|claim| snapshot.get(claims(), &claim));
             claim.is_some_and(|claim| is_bound(claim))
         } else {
-            // Who came later waits for a new one.
+            // Pods created after the deletion do not count. They wait for a new claim.
             let deleted_at = time::parse(text(&value, "metadata.deletionTimestamp"));
             let mut namespace_pods = snapshot.in_namespace(pods(), &key.namespace);
             namespace_pods.any(|pod| {

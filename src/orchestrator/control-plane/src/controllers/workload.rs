@@ -1,4 +1,4 @@
-//! What all makers of pods share.
+//! Helpers shared by the workload controllers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     settings::name_suffix,
 };
 
-/// Refers to an object as the one that controls another.
+/// Returns a controller owner reference to `object`.
 pub(super) fn controller_ref(object: &Object) -> Value {
     json!({
         "apiVersion": object.resource.api_version(), "kind": object.resource.kind, "name": &*object.key.name,
@@ -27,7 +27,7 @@ pub(super) fn controller_ref(object: &Object) -> Value {
     })
 }
 
-/// A new pod of a template, for whom it is made.
+/// Builds a pod from `template`, controlled by `owner`.
 pub(super) fn pod_from_template(template: &Value, owner: &Object) -> Value {
     let mut pod = json!({
         "metadata": { "generateName": format!("{}-", owner.key.name), "ownerReferences": [controller_ref(owner)] },
@@ -41,14 +41,14 @@ pub(super) fn pod_from_template(template: &Value, owner: &Object) -> Value {
     pod
 }
 
-/// What the maker of a pod is told if it was refused; `None` for any other failure.
+/// Returns a `FailedCreate` Event if `error` is a pod rejection, and `None` otherwise.
 pub(super) fn failed_create_event(
     owner: &Value,
     component: &'static str,
     error: &Status,
 ) -> Option<Event> {
     let is_pod_error = ["pods", "Pod"].contains(&text(&error.details, "kind"));
-    // Where everything is on its way out nothing is missing.
+    // Rejections are expected in a terminating namespace.
     let is_namespace_terminating =
         items(&error.details, "causes").any(|cause| cause["reason"] == "NamespaceTerminating");
     if !is_pod_error || is_namespace_terminating || ![403, 422].contains(&error.code) {
@@ -63,7 +63,7 @@ pub(super) fn failed_create_event(
     Some(Event::warning(owner, component, "FailedCreate", text))
 }
 
-/// Tells the object of a refused pod, if it is there and one was.
+/// Records a `FailedCreate` Event on the owner if it exists and `error` is a pod rejection.
 pub(super) fn report_failed_create(
     resource: &Resource,
     key: &Key,
@@ -76,7 +76,7 @@ pub(super) fn report_failed_create(
     Plan { events: event.into_iter().collect(), ..Plan::default() }
 }
 
-/// A name for a template: the same for equal ones, another one after a collision.
+/// Returns a deterministic hash of a pod template and a collision count.
 #[must_use]
 pub fn template_hash(template: &Value, collisions: i64) -> String {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -85,13 +85,13 @@ pub fn template_hash(template: &Value, collisions: i64) -> String {
     name_suffix(hash, 9)
 }
 
-/// The label that tells the pods of one template from those of another.
+/// Label that identifies the template of a Deployment's pods.
 pub(super) const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 
-/// The label that does the same for DaemonSets and StatefulSets.
+/// Label that identifies the revision of DaemonSet and StatefulSet pods.
 pub(super) const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
-/// A template as its Deployment has it.
+/// Returns the template without the hash label, as it appears in the Deployment.
 pub(super) fn without_hash(template: &Value) -> Value {
     let mut stripped = template.clone();
     if let Some(labels) = stripped["metadata"].get_mut("labels") {
@@ -100,8 +100,8 @@ pub(super) fn without_hash(template: &Value) -> Value {
     stripped
 }
 
-/// The objects that belong to another, and what it takes to make that so: matching ones that nobody controls are taken
-/// in, others that no longer match are let go.
+/// Returns the matching objects that `owner` controls, and the writes that adopt matching orphans
+/// and release objects that no longer match.
 pub(super) fn claim_objects<'a>(
     resource: &Resource,
     owner: &'a Object,
@@ -151,12 +151,13 @@ pub(super) fn claim_objects<'a>(
     (claimed, writes)
 }
 
-/// It counts: neither ended nor on its way out.
+/// Returns whether a pod is neither finished nor terminating.
 pub(super) fn is_active(pod: &Object) -> bool {
     !pod.is_terminating && !pod.pod().phase.is_terminal()
 }
 
-/// It has been ready for so many seconds; if not yet, in how long it will have been.
+/// Checks that a pod has been ready for `min_ready_s`. If it is ready but not yet available, the
+/// error has the remaining time.
 pub(super) fn is_available(
     pod: &PodInfo,
     min_ready_s: i64,
@@ -173,7 +174,7 @@ pub(super) fn is_available(
     }
 }
 
-/// A number, or a part of all.
+/// Resolves an integer, or a percentage of `total`.
 pub(super) fn resolve_int_or_percent(value: &Value, total: i64, rounds_up: bool) -> i64 {
     let count = match value {
         Value::String(text) => {
@@ -187,10 +188,11 @@ pub(super) fn resolve_int_or_percent(value: &Value, total: i64, rounds_up: bool)
     count.clamp(0, i32::MAX.into())
 }
 
-/// What a pod says its end would cost; the others end first.
+/// Annotation that ranks pods for scale-down. Lower costs are deleted first.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// The pods that can go first: without a node, not running, not ready, cheap, many on a node, young.
+/// Selects `count` pods to delete, preferring in order: unscheduled, not running, not ready, low
+/// deletion cost, colocated, newer.
 pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&Arc<Object>> {
     let colocated =
         |pod: &Object| pods.iter().filter(|other| other.pod().node == pod.pod().node).count();
@@ -228,7 +230,7 @@ pub(super) fn pods_to_delete(mut pods: Vec<&Arc<Object>>, count: usize) -> Vec<&
     pods
 }
 
-/// A revision that nobody controls.
+/// Returns the named ControllerRevision if it has no controller.
 fn orphaned_revision<'a>(
     name: &str,
     owner: &Object,
@@ -238,7 +240,8 @@ fn orphaned_revision<'a>(
     (revision.controller().is_none() && !revision.is_terminating).then_some(revision)
 }
 
-/// Keeps the template, so that `kubectl rollout undo` finds it.
+/// Records the template in a ControllerRevision for `kubectl rollout undo`, and prunes old
+/// revisions.
 pub(super) fn sync_revision_history(
     object: &Arc<Object>,
     value: &Value,
@@ -260,7 +263,7 @@ pub(super) fn sync_revision_history(
         }
         Some(_) => {}
         None if orphaned_revision(&name, object, snapshot).is_some() => {
-            // Left behind by an owner that went alone.
+            // Adopt a revision orphaned by a previous owner.
             plan.writes.extend(orphaned_revision(&name, object, snapshot).map(|entry| {
                 let mut adopted = entry.value();
                 adopted["metadata"]["ownerReferences"] = json!([controller_ref(object)]);

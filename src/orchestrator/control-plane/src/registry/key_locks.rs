@@ -1,13 +1,14 @@
-//! Writes of one object that come to this member take turns, so that no client hears that others are faster.
+//! Serializes this member's writes to the same object, so that they do not conflict with each
+//! other.
 
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Objects whose writes do not wait for each other, at least nearly.
+/// Number of locks. Different keys occasionally share one.
 const STRIPES: usize = 64;
 
-/// See the module.
+/// Striped per-key locks.
 #[derive(Clone, Debug)]
 pub(super) struct KeyLocks(Arc<[Mutex<()>; STRIPES]>);
 
@@ -18,7 +19,7 @@ impl Default for KeyLocks {
 }
 
 impl KeyLocks {
-    /// The turn of whoever writes an object next.
+    /// Acquires the lock for `key`.
     pub(super) async fn lock(&self, key: &str) -> MutexGuard<'_, ()> {
         let add = |hash: usize, byte| hash.wrapping_mul(31).wrapping_add(usize::from(byte));
         self.0[key.bytes().fold(0, add) % STRIPES].lock().await

@@ -1,4 +1,4 @@
-//! Who leads, and which members' API servers live: leases in `kube-system`, where people look for them.
+//! Leases in `kube-system` that identify the leader and the live API servers.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -17,22 +17,21 @@ use crate::{
     strategy,
 };
 
-/// Where they lie.
 const NAMESPACE: &str = "kube-system";
-/// The lease of the controllers' leader.
+/// Name of the Lease held by the member that runs the controllers.
 const LEADER_LEASE: &str = "kube-controller-manager";
-/// What the names of members' leases begin with.
+/// Name prefix of API server Leases.
 const PREFIX: &str = "apiserver-";
-/// Where the API server of a lease answers.
+/// Lease annotation with the API server's address.
 const ADDRESS_ANNOTATION: &str = "tripod.io/address";
-/// A key that is never there.
+/// A key that never exists, so deleting it is a no-op.
 const BARRIER_KEY: &str = "/registry/tripod.io/mark";
-/// Pause before a question to the store is asked again.
+/// Delay before retrying a failed store request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// Seconds after its last renewal for which a member counts as alive.
+/// How long a member is considered alive after renewing its Lease, in seconds.
 pub const LEASE_DURATION_S: u32 = 30;
 
-/// The address in a member's lease; `None` for any other object.
+/// Returns the address in a member's Lease, or `None` for any other object.
 #[must_use]
 pub fn advertised_address(lease: &Object) -> Option<SocketAddr> {
     let is_member = &*lease.key.namespace == NAMESPACE && lease.key.name.starts_with(PREFIX);
@@ -41,19 +40,19 @@ pub fn advertised_address(lease: &Object) -> Option<SocketAddr> {
 }
 
 impl Registry {
-    /// Says that this member leads, where people look for it; the revision at which everything that earlier
-    /// leaders wrote is done.
+    /// Records this member as the leader. Returns a revision that includes all writes of earlier
+    /// leaders.
     ///
     /// # Errors
-    /// [`Status`].
+    /// Fails if the store write fails.
     pub async fn acquire_leader_lease(&self, identity: &str) -> Result<Revision, Status> {
         self.renew(LEADER_LEASE, identity, json!({})).await
     }
 
-    /// Says that the API server of a member answers at an address, for the next [`LEASE_DURATION_S`] seconds.
+    /// Advertises a member's API server address for the next [`LEASE_DURATION_S`] seconds.
     ///
     /// # Errors
-    /// [`Status`].
+    /// Fails if the store write fails.
     pub async fn renew_member_lease(
         &self,
         member: &str,
@@ -66,21 +65,22 @@ impl Registry {
         self.renew(&format!("{PREFIX}{member}"), member, meta).await
     }
 
-    /// Waits until everything that this member has sent to the store is done, or will never be; the revision then.
+    /// Waits until all earlier writes of this member have been applied or dropped. Returns the
+    /// revision at that point.
     pub(crate) async fn write_barrier(&self) -> Revision {
         loop {
-            // A write that changes nothing has its turn behind all others.
+            // The no-op write is ordered after all earlier writes.
             let txn = Txn { success: vec![remove(BARRIER_KEY)], ..Txn::default() };
             match self.store.txn(txn, self.term).await {
                 Ok((revision, _)) => return revision,
-                // Whoever decides in a term that is over decides nothing any more.
+                // The term is over, so all further writes are rejected anyway.
                 Err(StoreError::StaleTerm) => return 0,
                 Err(_) => tokio::time::sleep(RETRY_BACKOFF).await,
             }
         }
     }
 
-    /// Writes a lease without comparing: it has one writer.
+    /// Writes a Lease unconditionally, which is safe because it has a single writer.
     async fn renew(&self, name: &str, holder: &str, meta: Value) -> Result<Revision, Status> {
         let timestamp = self.env.micro_time();
         let existing = self

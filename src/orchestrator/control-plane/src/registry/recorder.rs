@@ -1,4 +1,4 @@
-//! Events: what happened to an object, for people. Equal ones are counted, not repeated.
+//! Records Kubernetes Events. A repeated Event increments the count of the existing one.
 
 use std::{
     collections::HashMap,
@@ -15,26 +15,26 @@ use tripod_kube_api::{
 use super::Registry;
 use crate::{resources::events, strategy::Subresource};
 
-/// Events that are remembered, to count equal ones; beyond it all are forgotten.
+/// Capacity of the deduplication cache, which is cleared when full.
 const CORRELATOR_ENTRIES_MAX: usize = 4096;
 
-/// Something that happened to an object.
+/// A Kubernetes Event to be recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The object, as events refer to it.
+    /// Reference to the object that the Event is about.
     involved_object: Value,
-    /// Somebody should look at it.
+    /// Whether the type is `Warning` instead of `Normal`.
     is_warning: bool,
-    /// One word.
+    /// Machine-readable reason.
     reason: &'static str,
-    /// A sentence.
+    /// Human-readable description.
     message: String,
-    /// Who says it.
+    /// The reporting component.
     component: &'static str,
 }
 
 impl Event {
-    /// Something usual.
+    /// Creates a `Normal` Event.
     #[must_use]
     pub fn normal(
         object: &Value,
@@ -50,7 +50,7 @@ impl Event {
         Self { involved_object, is_warning: false, reason, message, component }
     }
 
-    /// Something that somebody should look at.
+    /// Creates a `Warning` Event.
     #[must_use]
     pub fn warning(
         object: &Value,
@@ -61,7 +61,7 @@ impl Event {
         Self { is_warning: true, ..Self::normal(object, component, reason, message) }
     }
 
-    /// Tells the owner of a pod that it was made.
+    /// Returns the `SuccessfulCreate` Event for the controller of a new pod.
     #[must_use]
     pub fn pod_created(pod: &Value) -> Option<Self> {
         let owner = tripod_kube_api::meta::controller(pod).filter(|_| pod["kind"] == "Pod")?;
@@ -86,25 +86,26 @@ impl Event {
         Some(Self::normal(&involved_object, component, "SuccessfulCreate", text))
     }
 
-    /// What equal events have in common.
+    /// Returns the key that identifies duplicates of this Event.
     fn dedup_key(&self) -> String {
         format!("{}{}{}{}", self.involved_object["uid"], self.reason, self.component, self.message)
     }
 }
 
-/// Names of the events that were told lately, by what equal ones have in common.
+/// Maps recent Events to their object names for deduplication.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventCorrelator(Arc<Mutex<CorrelatorState>>);
 
 #[derive(Debug, Default)]
 struct CorrelatorState {
     names: HashMap<String, String>,
-    /// Nanoseconds since 1970 in the last name.
+    /// Unix time in the most recently generated name, in nanoseconds.
     last_nanos: u128,
 }
 
 impl EventCorrelator {
-    /// The name of an event: that of an equal one, or a new one. Lists are sorted by name, so names tell the time.
+    /// Returns the name of an earlier duplicate, or a new name. Names include the time, because
+    /// lists are sorted by name.
     fn event_name(&self, event: &Event, unix_time: Duration) -> String {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.names.len() >= CORRELATOR_ENTRIES_MAX {
@@ -121,10 +122,10 @@ impl EventCorrelator {
 }
 
 impl Registry {
-    /// Writes an event down. Nobody waits for it, and it may be lost.
+    /// Records an Event on a best-effort basis.
     pub async fn record_event(&self, event: &Event) {
         if let Err(error) = self.write_event(event).await {
-            tracing::debug!(%error, reason = event.reason, "an event was not written");
+            tracing::debug!(%error, reason = event.reason, "failed to record event");
         }
     }
 

@@ -1,5 +1,5 @@
-//! Addresses and ports of services. Each is claimed by a key of its own in the transaction that writes the service,
-//! so that two members never hand out the same one.
+//! Allocates cluster IPs and node ports. Each allocation is a separate key written in the Service's
+//! transaction, so two members can never allocate the same value.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -12,10 +12,10 @@ use tripod_kube_api::{
 use super::Registry;
 use crate::{resources::services, store::ROOT};
 
-/// Random tries before all addresses are looked through.
+/// Number of random attempts before falling back to a linear scan.
 const RANDOM_ATTEMPTS_MAX: usize = 20;
 
-/// The keys that a service claims; none for any other object.
+/// Returns the allocation keys of a Service. Empty for other kinds.
 pub(super) fn allocation_keys(object: &Value) -> BTreeSet<String> {
     if object["kind"] != "Service" {
         return BTreeSet::new();
@@ -35,7 +35,7 @@ pub(super) fn allocation_keys(object: &Value) -> BTreeSet<String> {
     claims
 }
 
-/// Gives a service the addresses and ports that it needs and has not.
+/// Allocates a Service's missing cluster IP and node ports.
 pub(super) fn allocate(
     registry: &Registry,
     object: &mut Value,
@@ -63,7 +63,7 @@ pub(super) fn allocate(
     } else if let Some(ports) =
         child_object_mut(object, "spec").get_mut("ports").and_then(Value::as_array_mut)
     {
-        // What was given out for another type goes back.
+        // Release the node ports of the previous Service type.
         let had_node_ports =
             old.is_some_and(|old| ["NodePort", "LoadBalancer"].contains(&text(old, "spec.type")));
         for port in ports.iter_mut().filter_map(Value::as_object_mut).filter(|_| had_node_ports) {
@@ -90,7 +90,7 @@ fn allocate_cluster_ip(
     let is_free =
         |address: &Ipv4Addr| !allocated.contains(&format!("{ROOT}ranges/serviceips/{address}"));
     if cluster_ip.is_empty() {
-        // The first ones are for the cluster's own services.
+        // The lowest addresses are reserved for system services.
         let reserved = 32.min(range.size() / 4);
         let count = range.size().saturating_sub(reserved + 1).max(1);
         let random = || {
@@ -114,7 +114,7 @@ fn allocate_cluster_ip(
             Some(address) if !range.contains(address) => Some(format!(
                 "failed to allocate IP {address}: the provided IP is not in the valid range. The range of valid IPs is {range}"
             )),
-            // The agents answer for names there.
+            // The DNS address is reserved for the agents' resolver.
             Some(address)
                 if !is_unchanged
                     && (!is_free(&address) || address == registry.settings.dns_address()) =>

@@ -1,6 +1,7 @@
-//! What a controller is: it names the objects that a change concerns, and says what is to be done about one.
+//! The controller interface: map a change to keys, and reconcile one key.
 //!
-//! Both are plain functions of the state, so they are tested without a runtime; [`crate::runtime::manager`] does the rest.
+//! Both are pure functions of a snapshot, so they can be tested without a runtime.
+//! [`crate::runtime::manager`] queues the keys and performs the writes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,60 +15,60 @@ use crate::{
     strategy::{DeleteOptions, Subresource},
 };
 
-/// The time at which something is decided.
+/// The current time during a reconcile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Seconds since 1970, as objects have them.
+    /// Unix seconds, as used in object timestamps.
     pub seconds: i64,
-    /// This member's own time, as [`Object::seen`] has it.
+    /// This member's monotonic clock, comparable with [`Object::observed_at`].
     pub monotonic: Duration,
 }
 
-/// One write, decided on a state; it is made only if the object is still as it was there.
+/// A write computed from a snapshot. It succeeds only if the object has not changed since.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
-    /// A new object.
+    /// Creates an object.
     Create {
-        /// Its kind.
+        /// The resource type.
         resource: &'static Resource,
-        /// Its namespace; empty for one of the cluster.
+        /// The namespace. Empty for cluster-scoped objects.
         namespace: String,
         /// The object.
         object: Value,
     },
-    /// A changed one, with the revision that it was made of.
+    /// Updates an object, conditional on its `resourceVersion`.
     Update {
-        /// Its kind.
+        /// The resource type.
         resource: &'static Resource,
-        /// Which part of it changes.
+        /// The subresource to update.
         subresource: Subresource,
         /// The object.
         object: Value,
     },
-    /// One that is to go.
+    /// Deletes an object.
     Delete {
-        /// Its kind.
+        /// The resource type.
         resource: &'static Resource,
-        /// Its place.
+        /// The namespace and name.
         key: Key,
-        /// Its uid: another one of that name stays.
+        /// UID precondition, which protects a replacement with the same name.
         uid: String,
-        /// How.
+        /// Grace period and propagation policy.
         options: DeleteOptions,
     },
-    /// A pod that gets its node.
+    /// Binds a pod to a node.
     Bind {
-        /// Its place.
+        /// The pod's namespace and name.
         key: Key,
-        /// Its uid.
+        /// The pod's UID.
         uid: String,
-        /// The node.
+        /// The node name.
         node: String,
     },
 }
 
 impl Write {
-    /// Deletes an object at once, its dependents after it.
+    /// Deletes an object with background propagation.
     #[must_use]
     pub fn delete(object: &Object) -> Self {
         Self::Delete {
@@ -78,27 +79,27 @@ impl Write {
         }
     }
 
-    /// Changes the status of an object.
+    /// Updates the status of an object.
     #[must_use]
     pub fn status(object: &Object, value: Value) -> Self {
         Self::Update { resource: object.resource, subresource: Subresource::Status, object: value }
     }
 
-    /// Changes everything but the status of an object.
+    /// Updates an object, except for its status.
     #[must_use]
     pub fn update(object: &Object, value: Value) -> Self {
         Self::Update { resource: object.resource, subresource: Subresource::Main, object: value }
     }
 }
 
-/// What is to be done about one object.
+/// The result of reconciling one key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Writes that may all be made at once.
+    /// Writes to perform. They may run concurrently.
     pub writes: Vec<Write>,
-    /// What people should hear of.
+    /// Events to record.
     pub events: Vec<Event>,
-    /// Look again after this time, even if nothing changes.
+    /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_delay: Option<Duration>,
 }
 
@@ -109,25 +110,25 @@ impl From<Vec<Write>> for Plan {
 }
 
 impl Plan {
-    /// Looks again after the shorter of two times.
+    /// Requeues the key after `delay`, unless an earlier requeue is already set.
     pub fn requeue_after(&mut self, delay: Duration) {
         self.requeue_delay = Some(self.requeue_delay.map_or(delay, |existing| existing.min(delay)));
     }
 }
 
-/// See the module.
+/// A control loop that moves the observed state toward the desired state.
 pub trait Controller {
-    /// Its name, for the log.
+    /// Returns the name used in logs.
     fn name(&self) -> &'static str;
 
-    /// The objects to look at again after a change; they need not exist.
+    /// Returns the keys affected by a change. The objects need not exist.
     fn keys_to_reconcile(&self, change: &Change, snapshot: &Snapshot) -> Vec<Key>;
 
-    /// What is to be done about an object, in this state. Asked again after its writes are seen.
+    /// Computes the plan for `key`. Called again once the plan's writes have been observed.
     fn reconcile(&self, key: &Key, snapshot: &Snapshot, now: Now) -> Plan;
 
-    /// What is to be said of an object when a write for it was refused. That write is tried again by itself, later each
-    /// time.
+    /// Returns a plan that reports a rejected write for `key`. The write itself is retried with
+    /// exponential backoff.
     fn on_write_rejected(
         &self,
         _key: &Key,
@@ -139,10 +140,10 @@ pub trait Controller {
     }
 }
 
-/// Makes a controller, anew for each time that this member leads.
+/// Creates a new controller each time this member becomes leader.
 pub type ControllerFactory = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
 
-/// The key of the changed object, if it is of a kind.
+/// Returns the key of the changed object if it is of type `resource`.
 #[must_use]
 pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
     let object = change.object();
@@ -150,7 +151,7 @@ pub fn key_if_kind(change: &Change, resource: &Resource) -> Option<Key> {
         .then(|| object.key.clone())
 }
 
-/// The keys of those that control the changed object, before and after, if they are of a kind.
+/// Returns the keys of the changed object's old and new controlling owners of type `resource`.
 #[must_use]
 pub fn owner_keys(change: &Change, resource: &Resource) -> Vec<Key> {
     let mut keys = Vec::new();

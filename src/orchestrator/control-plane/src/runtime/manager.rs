@@ -1,10 +1,10 @@
-//! Runs the controllers of the leader: one state, one queue, writes that do not overtake each other.
+//! Runs the controllers on the leader, with one shared snapshot and one work queue.
 //!
 //! Invariants:
-//! - an object is looked at again only when the state has what its last writes made, so no controller acts on a state
-//!   older than its own deeds;
-//! - writes carry the term, and stop with it: the store refuses what a deposed leader still sends;
-//! - what fails is tried again, later each time; what is written at once is bounded.
+//! - a key is reconciled again only after the snapshot includes its previous writes, so a
+//!   controller always observes its own writes;
+//! - writes are fenced by the Raft term, so the store rejects those of a deposed leader;
+//! - failures are retried with exponential backoff, and write concurrency is bounded.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -25,49 +25,47 @@ use crate::{
     runtime::controller::{Controller, Now, Plan, Write},
 };
 
-/// Objects whose writes are on their way at once.
+/// Maximum number of work items with writes in flight.
 const IN_FLIGHT_MAX: usize = 256;
-/// First pause after a failure; it doubles.
+/// Base retry backoff. It doubles with each consecutive failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
-/// Longest pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Objects looked at before new changes are taken in.
+/// Maximum number of reconciles before new changes are applied to the snapshot.
 const RECONCILE_BATCH_MAX: usize = 512;
 /// Longest requeue delay. Delays come from objects and could otherwise overflow an `Instant`.
 const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A controller's place in the list, and an object.
+/// A controller index and the key to reconcile.
 type WorkItem = (usize, Key);
-/// What became of an object's writes: the revision of the last one made, and why another was not.
+/// A work item, the highest revision that it wrote, and the error if a write failed.
 type Completion = (WorkItem, Revision, Result<(), Status>);
 type InFlight = FuturesUnordered<Pin<Box<dyn Future<Output = Completion>>>>;
 
-/// How it is with an object.
+/// Scheduling state of a work item.
 #[derive(Debug, Default)]
 struct ItemState {
-    /// In the queue.
     is_queued: bool,
-    /// Its writes are on their way.
+    /// Whether the item has writes in flight.
     is_in_flight: bool,
-    /// Not before the state has this revision.
+    /// The snapshot must reach this revision before the next reconcile.
     min_revision: Revision,
-    /// Failures in a row.
+    /// Number of consecutive failures.
     failures: u32,
-    /// When it is looked at again without a change.
+    /// Key of the item's requeue timer.
     timer: Option<(Instant, u64)>,
 }
 
-/// See the module.
+/// Drives a set of controllers and executes their plans.
 pub struct ControllerManager {
     registry: Registry,
     controllers: Vec<Box<dyn Controller>>,
     snapshot: Snapshot,
     states: HashMap<WorkItem, ItemState>,
     queue: VecDeque<WorkItem>,
-    /// Jobs that wait for their time, by it and a number of their own.
+    /// Delayed items, by deadline and sequence number.
     timers: BTreeMap<(Instant, u64), WorkItem>,
     timer_seq: u64,
-    /// Jobs that wait for the state to have a revision.
+    /// Items waiting for the snapshot to reach a revision.
     waiting: BTreeMap<Revision, Vec<WorkItem>>,
     started: Instant,
 }
@@ -81,7 +79,8 @@ impl std::fmt::Debug for ControllerManager {
 }
 
 impl ControllerManager {
-    /// A manager for the leader that `registry` writes for. `started` is when this member's own time began.
+    /// Creates a manager that writes through the term-fenced `registry`. `started` is the origin of
+    /// this member's monotonic clock.
     #[must_use]
     pub fn new(
         registry: Registry,
@@ -101,7 +100,8 @@ impl ControllerManager {
         }
     }
 
-    /// Runs until it is dropped. The cache must have everything up to `from`: what earlier leaders wrote.
+    /// Runs until dropped. First waits for the cache to reach `start_revision`, which covers the
+    /// writes of earlier leaders.
     pub async fn run(mut self, start_revision: Revision) {
         let cache = std::sync::Arc::clone(&self.registry.cache);
         cache.wait_for_revision(start_revision).await;
@@ -111,7 +111,7 @@ impl ControllerManager {
             let (mut cursor, revision, objects) = cache.snapshot();
             self.resync(Snapshot::new(revision, objects));
             loop {
-                // Before the news: they have everything up to it.
+                // Read the revision first, so that the deltas include all changes up to it.
                 let revision = *revisions.borrow_and_update();
                 match cache.deltas(&mut cursor) {
                     Deltas::Resync => break,
@@ -119,7 +119,7 @@ impl ControllerManager {
                 }
                 self.process_queue(&mut in_flight);
                 if !self.queue.is_empty() && in_flight.len() < IN_FLIGHT_MAX {
-                    // Others on this thread have their turn.
+                    // Let other tasks on this thread run.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -138,7 +138,7 @@ impl ControllerManager {
         Now { seconds: self.registry.env.now(), monotonic: self.started.elapsed() }
     }
 
-    /// Looks at everything.
+    /// Replaces the snapshot and handles every object as newly created.
     fn resync(&mut self, snapshot: Snapshot) {
         self.snapshot = snapshot;
         let changes: Vec<Change> = self
@@ -190,7 +190,7 @@ impl ControllerManager {
 
     fn enqueue(&mut self, item: WorkItem) {
         let state = self.states.entry(item.clone()).or_default();
-        // Whoever is busy is looked at again when that is over.
+        // An in-flight item is requeued when its writes complete.
         if !state.is_in_flight && !state.is_queued {
             state.is_queued = true;
             self.queue.push_back(item);
@@ -218,7 +218,7 @@ impl ControllerManager {
         self.timers.insert(deadline, item);
     }
 
-    /// Looks at what is queued, as far as there is room for writes.
+    /// Reconciles a batch of queued items, up to the in-flight limit.
     fn process_queue(&mut self, in_flight: &mut InFlight) {
         let now = self.now();
         for _ in 0..RECONCILE_BATCH_MAX {
@@ -273,12 +273,12 @@ impl ControllerManager {
             for result in join_all(writes).await {
                 match result {
                     Ok(revision) => latest = latest.max(revision),
-                    // It may have been made all the same: then it is done before what is written now.
+                    // A timed-out write may still commit. The barrier is ordered after it.
                     Err(error) if error.reason == "Timeout" => {
                         latest = latest.max(registry.write_barrier().await);
                         outcome = Err(error);
                     }
-                    // A refusal says more than that others were faster.
+                    // Prefer other errors over conflicts, since they are more informative.
                     Err(error) if outcome.as_ref().err().is_none_or(Status::is_conflict) => {
                         outcome = Err(error);
                     }
@@ -296,12 +296,12 @@ impl ControllerManager {
         let now = self.now();
         let Some(state) = self.states.get_mut(&item) else { return };
         state.is_in_flight = false;
-        // Also after a failure: other writes of the same plan were made.
+        // Set this on failure too, because other writes of the plan may have succeeded.
         state.min_revision = revision;
         match outcome {
             Ok(()) => {
                 state.failures = 0;
-                // Once more: what was decided may have been a step.
+                // Reconcile again, since the plan may have been an intermediate step.
                 self.enqueue(item);
             }
             Err(error) => {
@@ -310,7 +310,7 @@ impl ControllerManager {
                 let backoff = BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX);
                 let mut plan = Plan::default();
                 if !error.is_conflict() {
-                    tracing::debug!(controller = name, object = %item.1, %error, ?backoff, "a write failed; it is tried again");
+                    tracing::debug!(controller = name, object = %item.1, %error, ?backoff, "controller write failed; retrying");
                     let controller = &*self.controllers[item.0];
                     let report = catch_panic(controller, || {
                         controller.on_write_rejected(&item.1, &self.snapshot, now, &error)
@@ -324,17 +324,17 @@ impl ControllerManager {
     }
 }
 
-/// What a controller answers; `None` if it panicked: the others, and its other objects, go on.
+/// Calls into a controller and returns `None` on panic, so that other work items are unaffected.
 fn catch_panic<T>(controller: &dyn Controller, call: impl FnOnce() -> T) -> Option<T> {
     let result = panic::catch_unwind(AssertUnwindSafe(call));
     if result.is_err() {
-        // The panic's own words are in the log already.
-        tracing::error!(controller = controller.name(), "a controller panicked");
+        // The panic message has already been logged.
+        tracing::error!(controller = controller.name(), "controller panicked");
     }
     result.ok()
 }
 
-/// Makes one write; the revision that the state must have before the next decision.
+/// Performs one write. Returns the revision that the snapshot must reach before the next reconcile.
 async fn execute_write(registry: &Registry, write: Write) -> Result<Revision, Status> {
     let revision =
         |object: &serde_json::Value| text(object, "metadata.resourceVersion").parse().unwrap_or(0);
@@ -347,7 +347,7 @@ async fn execute_write(registry: &Registry, write: Write) -> Result<Revision, St
                     }
                     Ok(revision(&object))
                 }
-                // Somebody has made it: the state will show it.
+                // Created concurrently. Treat it as a conflict until the snapshot catches up.
                 Err(error) if error.reason == "AlreadyExists" => {
                     Err(Status { reason: "Conflict", ..error })
                 }
@@ -380,7 +380,7 @@ async fn execute_write(registry: &Registry, write: Write) -> Result<Revision, St
     }
 }
 
-/// What is not there any more needs nothing.
+/// Treats `NotFound` as success.
 fn ignore_not_found(outcome: Result<Revision, Status>) -> Result<Revision, Status> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(0),

@@ -1,6 +1,7 @@
-//! Pods that want to be near others, or far from them, or evenly spread.
+//! Inter-pod affinity, anti-affinity and topology spread constraints.
 //!
-//! Source: Kubernetes' documentation, "Assigning Pods to Nodes" and "Pod Topology Spread Constraints".
+//! Source: "Assigning Pods to Nodes" and "Pod Topology Spread Constraints" in the Kubernetes
+//! documentation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,26 +22,26 @@ use crate::{
 };
 
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-/// What one pod nearby counts for, where its weight is 1; spreading is worth as much as the highest weight.
+/// Score per matching pod at weight 1. Soft spread constraints use the maximum weight.
 const SCORE_PER_POD: i64 = 200;
 const WEIGHT_MAX: i64 = 100;
 
-/// Pods by the value that a label of their nodes has.
+/// Pod counts by topology domain.
 type Counts = BTreeMap<String, i64>;
 
-/// Which pods a rule is about, and what "near" is.
+/// A pod selector and a topology key.
 #[derive(Debug)]
 struct Term {
-    /// Nodes with the same value of this label are one place.
+    /// The topology key. Nodes with the same value for this label form a domain.
     key: String,
-    /// `None` means no pod.
+    /// `None` matches no pods.
     selector: Option<Selector>,
-    /// `None` means all.
+    /// `None` matches all namespaces.
     namespaces: Option<BTreeSet<String>>,
 }
 
 impl Term {
-    /// Reads a term of a pod with these labels.
+    /// Parses a term of a pod with the given labels and namespace.
     fn parse(
         term: &Value,
         labels: &dyn Fn(&str) -> Option<String>,
@@ -101,7 +102,7 @@ impl Term {
         self.matches(&constraints.namespace, |key| constraints.labels[key].as_str())
     }
 
-    /// Its pods, by place.
+    /// Counts the matching pods in each domain.
     fn count(&self, nodes: &NodeSet) -> Counts {
         let mut counts = Counts::new();
         for node in &nodes.infos {
@@ -114,34 +115,34 @@ impl Term {
     }
 }
 
-/// How many pods of a rule are where a node is.
+/// Returns the count for the node's domain, or `None` if the node lacks the topology key.
 fn domain_count(counts: &Counts, key: &str, node: &NodeInfo) -> Option<i64> {
     node.object.label(key).map(|value| counts.get(value).copied().unwrap_or(0))
 }
 
-/// No place may have so many more pods than another.
+/// A `DoNotSchedule` topology spread constraint.
 #[derive(Debug)]
 struct TopologySpread {
     key: String,
     counts: Counts,
     max_skew: i64,
-    /// The pod counts where it comes to.
+    /// 1 if the incoming pod matches its own selector, otherwise 0.
     self_match: i64,
-    /// Of all places, the fewest.
+    /// The lowest count of any eligible domain.
     min_count: i64,
 }
 
-/// The rules of one pod, ready to be asked for each node.
+/// A pod's affinity and spread rules, precomputed for filtering and scoring nodes.
 #[derive(Debug, Default)]
 pub(super) struct TopologyState {
     spread: Vec<TopologySpread>,
     affinity: Vec<(String, Counts)>,
-    /// There is nobody yet whom this pod could be near, and it would be one of them.
+    /// Whether the pod matches its own affinity terms and no existing pod does.
     is_first: bool,
     anti_affinity: Vec<(String, Counts)>,
-    /// Labels of places where a pod is that wants this one away.
+    /// Domains excluded by the anti-affinity of existing pods, as label key and value.
     excluded_domains: BTreeSet<(String, String)>,
-    /// What is only wished for: each pod there counts so much.
+    /// Soft rules: topology key, counts and score per matching pod.
     preferred: Vec<(String, Counts, i64)>,
 }
 
@@ -181,7 +182,7 @@ impl TopologyState {
         state
     }
 
-    /// Only pods that all terms are about count for any of them.
+    /// Adds the required affinity terms. Only pods that match all terms are counted.
     fn add_required_affinity(
         &mut self,
         constraints: &PodConstraints,
@@ -233,7 +234,7 @@ impl TopologyState {
                 self.preferred.push((term.key, counts, -SCORE_PER_POD * WEIGHT_MAX));
                 continue;
             }
-            // Nodes that the pod cannot go to for other reasons are no places that lack it.
+            // Nodes that the pod cannot use for other reasons do not contribute domains.
             let honors_taints = text(rule, "nodeTaintsPolicy") == "Honor";
             let honors_affinity = text(rule, "nodeAffinityPolicy") != "Ignore";
             let is_eligible = |node: &&NodeInfo| {

@@ -1,4 +1,4 @@
-//! Whether a node can take a pod at all.
+//! Node filtering: whether a pod can run on a node.
 
 use std::fmt;
 
@@ -11,7 +11,6 @@ use tripod_kube_api::{
 use super::nodes::{NodeInfo, Taint};
 use crate::object::{HostPort, Object, ResourceList};
 
-/// What a pod tolerates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Toleration {
     key: String,
@@ -20,62 +19,62 @@ struct Toleration {
     any_value: bool,
 }
 
-/// What a pod wants of its node.
+/// The scheduling constraints of a pod.
 #[derive(Clone, Debug, Default)]
 pub struct PodConstraints {
     /// Equal for pods that fit the same nodes.
     pub equivalence_class: String,
-    /// What it requests.
+    /// Effective resource requests.
     pub requests: ResourceList,
-    /// Ports of the node that it takes.
+    /// Requested host ports.
     pub ports: Box<[HostPort]>,
-    /// The uid of who controls it; empty for nobody.
+    /// UID of the pod's controller, or empty.
     pub owner: String,
-    /// Its own uid, which decides between equal nodes.
+    /// The pod's UID, used to break ties between nodes.
     pub uid: String,
-    /// Its labels and namespace, for those who want to be near or far.
+    /// The pod's labels, for matching affinity terms.
     pub labels: Value,
-    /// Its namespace.
+    /// The pod's namespace.
     pub namespace: String,
-    /// `spec.affinity` and `spec.topologySpreadConstraints`.
+    /// `spec.affinity`.
     pub affinity: Value,
-    /// See [`PodConstraints::affinity`].
+    /// `spec.topologySpreadConstraints`.
     pub spread: Value,
     selector: Selector,
     tolerations: Vec<Toleration>,
 }
 
-/// Why a node does not take a pod. Texts as Kubernetes has them.
+/// Why a node was filtered out. `Display` matches the kube-scheduler messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FilterReason {
-    /// It takes no new pods.
+    /// The node is marked unschedulable.
     Cordoned,
-    /// It has a taint that the pod does not tolerate.
+    /// The node has a taint that the pod does not tolerate.
     Tainted,
-    /// Its labels or its name are others.
+    /// The node does not match the node selector or node affinity.
     NodeAffinity,
-    /// Another pod has the port.
+    /// A requested host port is in use.
     PortConflict,
-    /// It has as many pods as it takes.
+    /// The node has reached its pod limit.
     TooManyPods,
-    /// There is not enough of something left.
+    /// Too little of this resource is free.
     Insufficient(String),
-    /// The whole node has not enough of something.
+    /// The request for this resource exceeds the node's total allocatable amount.
     ExceedsAllocatable(String),
-    /// Pods that it must be near are elsewhere.
+    /// The pod's required affinity is not satisfied.
     PodAffinity,
-    /// Pods that it must be far from are there.
+    /// The pod's required anti-affinity is violated.
     PodAntiAffinity,
-    /// A pod there wants it away.
+    /// An existing pod's required anti-affinity is violated.
     ExistingAntiAffinity,
-    /// Too many of its kind are there.
+    /// The placement would exceed `maxSkew`.
     TopologySpread,
-    /// It has no label that says which place it is, and pods are to be spread over places.
+    /// The node lacks the topology key of a spread constraint.
     MissingTopologyLabel,
 }
 
 impl FilterReason {
-    /// It would be otherwise without some of the pods that are there.
+    /// Returns whether removing existing pods could resolve the failure.
     pub(super) fn is_resolvable_by_preemption(&self) -> bool {
         matches!(
             self,
@@ -118,7 +117,7 @@ impl fmt::Display for FilterReason {
 }
 
 impl PodConstraints {
-    /// Reads them from a pod.
+    /// Extracts the constraints of a pod.
     #[must_use]
     pub fn from_pod(pod: &Value, object: &Object) -> Self {
         let spec = &pod["spec"];
@@ -139,7 +138,7 @@ impl PodConstraints {
             spec["affinity"],
             spec["topologySpreadConstraints"],
             object.key.namespace,
-            // Others may want them away for these.
+            // Labels matter because of other pods' anti-affinity.
             labels,
         );
         Self {
@@ -157,7 +156,7 @@ impl PodConstraints {
         }
     }
 
-    /// Whether it can live with a taint.
+    /// Returns whether the pod tolerates `taint`.
     #[must_use]
     pub fn tolerates(&self, taint: &Taint) -> bool {
         self.tolerations.iter().any(|toleration| {
@@ -168,7 +167,7 @@ impl PodConstraints {
         })
     }
 
-    /// The first taint of a node that keeps it away.
+    /// Returns the first taint that prevents scheduling on `node`.
     #[must_use]
     pub fn untolerated_taint<'a>(&self, node: &'a NodeInfo) -> Option<&'a Taint> {
         node.taints
@@ -176,7 +175,7 @@ impl PodConstraints {
             .find(|taint| taint.effect != "PreferNoSchedule" && !self.tolerates(taint))
     }
 
-    /// Whether the node's labels and name are what it wants.
+    /// Returns whether `node` matches the node selector and required node affinity.
     #[must_use]
     pub fn matches_node(&self, node: &Object) -> bool {
         let required =
@@ -187,7 +186,7 @@ impl PodConstraints {
     }
 }
 
-/// One term of a node affinity: all its expressions hold.
+/// Returns whether a node selector term is non-empty and all of its expressions match.
 pub(super) fn term_matches(term: &Value, node: &Object) -> bool {
     let holds = |expression: &Value, value: &dyn Fn(&str) -> Option<String>| {
         parse_expression(expression)
@@ -213,7 +212,8 @@ fn check_resource(name: &str, requested: i64, used: i64, allocatable: i64) -> Op
     })
 }
 
-/// Why a node cannot take a pod, if it cannot: all shortages, or the first of the other reasons.
+/// Returns `None` if the pod fits. Otherwise returns the first failed check, or all insufficient
+/// resources.
 #[must_use]
 pub fn filter_node(constraints: &PodConstraints, node: &NodeInfo) -> Option<Vec<FilterReason>> {
     const CORDON: &str = "node.kubernetes.io/unschedulable";

@@ -1,4 +1,4 @@
-//! Nodes as the scheduler sees them: what they have, what is taken, whom they want.
+//! The scheduler's view of nodes: allocatable resources, usage and taints.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,47 +19,47 @@ use crate::{
     resources,
 };
 
-/// Pods on a node that does not say how many it takes, as in Kubernetes.
+/// Pod limit of a node that does not report one, as in Kubernetes.
 const PODS_DEFAULT: i64 = 110;
 
-/// What keeps pods away from a node.
+/// A node taint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taint {
-    /// Its name.
+    /// The taint key.
     pub key: String,
-    /// Its value.
+    /// The taint value.
     pub value: String,
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
     pub effect: String,
 }
 
-/// One node.
+/// A node and the pods assigned to it.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
-    /// Its name.
+    /// The node name.
     pub name: String,
     /// The object, for its labels.
     pub object: Arc<Object>,
-    /// What pods may have of it.
+    /// Resources available to pods.
     pub allocatable: ResourceList,
-    /// How many pods it takes.
+    /// Maximum number of pods.
     pub pods_max: i64,
-    /// What keeps pods away.
+    /// The node's taints.
     pub taints: Vec<Taint>,
-    /// It takes no new pods.
+    /// Whether the node is marked unschedulable.
     pub is_cordoned: bool,
-    /// What its pods request.
+    /// Total requests of the assigned pods.
     pub used: ResourceList,
-    /// Them.
+    /// The assigned pods.
     pub pods: Vec<Arc<Object>>,
-    /// Ports that they take: protocol, address, port.
+    /// Host ports in use.
     pub ports: Vec<HostPort>,
-    /// Pods by the uid of their owner, so that they spread.
+    /// Pod counts by controller UID, used for spreading.
     pub pods_by_owner: BTreeMap<Box<str>, i64>,
 }
 
 impl NodeInfo {
-    /// The object as a node, without its pods.
+    /// Creates the view of a Node object, with no pods assigned.
     #[must_use]
     pub fn new(object: &Arc<Object>) -> Self {
         let value = object.value();
@@ -69,7 +69,7 @@ impl NodeInfo {
             effect: text(taint, "effect").to_owned(),
         };
         let mut taints: Vec<Taint> = items(&value, "spec.taints").map(taint).collect();
-        // The lifecycle controller says it with a taint a moment later.
+        // The node lifecycle controller may not have added the taint yet.
         if !is_condition_true(&value, "Ready")
             && !taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
         {
@@ -92,7 +92,7 @@ impl NodeInfo {
         }
     }
 
-    /// The node as it would be alone.
+    /// Returns a copy with no pods assigned.
     pub(super) fn without_pods(&self) -> Self {
         Self {
             used: ResourceList::default(),
@@ -108,7 +108,7 @@ impl NodeInfo {
         }
     }
 
-    /// Counts a pod.
+    /// Assigns a pod and accounts for its resources.
     pub(super) fn add_pod(&mut self, pod: &Arc<Object>) {
         let info = pod.pod();
         self.used = self.used.combine(&info.requests, i64::saturating_add);
@@ -120,17 +120,17 @@ impl NodeInfo {
     }
 }
 
-/// All nodes of a cluster, with what their pods take.
+/// All nodes of the cluster and their pods.
 #[derive(Debug, Default)]
 pub struct NodeSet {
     /// The nodes.
     pub infos: Vec<NodeInfo>,
-    /// Pods that want others away from them, with the place of their node.
+    /// Pods with required anti-affinity, each with the index of its node.
     pub(super) pods_with_anti_affinity: Vec<(Arc<Object>, usize)>,
 }
 
 impl NodeSet {
-    /// The nodes of a state.
+    /// Collects the nodes and their non-terminal pods from a snapshot.
     #[must_use]
     pub fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut nodes = Self::default();
@@ -153,10 +153,10 @@ impl NodeSet {
         }
     }
 
-    /// The best node for a pod, which is counted there from now on.
+    /// Selects the best node for a pod and assumes the pod on it.
     ///
     /// # Errors
-    /// Why there is none, node by node.
+    /// Returns the filter failures of every node if none fits.
     pub(super) fn schedule(
         &mut self,
         pod: &Arc<Object>,
@@ -182,7 +182,7 @@ impl NodeSet {
     }
 }
 
-/// Why no node takes a pod, node by node. In Kubernetes' words: how many for which reason.
+/// Per-node filter failures of an unschedulable pod, displayed in the kube-scheduler format.
 #[derive(Debug)]
 pub(super) struct FitError(Vec<Vec<FilterReason>>);
 
@@ -201,7 +201,7 @@ impl std::fmt::Display for FitError {
 }
 
 impl FitError {
-    /// Whether others could make room, said of a pod for which nobody did.
+    /// Returns the message extended with the reason that preemption did not help.
     pub(super) fn with_preemption_failure(&self, may_preempt: bool) -> String {
         let total = self.0.len();
         if total == 0 {
@@ -222,7 +222,7 @@ impl FitError {
     }
 }
 
-/// Equal reasons counted, in order.
+/// Formats the distinct reasons with their counts, sorted.
 fn summarize_reasons(reasons: impl Iterator<Item = impl ToString>) -> String {
     let mut counts = BTreeMap::<String, usize>::new();
     for reason in reasons {

@@ -1,7 +1,7 @@
-//! Room for a pod of high priority: whom to drive out, and of which node.
+//! Preemption: selects a node and the victims to evict for a higher-priority pod.
 //!
-//! As few pods as possible go, of as little priority as possible. The pod waits for them to end; until then its place is
-//! kept for it.
+//! It prefers few victims of low priority. The resources stay reserved for the pod while the
+//! victims terminate.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -15,21 +15,20 @@ use super::{
 };
 use crate::{cache::snapshot::Snapshot, object::Object, resources::disruption_budgets};
 
-/// A place for a pod, once others have left it.
+/// A node on which the pod fits after preemption.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    /// The node's place among all.
     pub(super) node_index: usize,
-    /// Who has to go; some may be on their way.
+    /// Pods to evict. Some may already be terminating.
     pub(super) victims: Vec<Arc<Object>>,
 }
 
-/// Whether a pod may drive out others at all.
+/// Returns whether the pod's `preemptionPolicy` allows preemption.
 pub(super) fn is_allowed(pod: &Value) -> bool {
     text(&pod["spec"], "preemptionPolicy") != "Never"
 }
 
-/// A budget of disruptions, read once for all nodes.
+/// A PodDisruptionBudget, parsed once for all nodes.
 struct Budget<'a> {
     namespace: &'a str,
     selector: Selector,
@@ -47,7 +46,7 @@ impl<'a> Budget<'a> {
         })
     }
 
-    /// How many of these pods it would rather keep.
+    /// Returns by how many pods evicting `victims` would exceed the budget.
     fn violations(&self, victims: &[Arc<Object>]) -> usize {
         let is_covered = |pod: &&Arc<Object>| {
             !pod.is_terminating
@@ -58,7 +57,7 @@ impl<'a> Budget<'a> {
     }
 }
 
-/// The node that loses least.
+/// Returns the candidate that causes the least disruption.
 pub(super) fn find_candidate(
     nodes: &NodeSet,
     constraints: &PodConstraints,
@@ -75,7 +74,8 @@ pub(super) fn find_candidate(
         })
     };
     let cost = |candidate: &Candidate| {
-        // Those on their way cost nothing: what was begun on one node is not begun again on another.
+        // Terminating victims cost nothing, so a preemption in progress is not repeated on another
+        // node.
         let active = candidate.victims.iter().filter(|pod| !pod.is_terminating);
         let priorities = active.map(|pod| pod.pod().priority);
         let violations: usize =
@@ -91,7 +91,7 @@ pub(super) fn find_candidate(
     nodes.infos.iter().enumerate().filter_map(on_node).min_by_key(cost)
 }
 
-/// Who has to leave a node for a pod to fit; `None` if that does not help.
+/// Returns the pods to evict from `node`, or `None` if preemption cannot make the pod fit.
 fn select_victims(
     node: &NodeInfo,
     constraints: &PodConstraints,
@@ -109,7 +109,7 @@ fn select_victims(
     if filter_node(constraints, &remaining).is_some() {
         return None;
     }
-    // The important ones may stay if they can; those on their way are gone soon in any case.
+    // Try to keep the most important pods first, and terminating pods last.
     lower_priority
         .sort_by_key(|pod| (pod.is_terminating, Reverse(pod.pod().priority), pod.pod().created_at));
     let mut victims = Vec::new();

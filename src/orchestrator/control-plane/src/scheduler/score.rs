@@ -1,4 +1,4 @@
-//! Which of several nodes is best for a pod: spread, room, wishes.
+//! Node scoring by spreading, free resources and preferences.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use super::{
 };
 use crate::object::ZONE_LABEL;
 
-/// The highest score of one kind.
+/// Maximum score of one criterion.
 const SCORE_MAX: i64 = 100;
 
-/// How much of something is left, of [`SCORE_MAX`].
+/// Returns the free fraction of a resource, scaled to [`SCORE_MAX`].
 fn least_allocated(requested: i64, used: i64, allocatable: i64) -> i64 {
     if allocatable <= 0 {
         0
@@ -22,7 +22,7 @@ fn least_allocated(requested: i64, used: i64, allocatable: i64) -> i64 {
     }
 }
 
-/// Pods of the same owner, so that they spread over nodes and zones.
+/// Counts of pods with the same controller, for spreading across nodes and zones.
 pub(super) struct Siblings<'a> {
     owner: &'a str,
     zones: BTreeMap<&'a str, i64>,
@@ -45,14 +45,15 @@ impl<'a> Siblings<'a> {
         node.pods_by_owner.get(self.owner).copied().unwrap_or(0)
     }
 
-    /// Their number, those on the same node several times.
+    /// Returns the sibling count in the node's zone, with extra weight for those on the node
+    /// itself.
     fn colocation_penalty(&self, node: &NodeInfo) -> i64 {
         let zone = node.object.label(ZONE_LABEL).and_then(|zone| self.zones.get(zone));
         self.count_on(node) * 4 + zone.copied().unwrap_or(0)
     }
 }
 
-/// The more, the better; equal ones differ by a number that only pod and node decide.
+/// Scores a node. Higher is better, and ties are broken by a hash of the pod UID and node name.
 pub(super) fn score(constraints: &PodConstraints, node: &NodeInfo, siblings: &Siblings<'_>) -> i64 {
     let (requested, used, allocatable) = (&constraints.requests, &node.used, &node.allocatable);
     let cpu = least_allocated(requested.cpu_milli, used.cpu_milli, allocatable.cpu_milli);

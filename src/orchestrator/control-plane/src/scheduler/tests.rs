@@ -1,7 +1,8 @@
-//! The scheduler against a second opinion: a checker that tries every node, written from Kubernetes' documentation and
-//! on plain JSON, without any of the scheduler's own parts.
+//! Tests the scheduler against a brute-force reference model that works on raw JSON and shares no
+//! code with it.
 //!
-//! Source: "Assigning Pods to Nodes", "Taints and Tolerations", "Pod Topology Spread Constraints" in the documentation.
+//! Source: "Assigning Pods to Nodes", "Taints and Tolerations" and "Pod Topology Spread
+//! Constraints" in the Kubernetes documentation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ fn str_field<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or("")
 }
 
-/// "500m" and "2" in thousandths, "64Mi" in bytes.
+/// Parses "500m" and "2" to millicores, and "64Mi" to bytes.
 fn parse_quantity(text: &str) -> i64 {
     if let Some(milli) = text.strip_suffix('m') {
         return milli.parse().unwrap();
@@ -49,7 +50,7 @@ fn expression_holds(entry: &Value, value: Option<&str>) -> bool {
         "NotIn" => !is_listed(),
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
-        other => panic!("{other} is not drawn"),
+        other => panic!("unexpected operator {other}"),
     }
 }
 
@@ -90,10 +91,10 @@ fn host_ports(pod: &Value) -> BTreeSet<i64> {
     ports.filter_map(|port| port["hostPort"].as_i64()).collect()
 }
 
-/// Everything about the cluster that decides about one more pod.
+/// The reference model's cluster state.
 struct Model {
     nodes: Vec<Value>,
-    /// Those that have a node.
+    /// Bound pods.
     pods: Vec<Value>,
 }
 
@@ -106,7 +107,7 @@ impl Model {
         self.nodes.iter().find(|node| node["metadata"]["name"] == pod["spec"]["nodeName"]).unwrap()
     }
 
-    /// Pods that a selector means, by the value of a label of their nodes.
+    /// Counts the pods that match `selector` in each topology domain.
     fn count(
         &self,
         selector: &Value,
@@ -125,7 +126,7 @@ impl Model {
         counts
     }
 
-    /// Why a pod may not be on a node, in the first words that Kubernetes has for it.
+    /// Returns the kube-scheduler messages of the first filter that rejects `node`.
     fn violation(&self, pod: &Value, node: &Value) -> Option<Vec<String>> {
         let fail = |text: &str| Some(vec![text.to_owned()]);
         let cordon = json!({ "key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule" });
@@ -228,7 +229,7 @@ impl Model {
             .map(|_| "node(s) didn't satisfy existing pods anti-affinity rules")
     }
 
-    /// The first half of what a pod must say that fits nowhere.
+    /// Returns the expected message prefix for an unschedulable pod.
     fn message(&self, pod: &Value) -> String {
         let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
         for reason in self.nodes.iter().filter_map(|node| self.violation(pod, node)).flatten() {
@@ -266,7 +267,7 @@ fn node() -> impl Strategy<Value = Value> {
     )
 }
 
-/// Something that a pod may want besides room, with the field of `spec` that it stands in.
+/// Generates an optional placement constraint and the name of its `spec` field.
 fn constraint() -> impl Strategy<Value = Option<(&'static str, Value)>> {
     let app = |app: &str| json!({ "matchLabels": { "app": app } });
     let affinity_rule = |field: &str, target: &str, key: &str| {
@@ -324,7 +325,7 @@ fn pod() -> impl Strategy<Value = Value> {
             }
             let mut pod = json!({
                 "metadata": { "labels": { "app": app } },
-                // Nobody is driven out: the order alone follows from priorities.
+                // Preemption is disabled, so priority affects only the order.
                 "spec": {
                     "containers": [container], "tolerations": tolerations, "priority": priority,
                     "preemptionPolicy": "Never",
@@ -356,7 +357,7 @@ proptest! {
         }
         let mut model =
             Model { nodes: cluster.snapshot.all(nodes()).map(|node| node.value()).collect(), pods: Vec::new() };
-        // Each binding is judged in the order in which they were decided.
+        // Check the bindings in the order in which they were planned.
         while let Some((_, plan)) = cluster.reconcile_next(0) {
             for write in plan.writes {
                 if let crate::runtime::controller::Write::Bind { key, node, .. } = &write {
@@ -367,13 +368,13 @@ proptest! {
                     pod["spec"]["nodeName"] = node.as_str().into();
                     model.pods.push(pod);
                 }
-                cluster.write(write).expect("nobody else writes");
+                cluster.write(write).expect("no concurrent writers");
             }
         }
         for pod in cluster.pods().iter().filter(|pod| pod.pod().node.is_empty()) {
             let pod = pod.value();
             let fitting = model.nodes.iter().find(|node| model.violation(&pod, node).is_none());
-            prop_assert_eq!(fitting, None, "{} waits, though there is a node", pod);
+            prop_assert_eq!(fitting, None, "{} is pending although a node fits", pod);
             let condition = list(&pod["status"], "conditions").find(|entry| entry["type"] == "PodScheduled").unwrap();
             prop_assert_eq!((str_field(condition, "status"), str_field(condition, "reason")), ("False", "Unschedulable"));
             let (message, want) = (str_field(condition, "message"), model.message(&pod));
@@ -426,7 +427,7 @@ fn preempts_only_lowest_priority_victim() {
     assert_eq!(terminating.iter().map(|pod| &*pod.key.name).collect::<Vec<_>>(), ["low"]);
     cluster.force_delete_pod(&terminating[0].key);
     cluster.run_until_idle();
-    // The modest one is older, and of the same priority: the place was not kept for it.
+    // The freed resources go to the preemptor, not to the older pod with the same priority.
     assert_eq!(&*cluster.snapshot.get(pods(), &high).unwrap().pod().node, "n");
 }
 

@@ -1,48 +1,48 @@
-//! What a command would do, as far as its words tell: for how long it runs, and with which code it ends.
+//! Predicts a container's run time and exit code from its command line.
 //!
-//! A guess for people who try things out, not a shell: unknown programs do their work and are content.
+//! This is a heuristic for demos, not a shell. Unknown commands are assumed to succeed.
 
 use serde_json::Value;
 use tripod_kube_api::meta::{items, text};
 
-/// Time that work takes where nothing says how long, in seconds.
+/// Run time of a command that does not sleep, in seconds.
 const DEFAULT_DURATION_S: i64 = 2;
-/// Programs that serve until they are told to stop.
+/// Commands that run until they are stopped.
 const SERVERS: [&str; 8] =
     ["nginx", "httpd", "pause", "redis-server", "postgres", "mysqld", "top", "yes"];
-/// Images that have nothing to do unless they are given a command.
+/// Images whose default command exits immediately.
 const ONE_SHOT_IMAGES: [&str; 6] = ["alpine", "bash", "busybox", "debian", "hello-world", "ubuntu"];
 
-/// How something ends.
+/// A predicted container exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Exit {
-    /// After so many seconds.
+    /// Run time in seconds.
     pub(super) after_s: i64,
-    /// With this code.
+    /// Exit code.
     pub(super) code: i64,
 }
 
 impl Exit {
-    /// Ordinary work that is done.
+    /// Success after the default run time.
     pub(super) const SUCCESS: Self = Self { after_s: DEFAULT_DURATION_S, code: 0 };
 }
 
-/// Seconds slept and the last code; `None` for what goes on for ever.
+/// Total seconds slept and the last exit code, or `None` if the command never exits.
 type RunResult = Option<(f64, i64)>;
 
-/// How a container ends; `None`: it goes on until somebody stops it.
+/// Predicts how a container exits. Returns `None` if it runs until stopped.
 pub(super) fn predict_exit(container: &Value) -> Option<Exit> {
     let words = items(container, "command").chain(items(container, "args"));
     let words: Vec<&str> = words.filter_map(Value::as_str).collect();
     if words.is_empty() {
         let image = text(container, "image").rsplit('/').next().unwrap_or_default();
         let image = image.split([':', '@']).next().unwrap_or_default();
-        // A shell without input ends at once.
+        // A shell without stdin exits immediately.
         return (ONE_SHOT_IMAGES.contains(&image) && container["stdin"] != true)
             .then_some(Exit::SUCCESS);
     }
     let (slept, code) = run(&words)?;
-    #[expect(clippy::cast_possible_truncation, reason = "a time too long ends at the largest")]
+    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
     let after_s = if slept > 0.0 { slept.ceil() as i64 } else { DEFAULT_DURATION_S };
     Some(Exit { after_s, code })
 }
@@ -68,7 +68,7 @@ fn run(words: &[&str]) -> RunResult {
     }
 }
 
-/// A time as `sleep` reads it; `None` for one without end.
+/// Parses a `sleep` argument to seconds. Returns `None` if it is infinite.
 fn parse_duration(word: &str) -> Option<f64> {
     let (number, unit) = match word.char_indices().last()? {
         (index, 's') => (&word[..index], 1.0),
@@ -77,7 +77,7 @@ fn parse_duration(word: &str) -> Option<f64> {
         (index, 'd') => (&word[..index], 86400.0),
         _ => (word, 1.0),
     };
-    // What is no number is an error at once.
+    // An invalid number takes no time, since `sleep` would fail immediately.
     Some(number.parse::<f64>().unwrap_or(0.0) * unit).filter(|time| time.is_finite())
 }
 

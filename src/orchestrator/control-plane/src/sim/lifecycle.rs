@@ -1,6 +1,7 @@
-//! The life of a simulated pod: its containers start, work, end and start again as an agent would have it.
+//! The lifecycle of a simulated pod: containers start, exit and restart as they would on a real
+//! node.
 //!
-//! A plain function of the pod and the time. Asked again without anything new, it says the same.
+//! The next status is a pure, idempotent function of the pod and the time.
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
@@ -16,25 +17,25 @@ use crate::{
 };
 
 const COMPONENT: &str = "kubelet";
-/// First pause before a container starts for the third time, in seconds; it doubles.
+/// Backoff before the second restart, in seconds. It doubles with each further restart.
 const BACKOFF_MIN_S: i64 = 10;
 const BACKOFF_MAX_S: i64 = 300;
 
-/// What comes next for a pod.
+/// The result of advancing a pod.
 pub(super) struct Transition {
     /// The pod with its new status.
     pub(super) pod: Value,
-    /// Seconds until something changes by itself.
+    /// Seconds until the next timed transition.
     pub(super) requeue_s: Option<i64>,
-    /// What people should hear of.
+    /// Events to record.
     pub(super) events: Vec<Event>,
 }
 
-/// How a container lives.
+/// How a simulated container behaves.
 struct Behavior {
-    /// When it ends by itself, and how.
+    /// When and how it exits, if ever.
     exit: Option<Exit>,
-    /// It starts again after a failure.
+    /// Whether it restarts after a failure.
     restarts: bool,
 }
 
@@ -46,7 +47,7 @@ struct Lifecycle<'a> {
     events: Vec<Event>,
 }
 
-/// The next state of a pod on a node with an address.
+/// Computes the next state of a pod on the node with IP address `host`.
 pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Transition {
     let mut lifecycle =
         Lifecycle { pod, key: &object.key, now: now.seconds, requeue_s: None, events: Vec::new() };
@@ -55,7 +56,8 @@ pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Tra
     let (mut init, mut incomplete, mut unready) = (Vec::new(), Vec::new(), Vec::new());
     for container in items(pod, "spec.initContainers") {
         let is_sidecar = text(container, "restartPolicy") == "Always";
-        // Whoever waits for something there finds it soon: nothing else here would ever come.
+        // Init containers always exit, since anything they wait for would never appear in a
+        // simulation.
         let exit = (!is_sidecar).then(|| predict_exit(container).unwrap_or(Exit::SUCCESS));
         let behavior = Behavior { exit, restarts: policy != "Never" };
         let may_start = incomplete.is_empty();
@@ -109,7 +111,7 @@ pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Tra
         "Succeeded"
     };
     if phase == "Succeeded" || phase == "Failed" {
-        // Sidecars go last.
+        // Sidecars are stopped last.
         for status in init.iter_mut().filter(|entry| entry["state"]["running"].is_object()) {
             lifecycle.terminate(status, 0);
         }
@@ -123,7 +125,7 @@ pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Tra
         status.insert("hostIPs".to_owned(), json!([{ "ip": host }]));
     }
     if !status.contains_key("podIP") {
-        // From a range that no network uses for machines; the revision differs for each pod.
+        // Derive a unique address in the shared address space (100.64.0.0/10) from the revision.
         let offset = u32::try_from(object.revision % (1 << 22)).unwrap_or(0);
         let pod_ip = std::net::Ipv4Addr::from(0x6440_0000 + offset).to_string();
         let address = if pod["spec"]["hostNetwork"] == true { host } else { &pod_ip };
@@ -141,13 +143,13 @@ pub(super) fn advance(object: &Object, pod: &Value, host: &str, now: Now) -> Tra
     Transition { pod: next, requeue_s: lifecycle.requeue_s, events: lifecycle.events }
 }
 
-/// The code that a container has ended with for good.
+/// Returns the exit code of a terminated container.
 fn exit_code(status: &Value) -> Option<i64> {
     status["state"]["terminated"]["exitCode"].as_i64()
 }
 
 impl Lifecycle<'_> {
-    /// A container's next status; one that must not start yet waits.
+    /// Returns a container's next status. It stays waiting until `may_start` is set.
     fn container_status(
         &mut self,
         list: &str,
@@ -216,7 +218,7 @@ impl Lifecycle<'_> {
         } });
     }
 
-    /// Starts what has failed once more: the first time at once, then after growing pauses.
+    /// Restarts a failed container: immediately the first time, then with exponential backoff.
     fn restart(&mut self, status: &mut Value) {
         let count = status["restartCount"].as_i64().unwrap_or(0);
         let backoff =
@@ -244,7 +246,7 @@ impl Lifecycle<'_> {
     }
 }
 
-/// What the pod says of itself, in the kubelet's words.
+/// Sets the pod conditions, using the kubelet's reasons and messages.
 fn set_conditions(pod: &mut Value, phase: &str, incomplete: &[&str], unready: &[&str], now: i64) {
     let is_terminal = phase == "Succeeded" || phase == "Failed";
     let initialized = if incomplete.is_empty() || is_terminal {

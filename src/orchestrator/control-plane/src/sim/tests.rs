@@ -1,4 +1,4 @@
-//! Pods on a simulated node, from their first moment to the last.
+//! Lifecycle tests for pods on simulated nodes.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn create_pod(cluster: &mut TestCluster, mut spec: Value) -> Key {
     cluster.create(pods(), "default", pod)
 }
 
-/// Lets so many seconds pass, one by one.
+/// Advances time in one-second steps.
 fn advance(cluster: &mut TestCluster, seconds: u64) {
     for _ in 0..seconds {
         cluster.advance(Duration::from_secs(1));
@@ -48,7 +48,7 @@ fn pod_phase_follows_command() {
         ("Never", json!(["sh", "-c", "exit 7"]), "Failed", 0),
         ("Never", json!(["sleep", "infinity"]), "Running", 0),
         ("Never", json!(["sleep", "60"]), "Running", 0),
-        // At once, then after 10 and 20 seconds.
+        // Restarts immediately, then after 10 and 20 seconds.
         ("OnFailure", json!(["false"]), "Running", 2),
         ("Always", json!(["echo", "hi"]), "Running", 0),
     ];
@@ -116,7 +116,7 @@ fn real_node_replaces_simulated_nodes() {
     let spec = json!({ "containers": [{ "name": "c", "image": "i" }] });
     let key =
         cluster.create(pods(), "default", json!({ "metadata": { "name": "p" }, "spec": spec }));
-    // Neither what has ended nor what belongs to the node itself keeps it.
+    // Finished pods and daemon pods do not block removal of the node.
     let done = json!({ "nodeName": "simulated-a", "restartPolicy": "Never", "containers": spec["containers"] });
     let done =
         cluster.create(pods(), "default", json!({ "metadata": { "name": "done" }, "spec": done }));
@@ -144,7 +144,7 @@ fn real_node_replaces_simulated_nodes() {
         cluster.snapshot.all(nodes()).map(|node| node.key.name.to_string()).collect()
     };
     assert_eq!(names(&cluster), ["real"]);
-    // While it rests, its pods wait for it.
+    // Simulated nodes do not return while the real node is not ready.
     cluster.edit(nodes(), &real, |node| node["status"]["conditions"][0]["status"] = "False".into());
     advance(&mut cluster, 4);
     assert_eq!(names(&cluster), ["real"]);

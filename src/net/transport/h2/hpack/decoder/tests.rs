@@ -1,4 +1,4 @@
-//! Vectors of RFC 7541 appendix C, the limits, and arbitrary bytes.
+//! Decoder tests: the RFC 7541 appendix C vectors, limits and arbitrary input.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Exec and attach: joins the channels of a client with those of an agent.
+//! Exec and attach: proxies channels between a client and an agent.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -11,14 +11,15 @@ use super::{
 };
 use crate::{apiserver::target::Query, tunnels::TunnelStream};
 
-/// Which channels a client wants.
+/// The channels requested by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamOptions {
     pub(super) stdin: bool,
     pub(super) stdout: bool,
     pub(super) stderr: bool,
     pub(super) tty: bool,
-    /// The client is older than `v4`: how a command ended is a sentence to it, or nothing where all is well.
+    /// Whether the protocol predates `v4`, which sends failures as plain text and nothing on
+    /// success.
     pub(super) is_legacy: bool,
 }
 
@@ -31,7 +32,7 @@ impl StreamOptions {
                 "you must specify at least 1 of stdin, stdout, stderr",
             ));
         }
-        // A terminal has one output.
+        // A TTY merges stderr into stdout.
         Ok(Self { stdin, stdout, stderr: stderr && !tty, tty, is_legacy: false })
     }
 
@@ -43,19 +44,21 @@ impl StreamOptions {
         }
     }
 
-    /// Streams of a client that opens one for each channel: status and, with a terminal, its size come on their own.
+    /// Returns the number of SPDY streams the client opens, including status and, with a TTY,
+    /// resize.
     pub(super) fn stream_count(self) -> usize {
         let options = [true, self.stdin, self.stdout, self.stderr, self.tty];
         options.into_iter().filter(|is_enabled| *is_enabled).count()
     }
 
-    /// The channel that a client hears of first.
+    /// Returns the channel used for the initial ready message.
     pub(super) fn first_channel(self) -> u32 {
         [STDOUT, STDERR].into_iter().find(|channel| self.is_enabled(*channel)).unwrap_or(STATUS)
     }
 }
 
-/// Runs until the command has ended or the client has gone; the agent ends what then has no reader.
+/// Proxies until the command exits or the client disconnects, in which case the agent stops the
+/// command.
 pub(super) async fn proxy(
     tunnel: TunnelStream,
     options: StreamOptions,
@@ -65,7 +68,7 @@ pub(super) async fn proxy(
     let (mut from_agent, mut to_agent) = tokio::io::split(tunnel);
     let input = async {
         while let Some(chunk) = from_client.recv().await {
-            // A command that reads no more can still say something.
+            // Ignore write errors: a command that closed stdin can still produce output.
             let _ = frames::write(&mut to_agent, &chunk).await;
         }
     };
@@ -94,7 +97,7 @@ pub(super) async fn proxy(
     }
 }
 
-/// What is wrong, if anything.
+/// Returns the message of a `Status`, or `None` on success.
 fn failure_message(status: &[u8]) -> Option<Bytes> {
     let status: Value = serde_json::from_slice(status).unwrap_or_default();
     (text(&status, "status") != "Success").then(|| text(&status, "message").to_owned().into())
@@ -136,7 +139,7 @@ mod tests {
         frames::write(&mut agent, &(STDERR, Some("not wanted".into()))).await.unwrap();
         frames::write(&mut agent, &(STDOUT, Some("out".into()))).await.unwrap();
         assert_eq!(outbound.recv().await, Some((STDOUT, Some("out".into()))));
-        // The node is lost: the client hears of it.
+        // Losing the node is reported to the client.
         agent.shutdown().await.unwrap();
         let (channel, status) = outbound.recv().await.unwrap();
         assert_eq!(channel, STATUS);

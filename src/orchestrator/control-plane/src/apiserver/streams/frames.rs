@@ -1,4 +1,4 @@
-//! Frames of exec and attach between a member and an agent: a channel, a length of four bytes, the content.
+//! Framing for exec and attach between a member and an agent: channel, 4-byte length, payload.
 
 use std::io;
 
@@ -7,22 +7,22 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::Chunk;
 
-/// Kubernetes' channels of a command.
+/// Channel IDs of the Kubernetes remote command protocol.
 pub(super) const STDIN: u32 = 0;
 pub(super) const STDOUT: u32 = 1;
 pub(super) const STDERR: u32 = 2;
 pub(super) const STATUS: u32 = 3;
 pub(super) const RESIZE: u32 = 4;
-/// Its content names a channel that is closed.
+/// Closes the channel named in the payload.
 pub(super) const CLOSE: u8 = 255;
-/// Longest frame taken, in bytes; agents take no longer ones either.
+/// Maximum frame size. Agents enforce the same limit.
 pub(super) const FRAME_BYTES_MAX: usize = 8 << 20;
 
 pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Chunk> {
     let channel = reader.read_u8().await?;
     let length = usize::try_from(reader.read_u32().await?).map_err(io::Error::other)?;
     if length > FRAME_BYTES_MAX {
-        return Err(io::Error::other("a frame is too long"));
+        return Err(io::Error::other("frame exceeds the size limit"));
     }
     let mut content = vec![0; length];
     reader.read_exact(&mut content).await?;
@@ -57,9 +57,6 @@ mod tests {
         assert_eq!(written, [0, 0, 0, 0, 2, b'a', b'b', 255, 0, 0, 0, 1, 0]);
         let mut reader = &written[..];
         assert_eq!(read(&mut reader).await.unwrap(), (STDIN, Some(Bytes::from_static(b"ab"))));
-        assert!(
-            read(&mut &[1, 255, 255, 255, 255][..]).await.is_err(),
-            "a length that nobody means"
-        );
+        assert!(read(&mut &[1, 255, 255, 255, 255][..]).await.is_err(), "oversized length");
     }
 }

@@ -1,7 +1,7 @@
-//! Port-forward: connections of a client to ports of a pod, many over one session.
+//! Port-forward: multiplexes client connections to a pod's ports over one session.
 //!
-//! Over SPDY each connection is a pair of streams, one for bytes and one for what went wrong. Over the older websockets
-//! each port has one connection and a pair of channels.
+//! With SPDY, each connection has a data stream and an error stream. With the legacy websocket
+//! protocol, each port has a single connection and a pair of channels.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,10 +25,10 @@ use crate::{
     tunnels::Tunnels,
 };
 
-/// Connections of one session at the same time.
+/// Maximum number of concurrent connections per session.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// The ports in a query, as a list or one by one.
+/// Parses the ports in a query, given as comma-separated or repeated parameters.
 pub(super) fn parse_ports(query: &Query) -> Result<Vec<u16>, Status> {
     let values = query.all("ports").chain(query.all("port")).flat_map(|list| list.split(','));
     let port = |port: &str| match port.parse() {
@@ -38,18 +38,18 @@ pub(super) fn parse_ports(query: &Query) -> Result<Vec<u16>, Status> {
     let ports: Vec<u16> = values.map(port).collect::<Result<_, _>>()?;
     if ports.is_empty() || ports.len() > usize::from(u8::MAX / 2) {
         return Err(Status::bad_request(
-            "query parameter \"ports\" is required: from 1 to 127 of them",
+            "query parameter \"ports\" is required and must list 1 to 127 ports",
         ));
     }
     Ok(ports)
 }
 
-/// A connection that a client wants.
+/// A connection requested by the client.
 struct Connection {
     port: u16,
     data: u32,
     error: u32,
-    /// An empty piece ends the input; without a sender nobody cares for the connection any more.
+    /// An empty chunk signals EOF. Dropping the sender aborts the connection.
     input: mpsc::Receiver<Bytes>,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Runs one connection, says what went wrong, and closes both of its streams.
+    /// Proxies one connection, reports any error and closes both streams.
     async fn run(&self, connection: Connection, to_client: mpsc::Sender<Chunk>) {
         let Connection { port, data, error, input } = connection;
         if let Err(reason) = self.proxy(port, data, input, &to_client).await {
@@ -91,7 +91,7 @@ impl Forwarder {
         let (mut from_pod, mut to_pod) = tokio::io::split(tunnel);
         let sending = async {
             while let Some(chunk) = input.recv().await {
-                // A pod that reads no more can still have something to say.
+                // Ignore write errors: a pod that stopped reading can still send data.
                 let _ = if chunk.is_empty() {
                     to_pod.shutdown().await
                 } else {
@@ -115,7 +115,7 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Serves a session until its client goes.
+    /// Serves a SPDY session until the client disconnects.
     pub(super) async fn serve_spdy(&self, io: impl AsyncRead + AsyncWrite + Unpin) {
         let (read_half, write_half) = tokio::io::split(io);
         let (replies, reply_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
@@ -139,7 +139,7 @@ impl Forwarder {
         }
     }
 
-    /// The same in a websocket.
+    /// Serves a SPDY session tunneled over a websocket.
     pub(super) async fn serve_spdy_over_websocket(&self, io: Box<dyn Duplex>) {
         let (local, remote) = tokio::io::duplex(2 * CHUNK_BYTES);
         tokio::select! {
@@ -148,7 +148,7 @@ impl Forwarder {
         }
     }
 
-    /// Serves one connection to each port, over channels of a websocket, until all have ended.
+    /// Serves one connection per port over websocket channels until all are closed.
     pub(super) async fn serve_channels(
         &self,
         io: Box<dyn Duplex>,
@@ -165,7 +165,7 @@ impl Forwarder {
             let (connection, to_client) =
                 (Connection { port, data, error: data + 1, input }, to_client.clone());
             connections.push(async move {
-                // Both channels begin with the port.
+                // The first message on each channel is the port number.
                 for channel in [data, data + 1] {
                     let _ =
                         to_client.send((channel, Some(port.to_le_bytes().to_vec().into()))).await;
@@ -195,12 +195,12 @@ impl Forwarder {
     }
 }
 
-/// Tells new connections from the bytes of those that there are; returns when the client has gone.
+/// Accepts new connections and routes data to existing ones until the client disconnects.
 async fn dispatch(
     mut reader: spdy::Reader<impl AsyncRead + Unpin>,
     connection_tx: mpsc::Sender<Connection>,
 ) {
-    // Where to say what went wrong, by the request that the data stream will name.
+    // Error streams waiting for their data stream, by request ID.
     let mut error_streams = BTreeMap::<String, u32>::new();
     let mut inputs = BTreeMap::<u32, mpsc::Sender<Bytes>>::new();
     while let Ok((stream, event)) = reader.next().await {
@@ -210,7 +210,8 @@ async fn dispatch(
                 inputs.retain(|_, input| !input.is_closed());
                 if inputs.len() + error_streams.len() >= CONNECTIONS_MAX {
                     tracing::warn!(
-                        "a client forwards more connections than {CONNECTIONS_MAX} at once: its session ends"
+                        "closing port-forward session: more than {CONNECTIONS_MAX} \
+                         concurrent connections"
                     );
                     return;
                 }
@@ -256,7 +257,8 @@ mod tests {
     use super::*;
     use crate::{settings::tests::FakeEnvironment, tunnels::tests::connect};
 
-    /// To a pod whose ports send back what they get, or refuse.
+    /// Returns a forwarder to a pod that echoes data or rejects connections, depending on
+    /// `handshake`.
     fn forwarder(handshake: &'static str) -> Forwarder {
         let tunnels = Arc::<Tunnels>::default();
         connect(&tunnels, "n", handshake);
@@ -319,6 +321,6 @@ mod tests {
         let forwarding =
             forwarder.serve_channels(Box::new(remote), "v4.channel.k8s.io", vec![80, 443]);
         let (received, ()) = tokio::join!(client_task, forwarding);
-        assert_eq!(received[&2], [187, 1, b'h', b'i'], "the port, then what came back");
+        assert_eq!(received[&2], [187, 1, b'h', b'i'], "the port, then the echoed data");
     }
 }

@@ -1,7 +1,7 @@
-//! SPDY/3.1, as far as Kubernetes' clients speak it: they open streams, and both sides write on them.
+//! The subset of SPDY/3.1 used by Kubernetes clients: client-initiated bidirectional streams.
 //!
-//! There is no flow control; no client here asks for it. Headers are compressed with a dictionary that both sides know,
-//! over the whole session.
+//! Flow control is not implemented, because these clients do not use it. Headers use one
+//! compression context per session with a preset dictionary.
 //! Source: <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>.
 
 mod channels;
@@ -20,14 +20,14 @@ use tripod_kube_api::status::Status;
 
 use super::{CHUNK_BYTES, Chunk, Headers, header_list};
 
-/// Longest control frame, and longest headers without compression, in bytes.
+/// Maximum size of a control frame and of a decompressed header block.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
-/// Longest content of a data frame: its length has 24 bits.
+/// Maximum payload of a data frame, whose length field has 24 bits.
 const DATA_BYTES_MAX: usize = (1 << 24) - 1;
-/// Marks control frames, with the version behind it.
+/// The control frame bit, which is followed by the version.
 const CONTROL: u8 = 0x80;
 const VERSION: u8 = 3;
-/// The sender writes no more on this stream.
+/// Flag that half-closes the stream.
 const FIN: u8 = 1;
 
 const SYN_STREAM: u8 = 1;
@@ -36,7 +36,7 @@ const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const HEADERS: u8 = 8;
 
-/// Words of the dictionary; each has its length before it.
+/// The length-prefixed words of the compression dictionary.
 const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
     accept-ranges age allow authorization cache-control connection content-base content-encoding content-language \
     content-length content-location content-md5 content-range content-type date etag expect expires from host if-match \
@@ -44,7 +44,7 @@ const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept
     proxy-authenticate proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade \
     user-agent vary via warning www-authenticate method get status 200_OK version HTTP/1.1 url public set-cookie \
     keep-alive origin";
-/// The rest of it.
+/// The remainder of the dictionary.
 const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
     203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized\
     403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\
@@ -63,14 +63,15 @@ fn dictionary() -> Vec<u8> {
     bytes
 }
 
-/// The first of `known` that a client offers, and the headers that accept its session.
+/// Selects the first `supported` protocol that the client offers and returns the upgrade response
+/// headers.
 pub(super) fn accept(headers: &HeaderMap, supported: &[&'static str]) -> Result<Headers, Status> {
     const PROTOCOL: &str = "x-stream-protocol-version";
     let offered = header_list(headers, PROTOCOL);
     let chosen =
         supported.iter().find(|supported| offered.contains(supported)).ok_or_else(|| {
             Status::bad_request(format!(
-                "none of the protocols {} is known; these are: {}",
+                "unsupported protocols {}; supported protocols: {}",
                 offered.join(", "),
                 supported.join(", ")
             ))
@@ -82,7 +83,7 @@ pub(super) fn accept(headers: &HeaderMap, supported: &[&'static str]) -> Result<
     ])
 }
 
-/// Reads compressed headers.
+/// Decompresses header blocks.
 struct HeaderDecoder {
     inflate: Decompress,
     has_started: bool,
@@ -91,7 +92,7 @@ struct HeaderDecoder {
 impl HeaderDecoder {
     fn new() -> io::Result<Self> {
         let mut inflate = Decompress::new(false);
-        // As if the dictionary had been sent before: a block that is stored as it is.
+        // Preload the dictionary by inflating it as a stored block.
         let dictionary = dictionary();
         let length = u16::try_from(dictionary.len()).map_err(io::Error::other)?;
         let mut block = vec![0];
@@ -108,7 +109,7 @@ impl HeaderDecoder {
 
     fn decode(&mut self, mut block: &[u8]) -> io::Result<BTreeMap<String, String>> {
         if !self.has_started {
-            // The head of a zlib stream and the checksum of the dictionary.
+            // Skip the zlib header and the dictionary checksum.
             block = block.get(6..).ok_or(io::ErrorKind::InvalidData)?;
             self.has_started = true;
         }
@@ -124,7 +125,7 @@ impl HeaderDecoder {
                     .ok_or_else(|| io::ErrorKind::InvalidData.into());
             }
             if decompressed.len() > HEADERS_BYTES_MAX {
-                return Err(io::Error::other("the headers are too long"));
+                return Err(io::Error::other("header block exceeds the size limit"));
             }
             decompressed.reserve(decompressed.len());
         }
@@ -146,27 +147,27 @@ fn parse_headers(mut block: &[u8]) -> Option<BTreeMap<String, String>> {
         .collect()
 }
 
-/// What a client does on a stream.
+/// A stream event received from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// It is new.
+    /// The stream was opened with these headers.
     Opened(BTreeMap<String, String>),
-    /// Bytes came.
+    /// Data was received.
     Data(Bytes),
-    /// No more will come.
+    /// The client half-closed the stream.
     Ended,
-    /// The client wants nothing of it any more.
+    /// The client reset the stream.
     Reset,
 }
 
-/// What is left of a data frame.
+/// The unread part of a data frame.
 struct PartialFrame {
     stream: u32,
     remaining: usize,
     is_last: bool,
 }
 
-/// Reads what a client sends, and answers what needs no thought.
+/// Reads client frames and replies to control frames.
 pub(super) struct Reader<R> {
     reader: R,
     data: Option<PartialFrame>,
@@ -176,12 +177,12 @@ pub(super) struct Reader<R> {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    /// `replies` is for [`write`].
+    /// Creates a reader. The receiver of `replies` must be passed to [`write`].
     pub(super) fn new(reader: R, replies: mpsc::Sender<Vec<u8>>) -> io::Result<Self> {
         Ok(Self { reader, data: None, headers: HeaderDecoder::new()?, has_replied: false, replies })
     }
 
-    /// The next event and its stream. Not to be dropped half-way.
+    /// Returns the next event and its stream ID. Not cancel safe.
     pub(super) async fn next(&mut self) -> io::Result<(u32, Event)> {
         loop {
             if let Some(data) = &mut self.data {
@@ -224,7 +225,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_last: bool,
     ) -> io::Result<Option<(u32, Event)>> {
         if length > HEADERS_BYTES_MAX {
-            return Err(io::Error::other("a frame is too long"));
+            return Err(io::Error::other("control frame exceeds the size limit"));
         }
         let mut content = vec![0; length];
         self.reader.read_exact(&mut content).await?;
@@ -232,14 +233,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let stream = read_u32(&mut rest).unwrap_or(0);
         match frame_type {
             SYN_STREAM => {
-                // Between them: a stream that it belongs to, and a priority.
+                // Skip the associated stream ID and the priority.
                 let headers = self.headers.decode(rest.get(6..).unwrap_or_default())?;
                 self.reply(SYN_REPLY, stream, self.empty_header_block()).await?;
                 self.has_replied = true;
                 self.data = Some(PartialFrame { stream, remaining: 0, is_last });
                 return Ok(Some((stream, Event::Opened(headers))));
             }
-            // They say nothing new, but what follows is compressed with them.
+            // The headers are unused, but must be decoded to keep the compression context in sync.
             HEADERS => drop(self.headers.decode(rest)?),
             RST_STREAM => return Ok(Some((stream, Event::Reset))),
             PING => self.reply(PING, stream, &[]).await?,
@@ -248,7 +249,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(None)
     }
 
-    /// No headers at all, compressed: the number zero in a stored block, and an empty one that ends it.
+    /// Returns an empty compressed header block: a zero count in a stored block, then a sync flush.
     fn empty_header_block(&self) -> &'static [u8] {
         const FIRST: &[u8] = &[0x78, 0x01, 0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
         if self.has_replied { &FIRST[2..] } else { FIRST }
@@ -263,7 +264,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// Writes replies and pieces of streams until there are no more pieces, then closes.
+/// Writes control replies and stream data until `chunks` is closed, then shuts down the writer.
 pub(super) async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut replies: mpsc::Receiver<Vec<u8>>,
@@ -271,7 +272,7 @@ pub(super) async fn write(
 ) -> io::Result<()> {
     loop {
         let (stream, content) = tokio::select! {
-            // A stream is accepted before anything is said on it.
+            // SYN_REPLY must precede any data on its stream.
             biased;
             Some(reply) = replies.recv() => {
                 writer.write_all(&reply).await?;
@@ -304,7 +305,8 @@ pub(super) async fn write(
 pub(super) mod tests {
     use super::*;
 
-    /// Two blocks of one session, each with `streamtype`, `port` and `requestid`, as zlib itself compresses them.
+    /// Two zlib-generated header blocks of one session, each with `streamtype`, `port` and
+    /// `requestid`.
     const BLOCKS: [&str; 2] = [
         "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45a024cc64610024398b209198094adc8c0600000000ffff",
         "c2aa15540a2512d209000000ffff",
@@ -317,7 +319,7 @@ pub(super) mod tests {
             .collect()
     }
 
-    /// The specification names the checksum, Adler-32.
+    /// The expected Adler-32 checksum comes from the specification.
     #[test]
     fn dictionary_matches_spec_checksum() {
         let (low, high) = dictionary().iter().fold((1_u32, 0), |(low, high), byte| {
@@ -327,7 +329,7 @@ pub(super) mod tests {
         assert_eq!(high << 16 | low, 0xe3c6_a7c2);
     }
 
-    /// What a client sends to open the streams 1 and 3.
+    /// Returns the frames that open streams 1 and 3.
     pub(in crate::apiserver::streams) fn syn_stream_frames() -> Vec<u8> {
         let mut sent = Vec::new();
         for (stream, block) in [1, 3].into_iter().zip(BLOCKS.map(bytes)) {
@@ -356,7 +358,7 @@ pub(super) mod tests {
         assert_eq!(reader.next().await.unwrap(), (3, Event::Data("hi".into())));
         assert_eq!(reader.next().await.unwrap(), (3, Event::Ended));
         assert_eq!(reader.next().await.unwrap(), (1, Event::Reset));
-        assert!(reader.next().await.is_err(), "the client has gone");
+        assert!(reader.next().await.is_err(), "client disconnected");
         drop(reader);
         chunks.send((3, Some("yes".into()))).await.unwrap();
         chunks.send((3, None)).await.unwrap();

@@ -1,7 +1,7 @@
-//! Channels over a websocket: the first byte of a message says to which one it belongs.
+//! Channels over a websocket. The first byte of each message is the channel ID.
 //!
-//! `v5.channel.k8s.io` lets a client close its input; the older protocols do not. Those with `base64` in their name
-//! send text for browsers, with the channel as a digit.
+//! Only `v5.channel.k8s.io` lets a client close stdin. The `base64` subprotocols use text messages
+//! for browsers, with the channel ID as an ASCII digit.
 
 use std::time::Duration;
 
@@ -30,20 +30,20 @@ use tripod_kube_api::status::Status;
 use super::{CHUNK_BYTES, Chunk, Headers, frames, header_list};
 use crate::apiserver::Duplex;
 
-/// Time between two signs of life: clients give up after a minute without one, however busy we are.
+/// Interval between keepalives. Clients disconnect after a minute without one.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for a client to close its end.
+/// How long to wait for the client to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The first of `known` that a client offers, and the headers that accept its websocket. A client that offers none speaks
-/// the oldest one, which has no name.
+/// Returns the first `supported` subprotocol that the client offers, and the handshake response
+/// headers. If the client offers none, the original unnamed protocol is used.
 pub(super) fn accept(
     headers: &HeaderMap,
     supported: &[&'static str],
 ) -> Result<(&'static str, Headers), Status> {
     let key = headers
         .get(SEC_WEBSOCKET_KEY)
-        .ok_or_else(|| Status::bad_request("the websocket has no key"))?;
+        .ok_or_else(|| Status::bad_request("missing Sec-WebSocket-Key header"))?;
     let mut response = vec![
         ("upgrade", "websocket".to_owned()),
         ("connection", "Upgrade".to_owned()),
@@ -56,7 +56,7 @@ pub(super) fn accept(
     let chosen =
         supported.iter().find(|supported| offered.contains(supported)).ok_or_else(|| {
             Status::bad_request(format!(
-                "none of the protocols {} is known; these are: {}",
+                "unsupported protocols {}; supported protocols: {}",
                 offered.join(", "),
                 supported.join(", ")
             ))
@@ -72,7 +72,8 @@ async fn open(io: Box<dyn Duplex>) -> WebSocketStream<Box<dyn Duplex>> {
     WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await
 }
 
-/// What a message says. Its protocol tells how to read it; some clients mark bytes as text.
+/// Decodes a message according to the subprotocol. The opcode is not used, since some clients send
+/// binary data as text.
 fn decode(message: Message, is_base64: bool) -> Option<Chunk> {
     if !message.is_binary() && !message.is_text() {
         return None;
@@ -104,7 +105,7 @@ fn encode(channel: u8, content: &[u8], is_base64: bool) -> Message {
     Message::Binary(bytes.freeze())
 }
 
-/// Carries channels until there is no more to tell the client, or it has gone.
+/// Relays channels until `outbound` is closed or the client disconnects.
 pub(super) async fn relay(
     io: Box<dyn Duplex>,
     protocol: &'static str,
@@ -116,7 +117,7 @@ pub(super) async fn relay(
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
             if let Some(chunk) = decode(message, is_base64) {
-                // Nobody may want it any more, while there is still something to tell.
+                // The receiver may be dropped while output is still pending.
                 let _ = inbound.send(chunk).await;
             }
         }
@@ -143,7 +144,8 @@ pub(super) async fn relay(
         () = reading => return,
         () = writing => {}
     }
-    // Closed while the client still sends, the connection could take our last words with it.
+    // Drain the input: closing with unread data could reset the connection and lose the final
+    // output.
     let _ =
         timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = from_client.next().await {} }).await;
 }
@@ -152,7 +154,7 @@ fn close_message() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
 }
 
-/// Carries a plain stream of bytes, in binary messages.
+/// Relays a raw byte stream as binary messages.
 pub(super) async fn relay_bytes(io: Box<dyn Duplex>, stream: DuplexStream) {
     let (mut to_client, mut from_client) = open(io).await.split();
     let (mut reader, mut writer) = tokio::io::split(stream);
@@ -241,7 +243,7 @@ mod tests {
             let mut client = WebSocketStream::from_raw_socket(local, Role::Client, None).await;
             client.send(Message::binary(vec![0, b'i', b'n'])).await.unwrap();
             assert_eq!(from_client.recv().await, Some((0, Some("in".into()))));
-            // Nobody takes its input any more.
+            // Stop consuming the client's input.
             drop(from_client);
             client.send(Message::binary(vec![0, b'x'])).await.unwrap();
             to_client.send((3, Some("status".into()))).await.unwrap();

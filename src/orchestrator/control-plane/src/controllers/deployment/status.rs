@@ -1,4 +1,4 @@
-//! What a Deployment says of itself: numbers, and whether it moves.
+//! Deployment status: replica counts and conditions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     runtime::controller::{Now, Plan, Write},
 };
 
-/// Writes status and revision, where they differ.
+/// Updates the status and the revision annotation if they changed.
 pub(super) fn update(
     object: &Arc<Object>,
     deployment: Value,
@@ -60,7 +60,7 @@ pub(super) fn update(
         }),
     );
     set_progressing_condition(&deployment, &mut next, new, active, available, limits, now, plan);
-    // Pods that are refused are told where people look first.
+    // Surface a ReplicaSet's pod creation failure on the Deployment.
     let failure =
         new.into_iter().chain(old).find_map(|set| condition(&set.value, REPLICA_FAILURE).cloned());
     if let Some(mut failure) = failure {
@@ -77,7 +77,7 @@ pub(super) fn update(
             child_object_mut(&mut annotated["metadata"], "annotations")
                 .insert(REVISION.to_owned(), revision.into());
             plan.writes.push(Write::update(object, annotated));
-            // The status follows with the next look.
+            // The status is updated by the next reconcile.
             return;
         }
     }
@@ -86,8 +86,11 @@ pub(super) fn update(
     }
 }
 
-/// Whether it moves towards what is wanted, has arrived, or stands for too long.
-#[expect(clippy::too_many_arguments, reason = "the numbers that the other conditions have too")]
+/// Sets the `Progressing` condition: progressing, complete, paused or timed out.
+#[expect(
+    clippy::too_many_arguments,
+    reason = "reuses the counts computed for the other conditions"
+)]
 fn set_progressing_condition(
     deployment: &Value,
     next: &mut Value,
@@ -118,7 +121,7 @@ fn set_progressing_condition(
     } else if previous_reason == "DeploymentPaused" {
         ("Unknown", "DeploymentResumed", "Deployment is resumed".to_owned())
     } else if previous_reason == "NewReplicaSetAvailable" && new.is_some() && updated == active {
-        // It has arrived: what becomes of its pods later is no rollout.
+        // The rollout is complete, so later pod changes do not affect this condition.
         return;
     } else if is_complete {
         (
@@ -131,7 +134,7 @@ fn set_progressing_condition(
     } else if new.is_none() {
         ("True", "NewReplicaSetCreated", format!("Created new replica set \"{name}\""))
     } else {
-        // It stands: for how long may it?
+        // No progress: check the deadline.
         let limit = deployment["spec"]["progressDeadlineSeconds"].as_i64().unwrap_or(600);
         let since = time::parse(text(&existing, "lastUpdateTime")).unwrap_or(now.seconds);
         let remaining = since + limit - now.seconds;
@@ -152,7 +155,7 @@ fn set_progressing_condition(
     );
 }
 
-/// A condition that says the same as before keeps its times, or the status would change for ever.
+/// Keeps the timestamps of unchanged conditions. Otherwise the status would never converge.
 fn preserve_timestamps(deployment: &Value, next: &mut Value) {
     let conditions = next["status"].get_mut("conditions").and_then(Value::as_array_mut);
     for entry in conditions.into_iter().flatten() {

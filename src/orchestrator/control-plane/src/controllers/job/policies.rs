@@ -1,4 +1,4 @@
-//! What a Job makes of pods that fail, and when enough of it is done: its policies, and a limit for each index.
+//! Job pod failure policy, success policy and per-index backoff limit.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,23 @@ use tripod_kube_api::meta::{items, text};
 use super::{COMPLETION_INDEX, IndexSet, parse_indexes};
 use crate::object::{Object, Phase};
 
-/// How many pods of an index had failed before this one, as an annotation.
+/// Pod annotation with the number of earlier failures of its index.
 pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 
-/// What a failed pod means for its Job.
+/// How a pod failure affects its Job.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FailureAction {
-    /// One more of those that the Job bears.
+    /// The failure counts toward the backoff limit.
     Count,
-    /// Another one takes its place, and nobody is blamed.
+    /// The pod is replaced and the failure is not counted.
     Ignore,
-    /// Its index is given up.
+    /// The pod's index fails permanently.
     FailIndex,
-    /// The whole Job is; why.
+    /// The Job fails with this message.
     FailJob(String),
 }
 
-/// What the failure policy says of a pod; the first rule that fits decides.
+/// Returns the action of the first pod failure policy rule that matches.
 pub(super) fn failure_action(job: &Value, pod: &Object) -> FailureAction {
     let rules = &job["spec"]["podFailurePolicy"]["rules"];
     if rules.is_null() || pod.pod().phase != Phase::Failed {
@@ -49,7 +49,7 @@ pub(super) fn failure_action(job: &Value, pod: &Object) -> FailureAction {
     FailureAction::Count
 }
 
-/// The container whose exit code a rule is about.
+/// Returns a message if a container matches the rule's `onExitCodes`.
 fn match_exit_codes(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
     let requirement = rule.get("onExitCodes").filter(|requirement| requirement.is_object())?;
     let container_name = text(requirement, "containerName");
@@ -74,7 +74,7 @@ fn match_exit_codes(rule: &Value, value: &Value, pod: &Object) -> Option<String>
     None
 }
 
-/// The condition of the pod that a rule is about.
+/// Returns a message if the pod matches the rule's `onPodConditions`.
 fn match_pod_conditions(rule: &Value, value: &Value, pod: &Object) -> Option<String> {
     let is_present = |requirement: &&Value| {
         let status = requirement["status"].as_str().unwrap_or("True");
@@ -86,17 +86,16 @@ fn match_pod_conditions(rule: &Value, value: &Value, pod: &Object) -> Option<Str
     Some(format!("Pod {} has condition {}", pod.key, text(matched, "type")))
 }
 
-/// The index of a pod.
 pub(super) fn completion_index(pod: &Object) -> Option<usize> {
     pod.label(COMPLETION_INDEX)?.parse().ok()
 }
 
-/// What has become of the indexes that failed, where each has a limit of its own.
+/// Per-index failures of a Job with `backoffLimitPerIndex`.
 #[derive(Debug, Default)]
 pub(super) struct IndexFailures {
-    /// How often each has failed. Every pod knows how often that was before it.
+    /// Failure count by index, derived from the pods' failure count annotations.
     pub(super) counts: BTreeMap<usize, u64>,
-    /// Those that are given up.
+    /// Indexes that are no longer retried.
     pub(super) failed_indexes: IndexSet,
 }
 
@@ -114,7 +113,8 @@ impl IndexFailures {
                 .map(str::parse);
             let prior = prior.and_then(Result::ok).unwrap_or(0);
             let phase = pod.pod().phase;
-            // Without a policy whoever goes before he is done has failed; who was let go by a pause has not.
+            // Without a failure policy, a pod deleted before it succeeds counts as failed, unless
+            // the Job is suspended.
             let was_deleted = pod.is_terminating
                 && super::is_tracked(pod)
                 && phase != Phase::Succeeded
@@ -132,7 +132,7 @@ impl IndexFailures {
                 failed.push(index..index.saturating_add(1));
             }
         }
-        // There may have been more once.
+        // `completions` may have been reduced.
         let completions = job["spec"]["completions"].as_u64().unwrap_or(0);
         failed.retain(|interval| {
             u64::try_from(interval.start).is_ok_and(|index| index < completions)
@@ -142,7 +142,7 @@ impl IndexFailures {
     }
 }
 
-/// The rule by which a Job has succeeded before all of it is done.
+/// Returns a message if a success policy rule is met.
 pub(super) fn match_success_policy(job: &Value, succeeded: &IndexSet) -> Option<String> {
     let is_met = |rule: &Value| {
         let listed: Option<IndexSet> =

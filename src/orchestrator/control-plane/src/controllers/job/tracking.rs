@@ -1,10 +1,11 @@
-//! How many pods of a Job have ended, though pods may be deleted at any time.
+//! Counts a Job's finished pods exactly once, even though pods can be deleted at any time.
 //!
-//! Each pod has a finalizer until it is counted. First the status names the pods that have ended, then they lose their
-//! finalizer, then they are numbers in the status: whoever leads next goes on wherever this was left.
+//! Each pod has a finalizer until it is counted. A finished pod is first listed in
+//! `uncountedTerminatedPods`, then its finalizer is removed, and then it is added to the status
+//! counters. A new leader can resume at any step.
 //!
-//! Jobs from before that have pods without a finalizer and a status without names. These pods are counted as they stand,
-//! until all that run have one.
+//! Legacy Jobs have neither finalizers nor `uncountedTerminatedPods`. Their existing pods are
+//! counted directly until every running pod has the finalizer.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -22,32 +23,33 @@ use crate::{
 
 /// Keeps a pod until it is counted.
 pub(super) const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// The label of pods that are too many.
+/// Marks excess pods, which are deleted without being counted.
 pub(super) const EXCESS_LABEL: &str = "tripod.io/dismissed";
-/// Where the status has the pods that are not numbers yet.
+/// Status field that lists finished pods not yet added to the counters.
 const UNCOUNTED_FIELD: &str = "uncountedTerminatedPods";
 
-/// See the module.
+/// The succeeded and failed pod counts of a Job.
 #[derive(Debug, Default)]
 pub(super) struct PodCounts {
-    /// Pods that have succeeded.
+    /// Number of succeeded pods.
     pub(super) succeeded: usize,
-    /// Pods that have failed, or went before they were done.
+    /// Number of pods that failed or were deleted before finishing.
     pub(super) failed: usize,
-    /// Those of them that are not numbers yet, by their uids.
+    /// UIDs of the succeeded and failed pods not yet added to the status counters.
     uncounted: [BTreeSet<String>; 2],
-    /// Some pods of an old Job may still end unnoticed.
+    /// Whether this is a legacy Job that still has running pods without the finalizer.
     is_legacy: bool,
 }
 
-/// Fields of the status, in the order of [`PodCounts`]'s.
+/// Names of the status counters, in the order used by [`PodCounts`].
 const FIELDS: [&str; 2] = ["succeeded", "failed"];
 
 pub(super) fn is_tracked(pod: &Object) -> bool {
     pod.finalizers.iter().any(|name| &**name == TRACKING_FINALIZER)
 }
 
-/// The field that a pod counts for, once it is over. Nobody is blamed for going while the Job is suspended.
+/// Returns the counter that a finished pod adds to. Pods deleted during suspension do not count as
+/// failed.
 fn counter_for(pod: &Object, job: &Value) -> Option<&'static str> {
     let (is_suspended, [succeeded, failed]) = (is_suspended(job), FIELDS);
     let is_force_deleted = || pod.value()["metadata"]["deletionGracePeriodSeconds"] == 0;
@@ -55,7 +57,7 @@ fn counter_for(pod: &Object, job: &Value) -> Option<&'static str> {
         Phase::Succeeded => Some(succeeded),
         _ if pod.is_terminating && is_suspended => None,
         Phase::Failed => (failure_action(job, pod) != FailureAction::Ignore).then_some(failed),
-        // With a policy only its end tells.
+        // With a failure policy, wait for a terminal phase.
         _ if !job["spec"]["podFailurePolicy"].is_null() => None,
         _ => (pod.is_terminating && is_force_deleted()).then_some(failed),
     }
@@ -100,7 +102,8 @@ impl PodCounts {
             } else {
                 usize::try_from(job["status"][field].as_u64().unwrap_or(0)).unwrap_or(0)
             };
-            // Whoever was named and is no longer tracked is a number from now on, and none is forgotten.
+            // Listed pods whose finalizer was removed move into the counter, so the total is
+            // preserved.
             *total = counted + uncounted.len() + new.len();
             uncounted.retain(|uid| tracked_uids.contains(uid.as_str()));
             uncounted.extend(new);
@@ -109,12 +112,12 @@ impl PodCounts {
         counts
     }
 
-    /// All are numbers.
+    /// Returns whether all finished pods have been added to the counters.
     pub(super) fn is_complete(&self) -> bool {
         !self.is_legacy && self.uncounted.iter().all(BTreeSet::is_empty)
     }
 
-    /// Puts it into the status of a Job.
+    /// Writes the counts to the Job's status.
     pub(super) fn write_status(&self, job: &mut Value) {
         let mut uids = json!({});
         let status = child_object_mut(job, "status");
@@ -135,7 +138,8 @@ impl PodCounts {
     }
 }
 
-/// What has to change at the pods of a Job: new ones are tracked, and whoever its status names, or does not count, no longer.
+/// Adds the finalizer to active pods, and removes it from pods that are listed in the status or
+/// will not be counted.
 pub(super) fn sync_finalizers(job: &Value, pods: &[&Arc<Object>]) -> Vec<Write> {
     let recorded: BTreeSet<String> =
         FIELDS.iter().flat_map(|field| uncounted_uids(job, field)).collect();
@@ -167,12 +171,12 @@ fn add_finalizer(pod: &Object) -> Write {
     Write::update(pod, updated)
 }
 
-/// Lets a pod go.
+/// Removes the tracking finalizer from a pod.
 pub(super) fn remove_finalizer(pod: &Object) -> Write {
     update_without_finalizer(pod, pod.value())
 }
 
-/// Lets a pod go because fewer may run at once: it is deleted next, and counts for nothing.
+/// Marks a pod that exceeds `parallelism`. The next reconcile deletes it without counting it.
 pub(super) fn mark_excess(pod: &Object) -> Write {
     let mut marked = pod.value();
     child_object_mut(&mut marked["metadata"], "labels")

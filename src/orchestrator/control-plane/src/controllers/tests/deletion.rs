@@ -1,4 +1,4 @@
-//! What is left behind, held back or shared when something goes.
+//! Tests for deletion: orphans, finalizers and shared ownership.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// The usual way to change what cannot be changed in a set.
+/// Orphaning and recreating a StatefulSet is the usual way to change its immutable fields.
 #[test]
 fn recreated_stateful_set_adopts_orphans() {
     let mut cluster =
@@ -40,7 +40,7 @@ fn recreated_stateful_set_adopts_orphans() {
     delete_first(&mut cluster, stateful_sets(), "Orphan");
     cluster.run_until_idle();
     assert!(cluster.pods().iter().all(|pod| pod.controller().is_none()));
-    // It has the labels, and is none of the set's.
+    // This pod matches the selector but not the naming scheme.
     let other = json!({ "metadata": { "name": "other", "labels": { "app": "a" } }, "spec": { "containers": [] } });
     let other = cluster.create(pods(), "default", other);
     let key = cluster.create(stateful_sets(), "default", set(3));
@@ -51,8 +51,8 @@ fn recreated_stateful_set_adopts_orphans() {
         let pod = all_pods.iter().find(|pod| *pod.uid == *uid).unwrap();
         pod.controller().is_some_and(|owner| owner.uid == new)
     };
-    assert!(before.iter().all(|uid| is_adopted(uid)), "the same pods go on");
-    assert_eq!(all_pods.len(), 4, "a third one was made");
+    assert!(before.iter().all(|uid| is_adopted(uid)), "existing pods are adopted");
+    assert_eq!(all_pods.len(), 4, "a third replica was created");
     assert!(cluster.snapshot.get(pods(), &other).unwrap().controller().is_none());
     assert_eq!(cluster.snapshot.all(controller_revisions()).count(), 1);
 }
@@ -84,7 +84,7 @@ fn object_survives_until_last_owner_is_deleted() {
         assert_eq!(cluster.snapshot.all(services()).count(), 0, "{policy}");
         assert!(
             cluster.snapshot.get(config_maps(), &shared).is_none(),
-            "{policy}: nobody needs it"
+            "{policy}: no owner remains"
         );
     }
 }
@@ -99,7 +99,7 @@ fn pod_gc_converges_on_pod_with_finalizer() {
     cluster.run_until_idle();
     cluster.advance(Duration::from_secs(60));
     delete_first(&mut cluster, nodes(), "Background");
-    // Without end it would panic.
+    // Panics if the controller keeps writing.
     cluster.run_until_idle();
     assert!(cluster.snapshot.get(pods(), &key).unwrap().is_terminating);
     cluster.edit(pods(), &key, |pod| pod["metadata"]["finalizers"] = json!([]));
@@ -120,7 +120,7 @@ fn endpoints_can_precede_service() {
     assert_eq!(found["subsets"][0]["addresses"][0]["ip"], "192.0.2.1");
     delete_first(&mut cluster, services(), "Background");
     cluster.run_until_idle();
-    assert!(cluster.snapshot.get(endpoints(), &key).is_none(), "they go with it");
+    assert!(cluster.snapshot.get(endpoints(), &key).is_none(), "deleted with the Service");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn protects_volumes_and_claims_in_use() {
         [volumes(), claims()].map(|kind| cluster.snapshot.all(kind).count())
     };
     assert_eq!(remaining(&cluster), [1, 1]);
-    // Who comes after the deletion holds nothing.
+    // A pod created after the deletion does not block it.
     cluster.now.seconds += 10;
     let later = json!({ "metadata": { "name": "later" }, "spec": { "containers": [], "volumes": [mounted] } });
     cluster.create(pods(), "default", later);

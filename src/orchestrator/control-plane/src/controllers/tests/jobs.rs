@@ -1,4 +1,4 @@
-//! Jobs: done as often as wanted, or given up.
+//! Tests for the Job and CronJob controllers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ enum Step {
     Reconcile(usize),
     Succeeded(usize),
     Failed(usize),
-    /// Somebody deletes a pod, whatever has become of it.
+    /// Deletes a pod in any phase.
     Deleted(usize),
     Wait(u64),
     Restart,
@@ -55,7 +55,7 @@ proptest! {
                 "spec": { "restartPolicy": "Never", "containers": [{ "name": "c", "image": "i" }] },
             } },
         }));
-        // By uid, whether it succeeded. Pods that are deleted are remembered.
+        // Whether each finished pod succeeded, by UID. Includes deleted pods.
         let mut finished = BTreeMap::<String, bool>::new();
         let count = |finished: &BTreeMap<String, bool>, outcome| finished.values().filter(|entry| **entry == outcome).count();
         for step in steps {
@@ -141,7 +141,7 @@ fn indexed_job_sets_hostnames_and_reports_progress() {
     });
     let key =
         cluster.create(jobs(), "default", json!({ "metadata": { "name": "j" }, "spec": spec }));
-    // The events of the next decision.
+    // Runs one reconcile and returns its Events.
     let next_events = |cluster: &mut TestCluster| {
         let (_, plan) = cluster.reconcile_next(0).unwrap();
         plan.writes.into_iter().for_each(|write| cluster.write(write).unwrap());
@@ -165,7 +165,7 @@ fn indexed_job_sets_hostnames_and_reports_progress() {
         let job = cluster.snapshot.get(jobs(), &key).unwrap().value();
         items(&job, "status.conditions").map(|entry| text(entry, "type").to_owned()).collect()
     };
-    assert_eq!(types(&cluster), ["Suspended", "FailureTarget"], "a pod is on its way out");
+    assert_eq!(types(&cluster), ["Suspended", "FailureTarget"], "a pod is still terminating");
     cluster.force_delete_pod(&last.key);
     cluster.run_until_idle();
     assert_eq!(types(&cluster), ["Suspended", "FailureTarget", "Failed"]);
@@ -245,17 +245,17 @@ fn legacy_job_does_not_rerun_pods() {
         .write(Write::Update { resource: jobs(), subresource: Subresource::Status, object: old })
         .unwrap();
     let job_pods = cluster.pods();
-    // It ends while the new leader begins.
+    // The pod finishes before the new leader's first reconcile.
     cluster.finish_pod(&job_pods[0].key, "Succeeded");
     cluster.run_until_idle();
     cluster.finish_pod(&job_pods[1].key, "Succeeded");
     cluster.run_until_idle();
     let job = cluster.snapshot.get(jobs(), &key).unwrap().value();
     assert!(is_condition_true(&job, "Complete") && job["status"]["succeeded"] == 2, "{job}");
-    assert_eq!(cluster.pods().len(), 2, "nothing was done again");
+    assert_eq!(cluster.pods().len(), 2, "no pod was recreated");
 }
 
-/// Ends a pod with the exit code of its only container.
+/// Fails a pod with the given exit code in its only container.
 fn fail_pod(cluster: &mut TestCluster, key: &Key, code: i64) {
     let mut pod = cluster.snapshot.get(pods(), key).unwrap().value();
     let finished = json!({ "name": "c", "state": { "terminated": { "exitCode": code } } });
@@ -287,7 +287,11 @@ fn applies_pod_failure_policy() {
         cluster.run_until_idle();
     }
     let state = |cluster: &TestCluster| cluster.snapshot.get(jobs(), &key).unwrap().value();
-    assert_eq!(state(&cluster)["status"]["failed"], Value::Null, "nobody is blamed");
+    assert_eq!(
+        state(&cluster)["status"]["failed"],
+        Value::Null,
+        "ignored failures are not counted"
+    );
     let pod = active(&cluster)[0].key.clone();
     fail_pod(&mut cluster, &pod, 42);
     let job = state(&cluster);
@@ -356,7 +360,7 @@ fn suspend_fails_no_index() {
         cluster.run_until_idle();
     }
     let remaining = cluster.pods();
-    assert!(remaining.iter().any(|pod| pod.is_terminating), "they take their time");
+    assert!(remaining.iter().any(|pod| pod.is_terminating), "pods terminate gracefully");
     remaining
         .iter()
         .filter(|pod| pod.is_terminating)

@@ -1,4 +1,4 @@
-//! Smaller controllers, each with what it is there for.
+//! Tests for the remaining controllers.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::{
     runtime::controller::Controller,
 };
 
-/// Everything that is said until all controllers are content.
+/// Reconciles until the queue is empty and returns all recorded Events.
 fn drain_events(cluster: &mut TestCluster) -> String {
     let mut events = String::new();
     while let Some((_, plan)) = cluster.reconcile_next(0) {
@@ -68,12 +68,12 @@ fn honors_claim_retention_policy() {
     }
 }
 
-/// The life of nodes, where every center answers.
+/// Returns a node lifecycle controller for which every center is reachable.
 fn node_controller() -> Box<dyn Controller> {
     Box::new(NodeLifecycleController(Box::new(|_| false)))
 }
 
-/// A heartbeat of a node.
+/// Renews a node's Lease.
 fn heartbeat(cluster: &mut TestCluster, name: &str) {
     let key = Key::new("kube-node-lease", name);
     if cluster.snapshot.get(leases(), &key).is_none() {
@@ -84,7 +84,7 @@ fn heartbeat(cluster: &mut TestCluster, name: &str) {
     cluster.run_until_idle();
 }
 
-/// A pod that is bound to a node, with the patience that all pods are given.
+/// Creates a pod bound to `node`, with the default tolerations.
 fn bound_pod(cluster: &mut TestCluster, name: &str, node: &str) -> Key {
     let tolerations = ["not-ready", "unreachable"].map(|key| {
         let key = format!("node.kubernetes.io/{key}");
@@ -103,12 +103,12 @@ fn node_survives_leader_change_and_clock_jump() {
         let node = cluster.snapshot.get(nodes(), &key).unwrap().value();
         items(&node, "spec.taints").any(|entry| entry["key"] == "node.kubernetes.io/unreachable")
     };
-    // The wall clock has moved on, this process has not: the machine slept.
+    // Simulate a system suspend: the wall clock advances, but the monotonic clock does not.
     cluster.now.seconds += 8 * 3600;
     cluster.restart();
     cluster.run_until_idle();
     assert!(!is_unreachable(&cluster));
-    // Whoever leads now has seen the last heartbeat, too, and counts from there.
+    // A new leader also observed the last heartbeat and measures from there.
     cluster.advance(Duration::from_secs(30));
     cluster.restart();
     cluster.run_until_idle();
@@ -122,7 +122,7 @@ fn node_survives_leader_change_and_clock_jump() {
     cluster.advance(Duration::from_secs(11));
     cluster.run_until_idle();
     assert!(is_unreachable(&cluster));
-    assert!(!is_ready(&cluster), "services do not wait until it is evicted");
+    assert!(!is_ready(&cluster), "marked not ready before eviction");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn evicts_immediately_from_lost_center() {
     };
     cluster.advance(Duration::from_secs(39));
     cluster.run_until_idle();
-    assert!(terminating(&cluster).is_empty(), "heartbeats are lost now and then");
+    assert!(terminating(&cluster).is_empty(), "still within the grace period");
     cluster.advance(Duration::from_secs(2));
     cluster.run_until_idle();
     assert_eq!(terminating(&cluster), ["lost"]);
@@ -148,7 +148,7 @@ fn evicts_immediately_from_lost_center() {
     assert_eq!(terminating(&cluster), ["lost", "well"]);
 }
 
-/// A node in a center.
+/// Creates a node in `center`.
 fn node_in(cluster: &mut TestCluster, name: &str, center: &str) {
     let key = node(cluster, name, json!([]));
     cluster.edit(nodes(), &key, |node| {
@@ -236,7 +236,7 @@ fn parallel_stateful_set_updates_one_pod_at_a_time() {
     for _ in 0..20 {
         cluster.run_until_idle();
         let ready = super::ready(&cluster);
-        assert!(ready >= 2, "{ready} are left");
+        assert!(ready >= 2, "only {ready} pods are ready");
         let Some(pod) = cluster.pods().into_iter().find(|pod| pod.is_terminating) else {
             let Some(new) = cluster.pods().into_iter().find(|pod| !pod.pod().is_ready) else {
                 break;

@@ -1,4 +1,4 @@
-//! A controller run by the manager, over a registry and a store that is a map.
+//! Tests a controller with the real manager and registry on an in-memory store.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ use crate::{
 
 type Pairs = BTreeMap<Vec<u8>, KeyValue>;
 
-/// Keys at a revision; what changes is in the cache at once.
+/// An in-memory store that updates the watch cache synchronously.
 #[derive(Debug, Default)]
 struct MapStore {
     state: Mutex<(Revision, Pairs)>,
@@ -95,7 +95,7 @@ impl Store for MapStore {
     }
 }
 
-/// Waits until the objects of the cluster are as they should be.
+/// Waits until `predicate` holds for the cache.
 async fn wait_until(
     cache: &WatchCache,
     description: &str,
@@ -139,13 +139,13 @@ async fn replica_set_reports_and_recovers_from_rejected_pods() {
                 && text(event, "message")
                     .starts_with("Error creating: pods \"s-\" is forbidden: error looking up")
         };
-        wait_until(&cache, "the refusal is told", |cache| {
+        wait_until(&cache, "the rejection is reported", |cache| {
             let events = cache.objects(events(), "default");
             has_failed(cache) && events.iter().any(|event| is_failed_create(&event.value()))
         })
         .await;
         registry.create(service_accounts(), "default", meta("robot"), false).await.unwrap();
-        wait_until(&cache, "the pods come", |cache| {
+        wait_until(&cache, "the pods are created", |cache| {
             cache.objects(pods(), "default").len() == 2 && !has_failed(cache)
         })
         .await;

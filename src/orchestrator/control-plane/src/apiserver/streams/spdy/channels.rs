@@ -1,5 +1,5 @@
-//! The channels of a command over SPDY, as clients ask for them that know no websockets or failed with one: a stream for
-//! each, named by a header.
+//! Exec and attach over SPDY, the fallback for clients that cannot use websockets. Each channel is
+//! a stream identified by its `streamtype` header.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,9 +18,9 @@ use crate::apiserver::{
     },
 };
 
-/// Time for a client to open all of its streams.
+/// How long a client may take to open all of its streams.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a client to close its end.
+/// How long to wait for the client to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn channel_of(headers: &BTreeMap<String, String>) -> Option<u32> {
@@ -34,7 +34,7 @@ fn channel_of(headers: &BTreeMap<String, String>) -> Option<u32> {
     })
 }
 
-/// Carries `expected` channels until there is no more to tell the client, or it has gone.
+/// Relays `expected` channels until `outbound` is closed or the client disconnects.
 pub(in crate::apiserver::streams) async fn relay(
     io: Box<dyn Duplex>,
     expected: usize,
@@ -66,7 +66,7 @@ pub(in crate::apiserver::streams) async fn relay(
             if let Some(channel) =
                 channels.get(&stream).filter(|channel| [STDIN, RESIZE].contains(channel))
             {
-                // Nobody may want it any more, while there is still something to tell.
+                // The receiver may be dropped while output is still pending.
                 let _ = inbound.send((*channel, chunk)).await;
             }
         }
@@ -90,6 +90,7 @@ pub(in crate::apiserver::streams) async fn relay(
         () = sending => return,
         _ = write(write_half, reply_rx, chunk_rx) => {}
     }
-    // Closed while the client still sends, the connection could take our last words with it.
+    // Drain the input: closing with unread data could reset the connection and lose the final
+    // output.
     let _ = timeout(CLOSE_TIMEOUT, reading).await;
 }
