@@ -8,7 +8,7 @@ python=target/tools/conda/bin/python
 [ -x $python ] || python3 -m venv target/tools/conda
 $python -m pip --quiet --disable-pip-version-check install 'py-rattler==0.28.0'
 $python - "$@" <<'INSTALL'
-import asyncio, sys
+import asyncio, os, sys
 import rattler
 
 async def install(spec, prefix):
@@ -16,4 +16,6 @@ async def install(spec, prefix):
     await rattler.install(records, prefix)
 
 asyncio.run(install(*sys.argv[1:]))
+# Skip interpreter finalization, which races with rattler's threads and can crash.
+os._exit(0)
 INSTALL
