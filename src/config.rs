@@ -14,6 +14,7 @@
 mod auth_token;
 mod cluster;
 mod compaction;
+#[cfg(feature = "dns-discovery")]
 pub mod discovery;
 pub mod duration;
 mod log;

@@ -1,10 +1,10 @@
 //! Write durability levels, shared by the client API, the configuration and the wire protocols.
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The replicas that must persist a write before it is acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "cli", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
     /// A majority of the voters.
@@ -19,7 +19,8 @@ pub enum Durability {
 }
 
 /// How site-durable writes behave while the remote site is unavailable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "cli", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum WhenSiteLost {
     /// Writes fail. Once the alarm is raised, they are rejected before being applied.

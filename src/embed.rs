@@ -2,6 +2,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, thread::JoinHandle};
 
+#[cfg(feature = "kubernetes")]
 use tripod_control_plane::{
     registry::Registry,
     runtime::controller::{Controller, ControllerFactory},
@@ -19,6 +20,7 @@ use crate::{
 pub struct Builder {
     config: Config,
     in_memory: bool,
+    #[cfg(feature = "kubernetes")]
     controllers: Vec<ControllerFactory>,
 }
 
@@ -36,6 +38,7 @@ impl std::fmt::Debug for Builder {
 pub struct Tripod {
     member: Member,
     client: Client,
+    #[cfg(feature = "kubernetes")]
     registry: Option<Registry>,
     /// Delivers the client's responses and watch events.
     client_thread: JoinHandle<()>,
@@ -54,7 +57,12 @@ impl Tripod {
             listen_peer_urls: Urls::default(),
             ..Config::default()
         };
-        Builder { config, in_memory: false, controllers: Vec::new() }
+        Builder {
+            config,
+            in_memory: false,
+            #[cfg(feature = "kubernetes")]
+            controllers: Vec::new(),
+        }
     }
 
     /// Returns the in-process client, which is cheap to clone.
@@ -66,12 +74,14 @@ impl Tripod {
     /// Returns the registry for reading, writing and watching Kubernetes objects, or `None` unless
     /// [`Builder::orchestrator`] was called.
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn registry(&self) -> Option<&Registry> {
         self.registry.as_ref()
     }
 
     /// Returns the address of the Kubernetes API, if it is enabled.
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn kubernetes_addr(&self) -> Option<std::net::SocketAddr> {
         self.member.kubernetes_addr()
     }
@@ -166,6 +176,7 @@ impl Builder {
     /// Enables the orchestrator and serves the Kubernetes API on `listen` (`HOST:PORT`; port 0
     /// picks a free port).
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn orchestrator(mut self, listen: impl Into<String>) -> Self {
         self.config.orchestrator.listen = listen.into();
         self
@@ -176,6 +187,7 @@ impl Builder {
     /// Controllers run on the leader, and `factory` is called each time this member becomes the
     /// leader, so add the controller on every member.
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn controller<C: Controller + 'static>(
         mut self,
         factory: impl Fn() -> C + Send + Sync + 'static,
@@ -197,7 +209,9 @@ impl Builder {
     /// # Errors
     /// Returns [`StartError`] if the configuration is invalid or the member fails to start.
     pub async fn start(mut self) -> Result<Tripod, StartError> {
+        #[cfg(feature = "kubernetes")]
         let kubernetes = self.config.orchestrator.listen.clone();
+        #[cfg(feature = "kubernetes")]
         if kubernetes.is_empty() && !self.controllers.is_empty() {
             let reason =
                 "controllers require the orchestrator; enable it with Builder::orchestrator";
@@ -214,9 +228,14 @@ impl Builder {
         }
         self.config.complete();
         let engine = if self.in_memory { EngineKind::Memory } else { EngineKind::Disk };
-        let dependencies =
-            Dependencies { engine, controllers: self.controllers, ..Dependencies::default() };
+        let dependencies = Dependencies {
+            engine,
+            #[cfg(feature = "kubernetes")]
+            controllers: self.controllers,
+            ..Dependencies::default()
+        };
         let member = Member::start_with(self.config, dependencies).await?;
+        #[cfg(feature = "kubernetes")]
         if !kubernetes.is_empty() && member.kubernetes_addr().is_none() {
             member.shutdown().await;
             let reason = format!(
@@ -226,11 +245,20 @@ impl Builder {
         }
         match member.client().spawn_thread() {
             Ok((client, client_thread)) => {
+                #[cfg(feature = "kubernetes")]
                 let registry = member.registry(&client);
+                #[cfg(feature = "kubernetes")]
                 if let Some(registry) = &registry {
                     registry.wait_for_bootstrap().await;
                 }
-                Ok(Tripod { member, client, registry, client_thread, temp_dir })
+                Ok(Tripod {
+                    member,
+                    client,
+                    #[cfg(feature = "kubernetes")]
+                    registry,
+                    client_thread,
+                    temp_dir,
+                })
             }
             Err(source) => {
                 member.shutdown().await;

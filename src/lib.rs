@@ -1,6 +1,7 @@
 //! Tripod: an embedded, etcd-compatible key-value store on Raft.
 
 pub mod auth;
+#[cfg(feature = "cli")]
 pub mod bench;
 pub mod centers;
 pub mod client;
@@ -21,5 +22,6 @@ struct Readme;
 pub use client::Client;
 pub use durability::{Durability, WhenSiteLost};
 pub use embed::{Builder, Tripod};
+#[cfg(feature = "kubernetes")]
 pub use tripod_control_plane as orchestrator;
 pub use tripod_raft::Error as RaftError;

@@ -8,6 +8,8 @@ mod clients;
 mod compactor;
 mod corruption;
 mod dirs;
+#[cfg(feature = "dns-discovery")]
+mod discovery;
 mod error;
 mod guard;
 mod health;
@@ -17,6 +19,7 @@ mod initial_cluster;
 mod join;
 mod leadership;
 mod observe;
+#[cfg(feature = "kubernetes")]
 mod orchestrator;
 mod peers;
 mod publish;
@@ -32,10 +35,12 @@ pub use corruption::Mismatch;
 pub use error::StartError;
 use guard::RaftGuard;
 pub use join::JoinError;
+#[cfg(feature = "kubernetes")]
 pub use orchestrator::kubeconfig_path;
 use publish::publish;
 use startup::StartingMember;
 use tokio::sync::watch;
+#[cfg(feature = "kubernetes")]
 use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
 use tripod_raft::RaftNode;
 pub use tripod_raft::{Platform, SystemPlatform};
@@ -80,6 +85,7 @@ pub struct Dependencies {
     /// file system.
     pub platform: Arc<dyn Platform>,
     /// Custom controllers that run alongside the built-in ones.
+    #[cfg(feature = "kubernetes")]
     pub controllers: Vec<ControllerFactory>,
 }
 
@@ -88,6 +94,7 @@ impl Default for Dependencies {
         Self {
             engine: EngineKind::Disk,
             platform: Arc::new(SystemPlatform),
+            #[cfg(feature = "kubernetes")]
             controllers: Vec::new(),
         }
     }
@@ -103,6 +110,7 @@ pub struct Member {
     frontends: Vec<FrontendHandle>,
     client_addrs: Vec<SocketAddr>,
     metrics_addrs: Vec<SocketAddr>,
+    #[cfg(feature = "kubernetes")]
     orchestrator: Option<orchestrator::OrchestratorHandle>,
     /// Centers in leader preference order.
     leader_preference: Vec<String>,
@@ -131,10 +139,11 @@ impl Member {
     /// # Errors
     /// See [`Member::start`].
     pub async fn start_with(
-        mut config: Config,
+        config: Config,
         dependencies: Dependencies,
     ) -> Result<Self, StartError> {
-        let Dependencies { engine, platform, controllers } = dependencies;
+        let Dependencies { engine, platform, .. } = dependencies;
+        check_features(&config)?;
         // An embedding application may have skipped validation. Never serve with incomplete
         // settings.
         config.validate_tls()?;
@@ -142,9 +151,12 @@ impl Member {
         let frontend = bind_clients(&config)?;
         let tls = security::peer_tls(&config)?;
         let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
-        if !config.discovery_srv.is_empty() {
-            config.initial_cluster = initial_cluster::discover(&config).await?;
-        }
+        #[cfg(feature = "dns-discovery")]
+        let config = if config.discovery_srv.is_empty() {
+            config
+        } else {
+            Config { initial_cluster: discovery::discover(&config).await?, ..config }
+        };
         let member_dir = config.data_dir.join(MEMBER_DIR);
         let (task_config, dir, task_platform) =
             (config.clone(), member_dir.clone(), Arc::clone(&platform));
@@ -198,17 +210,29 @@ impl Member {
             member.shutdown().await;
             return Err(error);
         }
-        let mut member = member.serve_clients(&config, frontend)?;
+        let member = member.serve_clients(&config, frontend)?;
+        #[cfg(feature = "kubernetes")]
+        let member = member.start_orchestrator(&config, dependencies.controllers).await?;
+        Ok(member)
+    }
+
+    /// Starts the orchestrator if it is configured. Shuts the member down on failure.
+    #[cfg(feature = "kubernetes")]
+    async fn start_orchestrator(
+        mut self,
+        config: &Config,
+        controllers: Vec<ControllerFactory>,
+    ) -> Result<Self, StartError> {
         if !config.orchestrator.listen.is_empty() {
-            match Box::pin(orchestrator::start(&member.client, &config, controllers)).await {
-                Ok(started) => member.orchestrator = Some(started),
+            match Box::pin(orchestrator::start(&self.client, config, controllers)).await {
+                Ok(started) => self.orchestrator = Some(started),
                 Err(error) => {
-                    member.shutdown().await;
+                    self.shutdown().await;
                     return Err(error);
                 }
             }
         }
-        Ok(member)
+        Ok(self)
     }
 
     /// Returns the in-process client.
@@ -245,6 +269,7 @@ impl Member {
     /// Returns the Kubernetes API address, or `None` if the orchestrator is disabled or its port
     /// was in use.
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn kubernetes_addr(&self) -> Option<SocketAddr> {
         self.orchestrator.as_ref()?.address()
     }
@@ -252,15 +277,17 @@ impl Member {
     /// Returns in-process access to Kubernetes objects through `client`, if the orchestrator is
     /// enabled.
     #[must_use]
+    #[cfg(feature = "kubernetes")]
     pub fn registry(&self, client: &Client) -> Option<Registry> {
         self.orchestrator.as_ref().map(|started| started.registry(client.clone()))
     }
 
     /// Stops serving requests and shuts down. All acknowledged writes are on disk.
     pub async fn shutdown(mut self) {
-        let orchestrator =
-            self.orchestrator.take().and_then(orchestrator::OrchestratorHandle::stop_serving);
-        self.frontends.extend(orchestrator);
+        #[cfg(feature = "kubernetes")]
+        if let Some(orchestrator) = self.orchestrator.take() {
+            self.frontends.extend(orchestrator.stop_serving());
+        }
         while let Some(frontend) = self.frontends.pop() {
             let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
             if let Ok(Err(error)) = joined {
@@ -352,6 +379,21 @@ fn thread_local_client(base: &Client) -> Client {
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());
     client
+}
+
+/// Rejects settings whose Cargo feature is disabled, instead of ignoring them.
+fn check_features(config: &Config) -> Result<(), StartError> {
+    if !cfg!(feature = "kubernetes") && !config.orchestrator.listen.is_empty() {
+        return Err(StartError::Unsupported(
+            "the orchestrator requires the `kubernetes` feature of the tripod crate",
+        ));
+    }
+    if !cfg!(feature = "dns-discovery") && !config.discovery_srv.is_empty() {
+        return Err(StartError::Unsupported(
+            "discovery-srv requires the `dns-discovery` feature of the tripod crate",
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

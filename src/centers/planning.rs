@@ -15,8 +15,11 @@
 //! A *site* is a city, and a *center* is a data center in a site.
 
 pub mod demotion;
+#[cfg(feature = "cli")]
 pub mod deploy;
 pub mod durability;
+#[cfg(feature = "cli")]
 pub mod manifest;
+#[cfg(feature = "cli")]
 pub mod plan;
 pub mod preference;

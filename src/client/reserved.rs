@@ -8,7 +8,6 @@
 //! Membership and user management are not protected, so an anonymous caller that can reach the
 //! client port can still add a member or user. Require client certificates on untrusted networks.
 
-use tripod_control_plane::{ca, store::ROOT};
 use tripod_storage::{
     LeaseId,
     auth::{AccessRequest, Caller},
@@ -17,6 +16,10 @@ use tripod_storage::{
 
 /// Key prefix of Kubernetes Secrets.
 const SECRETS: &str = "/registry/secrets/";
+/// Key prefix of all Kubernetes objects.
+const ROOT: &str = "/registry/";
+/// Key that holds the cluster CA and the token signing key.
+const CA_KEY: &str = "/registry/tripod.io/authority";
 
 /// Returns whether the caller is authenticated. Authorization is checked separately.
 pub(super) fn is_authenticated(caller: &Caller) -> bool {
@@ -77,8 +80,7 @@ fn is_restricted_txn(txn: &Txn) -> bool {
 }
 
 fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
-    overlaps(key, range_end, SECRETS.as_bytes())
-        || overlaps(key, range_end, ca::STORAGE_KEY.as_bytes())
+    overlaps(key, range_end, SECRETS.as_bytes()) || overlaps(key, range_end, CA_KEY.as_bytes())
 }
 
 /// Returns whether the etcd-style range contains any key that starts with `prefix`.
@@ -205,5 +207,12 @@ mod tests {
             let expected = keys.iter().filter(in_range).any(|candidate| candidate.starts_with(prefix));
             prop_assert_eq!(overlaps(key.as_bytes(), end.as_bytes(), prefix.as_bytes()), expected);
         }
+    }
+
+    #[cfg(feature = "kubernetes")]
+    #[test]
+    fn reserved_keys_match_the_control_plane() {
+        assert_eq!(ROOT, tripod_control_plane::store::ROOT);
+        assert_eq!(CA_KEY, tripod_control_plane::ca::STORAGE_KEY);
     }
 }

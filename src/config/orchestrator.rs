@@ -2,8 +2,8 @@
 
 use std::{net::ToSocketAddrs as _, time::Duration};
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use tripod_control_plane::settings::{Settings, Subnet};
 
 use super::AutoCompaction;
 
@@ -26,11 +26,10 @@ pub struct Orchestrator {
 
 impl Default for Orchestrator {
     fn default() -> Self {
-        let Settings { pods, services, .. } = Settings::default();
         Self {
             listen: String::new(),
-            pod_network: pods.to_string(),
-            service_network: services.to_string(),
+            pod_network: "10.244.0.0/16".to_owned(),
+            service_network: "10.96.0.0/16".to_owned(),
             sim_nodes: 0,
             is_demo: false,
         }
@@ -43,28 +42,30 @@ const DEFAULT_RETENTION: Duration = Duration::from_secs(5 * 60);
 const SIM_NODES_MAX: u32 = 5000;
 
 impl Orchestrator {
-    /// Builds the cluster network settings.
+    /// Returns the pod CIDR and the Service CIDR.
     ///
     /// # Errors
     /// Returns an error message if a CIDR is invalid, too small or overlaps the other.
-    pub fn settings(&self) -> Result<Settings, String> {
+    pub(crate) fn networks(&self) -> Result<(Ipv4Net, Ipv4Net), String> {
         let subnet = |flag: &str, text: &str| {
-            text.parse::<Subnet>().map_err(|error| format!("--{flag}: {error}"))
+            text.parse::<Ipv4Net>()
+                .map(|cidr| cidr.trunc())
+                .map_err(|_| format!("--{flag}: {text:?} is not an IPv4 CIDR such as 10.96.0.0/16"))
         };
         let pods = subnet("pod-network", &self.pod_network)?;
         let services = subnet("service-network", &self.service_network)?;
-        if pods.overlaps(services) {
+        if pods.contains(&services) || services.contains(&pods) {
             return Err(format!(
                 "--pod-network {pods} and --service-network {services} overlap; use disjoint ranges"
             ));
         }
-        if services.size() < 256 || pods.size() < 256 {
+        if services.prefix_len() > 24 || pods.prefix_len() > 24 {
             return Err(
                 "--pod-network and --service-network need at least 256 addresses each (a /24)"
                     .to_owned(),
             );
         }
-        Ok(Settings { pods, services, ..Settings::default() })
+        Ok((pods, services))
     }
 
     /// Returns the default compaction policy if the API is enabled. Clients need some history to
@@ -75,7 +76,7 @@ impl Orchestrator {
 
     /// Validates the settings.
     pub(super) fn validate(&self) -> Result<(), String> {
-        self.settings()?;
+        self.networks()?;
         if !self.listen.is_empty() && self.listen.to_socket_addrs().is_err() {
             return Err(format!(
                 "invalid --orchestrator-listen {:?}: expected HOST:PORT, e.g. 0.0.0.0:6443",

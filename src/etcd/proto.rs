@@ -1,6 +1,7 @@
 //! etcd's protobuf messages and gRPC clients, generated at build time and shared by the server, the
 //! CLI and the load generator.
 
+#[cfg(feature = "grpc-client")]
 pub mod unary;
 
 /// Defines a module for each protobuf package.
@@ -9,7 +10,7 @@ macro_rules! packages {
         $(#[$doc])*
         #[allow(missing_docs, clippy::all, unreachable_pub, reason = "generated")]
         pub mod $module {
-            tonic::include_proto!($package);
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));
         }
     )*};
 }

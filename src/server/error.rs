@@ -5,7 +5,7 @@ use std::{io, path::PathBuf};
 use super::{corruption::Mismatch, join::JoinError};
 use crate::{
     auth::KeyError,
-    config::{ConfigError, discovery},
+    config::ConfigError,
     net::{frontend, tls},
 };
 
@@ -36,7 +36,8 @@ pub enum StartError {
     },
     /// DNS discovery failed.
     #[error(transparent)]
-    Discovery(#[from] discovery::Error),
+    #[cfg(feature = "dns-discovery")]
+    Discovery(#[from] crate::config::discovery::Error),
     /// The member cannot join or bootstrap the cluster.
     #[error(transparent)]
     Join(#[from] JoinError),

@@ -133,12 +133,12 @@ pub(super) async fn start(
     let address = address
         .ok_or_else(|| start_error("listen for the Kubernetes API", "the host has no address"))?;
     let env: Arc<dyn Environment> = Arc::new(SystemEnvironment);
-    let settings = Arc::new(
-        config
-            .orchestrator
-            .settings()
-            .map_err(|reason| start_error("parse the network settings", reason))?,
-    );
+    let (pods, services) = config
+        .orchestrator
+        .networks()
+        .map_err(|reason| start_error("parse the network settings", reason))?;
+    let settings =
+        Arc::new(Settings { pods: pods.into(), services: services.into(), ..Settings::default() });
     let client = &client.internal();
     let store = StoreClient::new(client.clone());
     let ca = store::load_or_create_ca(&store, env.now())

@@ -161,6 +161,7 @@ impl StartingMember {
             frontends: Vec::new(),
             client_addrs: Vec::new(),
             metrics_addrs: Vec::new(),
+            #[cfg(feature = "kubernetes")]
             orchestrator: None,
             leader_preference: config.leader_preference.clone(),
             failed,

@@ -2,7 +2,7 @@
 //!
 //! It writes to `OUT_DIR`:
 //! - prost messages with `Bytes` fields;
-//! - tonic clients for the CLI and tests (the server has its own HTTP/2 front end);
+//! - tonic clients with the `grpc-client` feature (the server has its own HTTP/2 front end);
 //! - `unary.rs`, which maps each request type to its method;
 //! - `descriptors.bin`, from which the JSON gateway builds its field tables.
 
@@ -39,12 +39,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(PROTO_FILES, [PROTO_DIR])?;
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     fs::write(out_dir.join("unary.rs"), unary_methods(&descriptors))?;
-    tonic_prost_build::configure()
-        .bytes(".")
-        .build_server(false)
-        // Messages with a password or token get a handwritten `Debug` that redacts it.
-        .skip_debug(WITH_SECRET)
-        .compile_fds(descriptors)?;
+    let mut config = prost_build::Config::new();
+    // Messages with a password or token get a handwritten `Debug` that redacts it.
+    config.bytes(["."]).skip_debug(WITH_SECRET);
+    #[cfg(feature = "grpc-client")]
+    config
+        .service_generator(tonic_prost_build::configure().build_server(false).service_generator());
+    config.compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -5,25 +5,32 @@
 //! when they become idle ([`IdleTracker`]).
 
 /// The allocator for a binary to declare as its `#[global_allocator]`.
+#[cfg(feature = "mimalloc")]
 pub use mimalloc::MiMalloc as Allocator;
 
 /// Releases the unused memory of the calling thread's heap to the OS. Can take a few milliseconds.
 /// Has no effect if the process uses another allocator.
-#[expect(unsafe_code, reason = "the allocator is written in C")]
 pub fn release_memory() {
+    #[cfg(feature = "mimalloc")]
+    #[expect(unsafe_code, reason = "the allocator is written in C")]
     // SAFETY: takes a flag and no pointer, and may be called by any thread at any time.
-    unsafe { libmimalloc_sys::mi_collect(true) }
+    unsafe {
+        libmimalloc_sys::mi_collect(true);
+    }
 }
 
 /// Milliseconds the allocator waits before it releases an unused page.
+#[cfg(feature = "mimalloc")]
 const PURGE_DELAY_MS: std::ffi::c_long = 1_000;
 /// `mi_option_purge_delay`, which the bindings do not export. Source: `mimalloc.h`, version 2.
+#[cfg(feature = "mimalloc")]
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 
 /// Keeps freed pages for one second instead of the default 10 ms. A busy member reuses them within
 /// that time, and remapping a page costs a page fault and interrupts the other CPUs. Call this at
 /// startup. Has no effect unless the process uses [`Allocator`].
 #[expect(unsafe_code, reason = "the allocator is written in C")]
+#[cfg(feature = "mimalloc")]
 pub fn set_purge_delay() {
     // SAFETY: sets a valid option to an integer. The option table is not locked, but a concurrent
     // word-sized read sees either the old or the new value, and both are valid.
@@ -56,6 +63,7 @@ impl IdleTracker {
 }
 
 #[cfg(test)]
+#[cfg(feature = "mimalloc")]
 mod tests {
     use super::*;
 

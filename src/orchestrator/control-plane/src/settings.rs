@@ -71,6 +71,12 @@ pub struct Subnet(Ipv4Net);
 #[error("{0:?} is not an IPv4 CIDR such as 10.96.0.0/16")]
 pub struct ParseSubnetError(String);
 
+impl From<Ipv4Net> for Subnet {
+    fn from(network: Ipv4Net) -> Self {
+        Self(network.trunc())
+    }
+}
+
 impl FromStr for Subnet {
     type Err = ParseSubnetError;
 
@@ -103,12 +109,6 @@ impl Subnet {
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
         self.0.contains(&address)
-    }
-
-    /// Returns whether the two subnets share any address.
-    #[must_use]
-    pub fn overlaps(self, other: Self) -> bool {
-        self.0.contains(&other.0) || other.0.contains(&self.0)
     }
 
     /// Returns the subnet at `index` when split by `prefix_len`, or `None` if it is out of range.
@@ -190,8 +190,6 @@ pub(crate) mod tests {
             pods.contains(Ipv4Addr::new(10, 244, 9, 9))
                 && !pods.contains(Ipv4Addr::new(10, 245, 0, 0))
         );
-        assert!(pods.overlaps("10.0.0.0/8".parse().unwrap()));
-        assert!(!pods.overlaps("10.96.0.0/16".parse().unwrap()));
         assert!("10.0.0.0".parse::<Subnet>().is_err() && "10.0.0.0/33".parse::<Subnet>().is_err());
     }
 
