@@ -12,6 +12,7 @@
 //! - a run with failed requests or incorrect values is flagged and never reported as clean.
 
 mod certificates;
+mod chart;
 mod environment;
 mod etcd;
 mod report;

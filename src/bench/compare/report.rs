@@ -358,7 +358,7 @@ fn format_number(value: Option<f64>, digits: usize) -> String {
     value.filter(|v| v.is_finite()).map_or("-".into(), |v| format!("{v:.digits$}"))
 }
 
-fn value_name(value: impl clap::ValueEnum) -> String {
+pub(super) fn value_name(value: impl clap::ValueEnum) -> String {
     value.to_possible_value().map(|v| v.get_name().to_owned()).unwrap_or_default()
 }
 

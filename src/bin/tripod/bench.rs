@@ -145,6 +145,9 @@ pub(crate) struct CompareArgs {
     /// Also write the JSON report to this file
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Write an SVG chart of the throughput results to this file
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
 }
 
 /// Maximum number of rounds in a comparison.
@@ -216,6 +219,10 @@ fn run_compare(args: &CompareArgs) -> anyhow::Result<()> {
         fs::write(path, &json).with_context(|| format!("cannot write {}", path.display()))?;
     }
     output::print_line(&if args.json { json } else { report.to_text() });
+    if let Some(path) = &args.chart {
+        fs::write(path, report.to_svg())
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
     let faults = report.faults();
     if faults.is_empty() {
         Ok(())
