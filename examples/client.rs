@@ -3,7 +3,7 @@
 //! Run with `cargo run --example client -- http://127.0.0.1:2379`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use tripod::etcd::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use tripod::proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {

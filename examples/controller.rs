@@ -7,11 +7,11 @@ use tripod::{
     Tripod,
     orchestrator::{
         cache::{Change, snapshot::Snapshot},
+        controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
         object::Key,
         objects::json,
         registry::Preconditions,
         resources::{deployments, services},
-        runtime::controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
         strategy::DeleteOptions,
     },
 };

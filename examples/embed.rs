@@ -3,22 +3,14 @@
 //! Run with `cargo run --example embed`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use tripod::{
-    Tripod,
-    client::watch::{WatchRequest, WatchUpdate},
-};
-use tripod_storage::command::{Compare, CompareTarget, Put, Txn, TxnOp};
+use tripod::{Compare, CompareResult, CompareTarget, Put, Tripod, Txn, WatchRequest, WatchUpdate};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let tripod = Tripod::builder().in_memory().start().await?;
     let client = tripod.client();
 
-    let mut watcher = client.watch(WatchRequest {
-        key: "greeting".into(),
-        prev_kv: true,
-        ..WatchRequest::default()
-    });
+    let mut watcher = client.watch(WatchRequest::key("greeting"));
 
     let revision = client.set("greeting", "hello").await?;
     println!("put at revision {revision}");
@@ -26,25 +18,14 @@ async fn main() -> anyhow::Result<()> {
     println!("get: {}", String::from_utf8_lossy(&kv.value));
 
     // Compare-and-swap: put only if the key has not changed since the read.
-    let txn = Txn {
-        compare: vec![Compare {
-            result: 0,
-            target: CompareTarget::Mod(kv.mod_revision),
-            key: "greeting".into(),
-            range_end: "".into(),
-        }],
-        success: vec![TxnOp::Put(Put {
-            key: "greeting".into(),
-            value: "hello again".into(),
-            ..Put::default()
-        })],
-        failure: vec![],
-    };
+    let txn = Txn::default()
+        .when(Compare::new("greeting", CompareResult::Equal, CompareTarget::Mod(kv.mod_revision)))
+        .and_then(Put::new("greeting", "hello again"));
     let (header, response) = client.txn(txn).await?;
     println!("transaction succeeded: {} at revision {}", response.succeeded, header.revision);
 
     let (_, (lease, ttl_s)) = client.lease_grant(0, 60).await?;
-    let put = Put { key: "session".into(), value: "me".into(), lease, ..Put::default() };
+    let put = Put { lease, ..Put::new("session", "me") };
     client.put(put).await?;
     client.lease_revoke(lease).await?;
     println!("lease of {ttl_s} s revoked, session: {:?}", client.get("session").await?);

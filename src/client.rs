@@ -113,6 +113,22 @@ pub type ClientResult<T> = Result<(Header, T), Error>;
 ///
 /// Get one from [`Tripod::client`](crate::Tripod::client). It is cheap to clone. See [`Error`] for
 /// how calls fail when the cluster is unavailable.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+/// # let client = tripod.client();
+/// client.set("users/alice", "admin").await?;
+/// client.set("users/bob", "viewer").await?;
+/// assert_eq!(client.list("users/").await?.kvs.len(), 2);
+/// assert!(client.delete("users/bob").await?);
+/// assert_eq!(client.get("users/bob").await?, None);
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Client {
     node: RaftNode,
@@ -193,6 +209,7 @@ impl Client {
 
     /// Returns this member's client statistics, summed over all threads.
     #[must_use]
+    #[doc(hidden)]
     pub fn stats(&self) -> ClientStats {
         self.metrics.read()
     }
@@ -244,6 +261,7 @@ impl Client {
 
     /// Returns a header with `revision` and the current term.
     #[must_use]
+    #[doc(hidden)]
     pub fn header(&self, revision: Revision) -> Header {
         header(&self.node, &self.identity, revision)
     }
@@ -255,6 +273,7 @@ impl Client {
 
     /// Returns a header with the store's current revision.
     #[must_use]
+    #[doc(hidden)]
     pub fn current_header(&self) -> Header {
         self.header(self.node.state().read().revision())
     }

@@ -15,7 +15,9 @@ mod auth_token;
 mod cluster;
 mod compaction;
 #[cfg(feature = "dns-discovery")]
+#[doc(hidden)]
 pub mod discovery;
+#[doc(hidden)]
 pub mod duration;
 mod log;
 pub(crate) mod member_id;
@@ -85,6 +87,24 @@ pub struct SocketOptions {
 }
 
 /// Configuration of one member.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let tripod = tripod::Tripod::builder()
+///     .in_memory()
+///     .configure(|config: &mut tripod::Config| {
+///         config.auto_compaction_retention = Some("1h".to_owned());
+///         config.max_txn_ops = 256;
+///     })
+///     .start()
+///     .await?;
+/// assert_eq!(tripod.client().limits().max_txn_ops, 256);
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {

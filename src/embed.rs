@@ -16,6 +16,22 @@ use crate::{
 
 /// Configures and starts a [`Tripod`]. Choose [`Builder::data_dir`] or [`Builder::in_memory`];
 /// everything else is optional.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// // Also serve etcdctl and curl, on a free port.
+/// let tripod = tripod::Tripod::builder()
+///     .in_memory()
+///     .client_urls("http://127.0.0.1:0".parse()?)
+///     .start()
+///     .await?;
+/// assert_ne!(tripod.client_addrs()[0].port(), 0);
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Builder {
     config: Config,
@@ -34,6 +50,24 @@ impl std::fmt::Debug for Builder {
 ///
 /// Stop it with [`Tripod::shutdown`]. Dropping it starts a shutdown without waiting for it.
 /// Acknowledged writes are on disk either way.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use tripod::Tripod;
+///
+/// let dir = tempfile::tempdir()?;
+/// let tripod = Tripod::builder().data_dir(dir.path()).start().await?;
+/// tripod.client().set("color", "blue").await?;
+/// tripod.shutdown().await?;
+///
+/// let restarted = Tripod::builder().data_dir(dir.path()).start().await?;
+/// assert!(restarted.client().get("color").await?.is_some());
+/// restarted.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Tripod {
     member: Member,
@@ -175,6 +209,21 @@ impl Builder {
 
     /// Enables the orchestrator and serves the Kubernetes API on `listen` (`HOST:PORT`; port 0
     /// picks a free port).
+    ///
+    /// # Examples
+    /// ```
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use tripod::{Tripod, orchestrator::{objects::json, resources::config_maps}};
+    ///
+    /// let tripod = Tripod::builder().in_memory().orchestrator("127.0.0.1:0").start().await?;
+    /// let registry = tripod.registry().expect("the orchestrator is enabled");
+    /// let config_map = json!({ "metadata": { "name": "shop" }, "data": { "color": "blue" } });
+    /// registry.create(config_maps(), "default", config_map, false).await?;
+    /// # tripod.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     #[cfg(feature = "kubernetes")]
     pub fn orchestrator(mut self, listen: impl Into<String>) -> Self {

@@ -4,13 +4,10 @@ use bytes::Bytes;
 use tripod_raft::Leadership;
 use tripod_storage::{
     KeyValue, Revision,
-    command::{Compare, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp, TxnOpResponse},
+    command::{Compare, CompareResult, CompareTarget, DeleteRange, Put, Range, Txn, TxnOpResponse},
 };
 
 use super::{Client, Error, prefix_end};
-
-/// etcd's `CompareResult::EQUAL`.
-const EQUAL: i32 = 0;
 
 /// Key-value pairs as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,7 +33,7 @@ impl Client {
     /// # Errors
     /// Same as [`Client::range`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let range = Range { key: key.into(), ..Range::default() };
+        let range = Range::key(key);
         Ok(self.range(range, false).await?.1.kvs.pop())
     }
 
@@ -59,7 +56,7 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Revision, Error> {
-        let put = Put { key: key.into(), value: value.into(), ..Put::default() };
+        let put = Put::new(key, value);
         Ok(self.put(put).await?.0.revision)
     }
 
@@ -71,17 +68,9 @@ impl Client {
     /// have been applied, so read the key before retrying.
     pub async fn put_if(&self, put: Put, mod_revision: Revision) -> Result<CasOutcome, Error> {
         let key = put.key.clone();
-        let unchanged = Compare {
-            result: EQUAL,
-            target: CompareTarget::Mod(mod_revision),
-            key: key.clone(),
-            range_end: Bytes::new(),
-        };
-        let txn = Txn {
-            compare: vec![unchanged],
-            success: vec![TxnOp::Put(put)],
-            failure: vec![TxnOp::Range(Range { key, ..Range::default() })],
-        };
+        let unchanged =
+            Compare::new(key.clone(), CompareResult::Equal, CompareTarget::Mod(mod_revision));
+        let txn = Txn::default().when(unchanged).and_then(put).or_else(Range::key(key));
         let (header, mut response) = self.txn(txn).await?;
         Ok(match response.responses.pop() {
             Some(TxnOpResponse::Range(mut current)) => CasOutcome::Conflict(current.kvs.pop()),
@@ -94,7 +83,7 @@ impl Client {
     /// # Errors
     /// Same as [`Client::delete_range`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
-        let delete = DeleteRange { key: key.into(), ..DeleteRange::default() };
+        let delete = DeleteRange::key(key);
         Ok(self.delete_range(delete).await?.1.deleted > 0)
     }
 

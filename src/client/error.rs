@@ -11,6 +11,21 @@ use crate::auth::TokenError;
 /// [`Timeout`](Self::Timeout), [`LeaderLost`](Self::LeaderLost),
 /// [`TooManyRequests`](Self::TooManyRequests) or [`Stopped`](Self::Stopped). A write that fails
 /// with `Timeout` or `LeaderLost` may still have been applied.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+/// # let client = tripod.client();
+/// use tripod::{Error, Put, Rejected};
+///
+/// let result = client.put(Put { lease: 42, ..Put::new("key", "value") }).await;
+/// assert_eq!(result, Err(Error::Rejected(Rejected::LeaseNotFound)));
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

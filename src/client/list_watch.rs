@@ -29,6 +29,24 @@ pub enum WatchEvent {
 }
 
 /// The stream returned by [`Client::list_watch`]. Dropping it cancels the watch.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+/// # let client = tripod.client();
+/// use tripod::WatchEvent;
+///
+/// client.set("jobs/1", "pending").await?;
+/// let mut jobs = client.list_watch("jobs/");
+/// assert!(matches!(jobs.next().await?, WatchEvent::Listing(listing) if listing.kvs.len() == 1));
+/// client.set("jobs/1", "done").await?;
+/// assert!(matches!(jobs.next().await?, WatchEvent::Events(_)));
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct ListWatcher {
     client: Client,

@@ -77,6 +77,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the caller is not authenticated, and [`Error::NoLeader`] if
     /// no leader is elected in time.
+    #[doc(hidden)]
     pub async fn overview(&self) -> ClientResult<Overview> {
         self.check_permission(&AccessRequest::Authenticated)?;
         let response =

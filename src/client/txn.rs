@@ -55,6 +55,7 @@ impl Client {
     ///
     /// # Errors
     /// Same as [`Client::txn`].
+    #[doc(hidden)]
     pub async fn txn_in_term(&self, txn: Txn, term: u64) -> ClientResult<TxnResponse> {
         validate::txn(&txn, self.limits.max_txn_ops)?;
         self.check_size(estimated_size(&txn))?;

@@ -61,6 +61,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`V2Error`] if the write is rejected or the cluster is unavailable.
+    #[doc(hidden)]
     pub async fn v2_write(&self, write: V2Write) -> Result<(v2::Event, V2Position), V2Error> {
         let V2Write { key, op, ttl_s, refresh } = write;
         let value_len = match &op {
@@ -102,6 +103,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`V2Error`] if the read is rejected or the cluster is unavailable.
+    #[doc(hidden)]
     pub async fn v2_get(
         &self,
         key: &[u8],
@@ -126,6 +128,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`V2Error`] if the watch is rejected or the member has stopped.
+    #[doc(hidden)]
     pub fn v2_watch(
         &self,
         key: &[u8],
@@ -141,6 +144,7 @@ impl Client {
 
     /// Returns this member's v2 operation counters.
     #[must_use]
+    #[doc(hidden)]
     pub fn v2_stats(&self) -> v2::Stats {
         self.node.state().read().v2().stats()
     }

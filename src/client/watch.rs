@@ -9,10 +9,11 @@ mod tests;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tripod_raft::Leadership;
 use tripod_storage::{Revision, command::Event};
 
-use super::Client;
+use super::{Client, prefix_end};
 use session::{Message, Session};
 
 pub use session::WatchRequest;
@@ -50,11 +51,43 @@ pub enum WatchUpdate {
 }
 
 /// A watch on a key or range. Dropping it cancels the watch.
+///
+/// # Examples
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let tripod = tripod::Tripod::builder().in_memory().start().await?;
+/// # let client = tripod.client();
+/// use tripod::{WatchRequest, WatchUpdate};
+///
+/// let mut watcher = client.watch(WatchRequest::prefix("jobs/"));
+/// client.set("jobs/1", "pending").await?;
+/// let WatchUpdate::Events(events) = watcher.next().await? else { panic!("expected events") };
+/// assert_eq!(events[0].kv.key, "jobs/1");
+/// # tripod.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Watcher {
     session: Session,
     /// Used to detect member shutdown.
     leadership: Leadership,
+}
+
+impl WatchRequest {
+    /// Returns a request for future changes to one key.
+    #[must_use]
+    pub fn key(key: impl Into<Bytes>) -> Self {
+        Self { key: key.into(), ..Self::default() }
+    }
+
+    /// Returns a request for future changes to all keys that start with `prefix`.
+    #[must_use]
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        let key = prefix.into();
+        Self { range_end: prefix_end(&key), key, ..Self::default() }
+    }
 }
 
 impl Watcher {
@@ -110,6 +143,7 @@ impl Client {
 
     /// Opens a stream that multiplexes many watchers.
     #[must_use]
+    #[doc(hidden)]
     pub fn watch_session(&self, progress_interval: Duration) -> Session {
         let (node, dispatcher) = (self.node.clone(), Arc::clone(&self.dispatcher));
         let mut session = Session::new(node, dispatcher, progress_interval, self.caller.clone());

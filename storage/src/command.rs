@@ -4,6 +4,9 @@
 //! keys). Checks that depend on the state run during apply and fail with [`Rejected`]. Enums for
 //! which etcd accepts unknown values (compare results, sort options) are kept as integers.
 
+mod builders;
+
+pub use builders::CompareResult;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -1,0 +1,18 @@
+#!/bin/bash
+# Builds and runs an application outside the workspace, with freshly resolved dependencies: first
+# with the store alone, then with the `kubernetes` feature.
+set -euo pipefail
+cd "$(dirname "$0")"
+export CARGO_TARGET_DIR=$PWD/../../target/embed
+data=$(mktemp -d)
+trap 'rm -rf "$data" Cargo.lock' EXIT
+cargo generate-lockfile --quiet
+
+crates=$(cargo tree --package tripod --edges normal,build --prefix none | cut -d' ' -f1,2 | sort -u)
+if grep -E '^(clap|hdrhistogram|mimalloc|tonic|tripod-(agent|control-plane|kube-api)) ' <<<"$crates"; then
+  echo "embed: the store alone must not depend on the crates above" >&2
+  exit 1
+fi
+cargo run --quiet -- "$data/store"
+cargo run --quiet --features kubernetes -- "$data/kubernetes"
+echo "embed: ok; the store alone builds $(wc -l <<<"$crates") crates"
