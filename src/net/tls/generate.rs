@@ -11,7 +11,7 @@ use std::{
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SerialNumber,
+    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SerialNumber,
 };
 use time::OffsetDateTime;
 
@@ -128,7 +128,7 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages = Vec::new();
         params.use_authority_key_identifier_extension = false;
-        let key = KeyPair::generate().map_err(generate_error)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)?;
         let certificate = params.self_signed(&key).map_err(generate_error)?;
         let key_pair = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(params, key), key_pair })
@@ -168,7 +168,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Returns [`Error::Generate`], for example for an invalid host name.
     pub fn issue(&self, subject: &Subject) -> Result<CertKeyPair, Error> {
-        let key = KeyPair::generate().map_err(generate_error)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)?;
         let certificate = params(subject)?.signed_by(&key, &self.issuer).map_err(generate_error)?;
         Ok(CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
@@ -259,7 +259,7 @@ pub fn self_signed(
         not_after: now + i64::from(years) * YEAR_S,
     };
     let params = params(&subject)?;
-    let key = KeyPair::generate().map_err(generate_error)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)?;
     let certificate = params.self_signed(&key).map_err(generate_error)?;
     let issued = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
     issued.write(&cert_file, &key_file)?;

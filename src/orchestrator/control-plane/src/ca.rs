@@ -65,6 +65,11 @@ fn to_error(error: impl std::fmt::Display) -> Error {
     Error(error.to_string())
 }
 
+/// Generates a P-256 key. ES256 tokens need this curve, and rcgen's default varies by version.
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(to_error)
+}
+
 /// A PEM-encoded certificate and private key.
 #[derive(Clone)]
 pub struct CertAndKey {
@@ -102,9 +107,9 @@ impl ClusterCa {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         (params.not_before, params.not_after) = validity_period(now, CA_VALIDITY_YEARS)?;
-        let key = KeyPair::generate().map_err(to_error)?;
+        let key = generate_key()?;
         let certificate = params.self_signed(&key).map_err(to_error)?.pem();
-        let token_key = KeyPair::generate().map_err(to_error)?.serialize_pem();
+        let token_key = generate_key()?.serialize_pem();
         Ok(Self { certificate, key: key.serialize_pem(), token_key })
     }
 
@@ -118,7 +123,7 @@ impl ClusterCa {
     /// # Errors
     /// Fails if key generation or signing fails.
     pub fn issue(&self, subject: &Subject, now: i64) -> Result<CertAndKey, Error> {
-        let key = KeyPair::generate().map_err(to_error)?;
+        let key = generate_key()?;
         let mut params = CertificateParams::new(subject.hosts.clone()).map_err(to_error)?;
         params.distinguished_name = distinguished_name(&subject.name, &subject.groups);
         params.extended_key_usages.push(if subject.hosts.is_empty() {
@@ -227,7 +232,7 @@ pub fn csr_subject(request: &str) -> Result<(String, Vec<String>), Error> {
 /// # Errors
 /// Fails if the system random number generator is unavailable.
 pub fn generate_csr(name: &str, groups: &[String]) -> Result<CertAndKey, Error> {
-    let key = KeyPair::generate().map_err(to_error)?;
+    let key = generate_key()?;
     let mut params = CertificateParams::new(Vec::new()).map_err(to_error)?;
     params.distinguished_name = distinguished_name(name, groups);
     let certificate = params.serialize_request(&key).map_err(to_error)?.pem().map_err(to_error)?;
