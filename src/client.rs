@@ -203,6 +203,7 @@ impl Client {
 
     /// Returns a client for the member's own components. It also works on a learner, which forwards
     /// requests to the leader.
+    #[cfg(feature = "kubernetes")]
     pub(crate) fn internal(&self) -> Self {
         Self { is_internal: true, ..self.clone() }
     }

@@ -1,6 +1,6 @@
 //! Runs a Tripod member inside an application.
 
-use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, thread::JoinHandle};
+use std::{fs, io, os::unix::fs::DirBuilderExt as _, path::PathBuf, thread::JoinHandle};
 
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{
@@ -241,7 +241,7 @@ impl Builder {
         mut self,
         factory: impl Fn() -> C + Send + Sync + 'static,
     ) -> Self {
-        self.controllers.push(Arc::new(move || Box::new(factory())));
+        self.controllers.push(std::sync::Arc::new(move || Box::new(factory())));
         self
     }
 
@@ -344,7 +344,10 @@ impl Drop for TempDir {
 #[cfg(test)]
 mod tests {
     use std::{
-        sync::atomic::{AtomicU32, Ordering},
+        sync::{
+            Arc,
+            atomic::{AtomicU32, Ordering},
+        },
         time::Duration,
     };
 

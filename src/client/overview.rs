@@ -89,6 +89,7 @@ impl Client {
     }
 
     /// Sets the workload counter for all clients of this member.
+    #[cfg(feature = "kubernetes")]
     pub(crate) fn set_workload_counter(&self, count: WorkloadCounter) {
         // The Kubernetes API starts only once.
         let _ = self.workloads.0.set(count);

@@ -6,9 +6,9 @@ cd "$(dirname "$0")"
 export CARGO_TARGET_DIR=$PWD/../../target/embed
 data=$(mktemp -d)
 trap 'rm -rf "$data" Cargo.lock' EXIT
-cargo generate-lockfile --quiet
+rm -f Cargo.lock
 
-crates=$(cargo tree --package tripod --edges normal,build --prefix none | cut -d' ' -f1,2 | sort -u)
+crates=$(cargo tree --quiet --package tripod --edges normal,build --prefix none | cut -d' ' -f1,2 | sort -u)
 if grep -E '^(clap|hdrhistogram|mimalloc|tonic|tripod-(agent|control-plane|kube-api)) ' <<<"$crates"; then
   echo "embed: the store alone must not depend on the crates above" >&2
   exit 1
