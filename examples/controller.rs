@@ -6,13 +6,13 @@
 use tripod::{
     Tripod,
     orchestrator::{
+        DeleteOptions,
         cache::{Change, snapshot::Snapshot},
         controller::{Controller, Now, Plan, Write, key_if_kind, owner_keys},
         object::Key,
         objects::json,
         registry::Preconditions,
         resources::{deployments, services},
-        strategy::DeleteOptions,
     },
 };
 

@@ -133,7 +133,9 @@ pub mod admin {
 #[cfg(feature = "kubernetes")]
 pub mod orchestrator {
     pub use tripod_control_plane::{
-        cache, object, objects, registry, resources, runtime::controller, strategy::Subresource,
+        cache, object, objects, registry, resources,
+        runtime::controller,
+        strategy::{DeleteOptions, Subresource},
     };
 }
 
