@@ -18,6 +18,7 @@
 mod batch;
 mod index;
 mod replacement;
+mod replay;
 mod usage;
 
 use std::{
@@ -37,6 +38,7 @@ use self::{
     batch::Change,
     index::{Index, IndexUpdate, Indexes, Location, SledIndexes},
     replacement::DiskReplacement,
+    replay::Replay,
     usage::LogUsage,
 };
 use super::{Engine, Replacement, WriteBatch, is_empty_range};
@@ -252,37 +254,6 @@ impl DiskEngine {
         }
         let detail = "value checksum mismatch";
         Err(corrupt_segment(&self.store.dir, location.segment, u64::from(location.offset), detail))
-    }
-}
-
-/// State rebuilt while replaying the log.
-#[derive(Default)]
-struct Replay {
-    keyspaces: BTreeMap<u64, Locations>,
-    usage: Option<LogUsage>,
-}
-
-impl Replay {
-    fn apply_entry(
-        &mut self,
-        index: u64,
-        position: Position,
-        payload: &[u8],
-    ) -> Result<(), String> {
-        let batch = batch::decode(payload)?;
-        let usage = self.usage.get_or_insert_with(|| LogUsage::starting_at(index));
-        if usage.next_index() != index {
-            return Err(format!("found entry {index}, expected {}", usage.next_index()));
-        }
-        usage.push(batch.generation, payload.len() as u64);
-        let locations = self.keyspaces.entry(batch.generation).or_default();
-        for (key, extent) in batch.changes {
-            match extent {
-                Some(extent) => locations.insert(key.to_vec(), locate(index, position, extent)),
-                None => locations.remove(key),
-            };
-        }
-        Ok(())
     }
 }
 
