@@ -3,7 +3,7 @@
 #
 #   scripts/fuzz.sh SECONDS [TARGET...]     SECONDS for each target; default: all of them
 #
-# The regular test suite (tests/it/fuzz) also runs the same harnesses (fuzz/bodies) briefly, without coverage feedback
+# The regular test suite (tests/api/fuzz.rs) also runs the same harnesses briefly, without coverage feedback
 # or the slow instrumented build.
 #
 # The corpus is stored in target/fuzz/corpus and crashing inputs in target/fuzz/crashes.
@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 seconds=${1:?usage: scripts/fuzz.sh SECONDS [TARGET...]}; shift
 targets=("$@")
 if [ ${#targets[@]} -eq 0 ]; then
-  for file in fuzz/fuzz_targets/*.rs; do targets+=("$(basename "$file" .rs)"); done
+  for file in tests/fuzz/fuzz_targets/*.rs; do targets+=("$(basename "$file" .rs)"); done
 fi
 out=target/fuzz
 bins=()
@@ -23,7 +23,7 @@ export RUSTFLAGS="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions --cfg fuzzing"
 echo "fuzz: building (the first build takes several minutes)"
-cargo build --quiet --release --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out/build \
+cargo build --quiet --release --manifest-path tests/fuzz/Cargo.toml --target "$host" --target-dir $out/build \
   "${bins[@]}"
 for target in "${targets[@]}"; do
   corpus=$out/corpus/$target crashes=$out/crashes/$target

@@ -7,5 +7,5 @@ warnings=(-D warnings)
 step() { echo; echo "lint: $*"; "$@"; }
 
 step cargo fmt --all --check
-step cargo clippy --locked --workspace --all-targets -- "${warnings[@]}"
+step cargo clippy --locked --workspace --lib --bins --examples --tests --test '*' --bench '*' -- "${warnings[@]}"
 RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --no-deps --quiet

@@ -105,7 +105,7 @@ pub(super) fn prefix_range(prefix: Bytes) -> Range {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Tripod, client::LeaderState};
+    use crate::{Tripod, TxnOp, client::LeaderState};
 
     #[tokio::test]
     async fn put_if_checks_mod_revision() {

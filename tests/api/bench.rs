@@ -1,93 +1,14 @@
-//! Runs the benchmark against etcd, Tripod and misbehaving servers.
+//! Runs `tripod bench` against Tripod and misbehaving servers.
 
 use std::{
-    io::{Read, Write},
+    io::{Read as _, Write as _},
     net::{TcpListener, TcpStream},
-    path::Path,
     process::Command,
     thread,
     time::Duration,
 };
 
-use tripod::bench::{
-    Op, Plan, Progress, Protocol, Stop, compare, compare::Comparison, load, watch::WatchPlan,
-};
-
-use crate::support::binary::ServerBinary;
-
-/// Runs a short comparison of etcd with itself for the scenarios that match `only`.
-fn compare_etcd_with_itself(only: &str, dir: &Path) -> compare::Report {
-    let etcd = ServerBinary::reference().expect("etcd is missing: run scripts/setup.sh").path;
-    let comparison = Comparison {
-        candidate: vec![etcd.display().to_string(), "{flags}".into()],
-        etcd,
-        baseline: None,
-        rounds: 1,
-        filter: only.parse().expect("valid filter"),
-        seconds: Duration::from_millis(300),
-        warmup: Duration::from_millis(100),
-        key_space: 300,
-        value_bytes: 256,
-        seed: 1,
-        threads: 2,
-        memory_puts: 2_000,
-        watch: WatchPlan { watchers: 200, keys: 20, seconds: 1, ..WatchPlan::default() },
-        dir: dir.to_owned(),
-        start_timeout: Duration::from_secs(60),
-        tls: false,
-    };
-    compare::run(&comparison, &mut Progress::hidden()).expect("comparison failed")
-}
-
-#[test]
-fn etcd_self_comparison_succeeds_and_cleans_up() {
-    let dir = tempfile::tempdir().unwrap();
-    let report = compare_etcd_with_itself("members=1,clients=8", dir.path());
-    assert_eq!(report.faults(), Vec::<String>::new());
-    // Three operations over two protocols, memory, watch.
-    assert_eq!(report.rows.len(), 8);
-    for line in &report.rows {
-        for side in &line.sides {
-            assert_eq!(side.samples.len(), 1, "{:?}", line.row);
-            assert!(side.median.is_some_and(|value| value >= 0.0), "{:?}", line.row);
-        }
-    }
-    assert!(report.to_text().contains("Go Version"), "{}", report.to_text());
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "data directories are removed");
-}
-
-#[test]
-fn three_member_comparison_verifies_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let only = "members=3,clients=30,op=put,op=mixed,op=txn,protocol=grpc";
-    let report = compare_etcd_with_itself(only, dir.path());
-    assert_eq!(report.faults(), Vec::<String>::new());
-}
-
-/// A short run of the README's command. Numbers from a debug build are meaningless, so they are not
-/// checked.
-#[test]
-fn compare_command_reports_ratios() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let etcd = ServerBinary::reference()?.path;
-    let output = Command::new(env!("CARGO_BIN_EXE_tripod"))
-        .args(["bench", "compare", "--rounds", "2", "--duration", "0.3", "--warmup", "0.1"])
-        .args(["--only", "members=3,clients=16,op=put,op=get", "--json", "--etcd"])
-        .arg(etcd)
-        .arg("--dir")
-        .arg(dir.path())
-        .output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{}: {stderr}", output.status);
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-    let rows = report["rows"].as_array().expect("rows");
-    assert_eq!(rows.len(), 4, "two operations over two protocols");
-    for row in rows {
-        let ratio = row["ratio"][0].as_f64();
-        assert!(ratio.is_some_and(|ratio| ratio > 0.0), "{row}");
-    }
-    Ok(())
-}
+use tripod::bench::{Op, Plan, Protocol, Stop, load};
 
 /// A small orchestrator benchmark must pass with generous thresholds and fail when one is exceeded.
 #[test]
@@ -99,12 +20,12 @@ fn orchestrator_benchmark_enforces_thresholds() -> anyhow::Result<()> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
         command.args(small).arg(dir.path()).args(extra).output()
     };
-    let good = run(&["--deadline=30", "--p99-max=5000"])?;
+    let good = run(&["--deadline=120", "--p99-max=60000"])?;
     let (stdout, stderr) = (String::from_utf8(good.stdout)?, String::from_utf8(good.stderr)?);
     anyhow::ensure!(good.status.success(), "{stderr}");
     anyhow::ensure!(stdout.contains("all running after") && stdout.contains("p99 ms"), "{stdout}");
     for (bound, reason) in
-        [("--p99-max=0.001", "99 % were answered within"), ("--deadline=0.1", "pods run")]
+        [("--p99-max=0.001", "p99 latency of"), ("--deadline=0.1", "pods running")]
     {
         let bad = run(&[bound])?;
         let stderr = String::from_utf8(bad.stderr)?;

@@ -27,8 +27,7 @@ use tripod::net::{
         service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
     },
 };
-
-use crate::support::tls::{Certificates, ORGANIZATION};
+use tripod_test_support::tls::{Certificates, ORGANIZATION};
 
 /// Timeout for any single step.
 const TIMEOUT: Duration = Duration::from_secs(20);

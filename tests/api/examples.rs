@@ -3,9 +3,7 @@
 
 use std::{path::PathBuf, process::Command};
 
-use anyhow::{Context as _, Result, ensure};
-
-use super::plain_http::Server;
+use anyhow::{Context as _, Result};
 
 /// Runs an example to completion and returns its stdout.
 fn run(name: &str, args: &[&str]) -> Result<String> {
@@ -44,7 +42,7 @@ fn embed_example_runs() -> Result<()> {
 fn controller_example_runs() -> Result<()> {
     let stdout = run("controller", &[])?;
     let (created, deleted) =
-        ("\"shop\" got the address \"10.96.", "\"shop\" went with its Deployment");
+        ("\"shop\" got the address \"10.96.", "\"shop\" was deleted with its Deployment");
     assert!(stdout.contains(created) && stdout.contains(deleted), "{stdout}");
     Ok(())
 }
@@ -56,38 +54,4 @@ fn three_members_example_runs() -> Result<()> {
         assert!(stdout.contains(&format!("{member} reads world")), "{stdout}");
     }
     Ok(())
-}
-
-/// curl's exit code when `--max-time` expires.
-const CURL_TIMED_OUT: i32 = 28;
-/// Expected output substrings of the README's curl commands, in order.
-const CURL_RESPONSES: [&str; 8] = [
-    "\"revision\":",
-    "\"value\":\"YmFy\"",
-    "\"TTL\":\"60\"",
-    "\"created\":true",
-    "",
-    "hello",
-    "",
-    "\"action\":\"set\"",
-];
-
-#[test]
-fn readme_curl_commands_work() -> Result<()> {
-    let readme = std::fs::read_to_string(crate::support::binary::repository().join("README.md"))?;
-    // Enable the Kubernetes API as the quick start does, because it restricts access to some keys.
-    let server = Server::start(&["--orchestrator-listen=127.0.0.1:0"])?;
-    let calls: Vec<&str> = readme.lines().filter(|line| line.starts_with("curl ")).collect();
-    ensure!(calls.len() == CURL_RESPONSES.len(), "{calls:#?}");
-    for (call, expected) in calls.into_iter().zip(CURL_RESPONSES) {
-        // Watches (-N) never finish, so they rely on curl's timeout.
-        let (timeout_s, code) = if call.contains(" -N ") { (1, CURL_TIMED_OUT) } else { (20, 0) };
-        let command = call.replacen("curl", &format!("curl -sSf --max-time {timeout_s}"), 1);
-        let command = command.replace(":2379/", &format!(":{}/", server.port()));
-        let output = Command::new("sh").args(["-c", &command]).output()?;
-        let response = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.code() == Some(code), "{call}: {output:?}");
-        ensure!(response.contains(expected), "{call}: {response}");
-    }
-    server.close()
 }

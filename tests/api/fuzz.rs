@@ -5,20 +5,8 @@
 //! on the seed and the run number, so `TRIPOD_TEST_SEED` reproduces them. `TRIPOD_FUZZ_SECONDS`
 //! sets the time per target.
 
-#[path = "../../../fuzz/bodies/etcd_file.rs"]
-mod etcd_file;
-#[path = "../../../fuzz/bodies/http2.rs"]
-mod http2;
-#[path = "../../../fuzz/bodies/json.rs"]
-mod json;
 mod mutate;
-#[path = "../../../fuzz/bodies/peer_frames.rs"]
-mod peer_frames;
 mod seeds;
-#[path = "../../../fuzz/bodies/snapshot.rs"]
-mod snapshot;
-#[path = "../../../fuzz/bodies/wal.rs"]
-mod wal;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -31,8 +19,10 @@ use std::{
 };
 
 use mutate::Mutator;
-
-use crate::support::random::{env_number, seed};
+use tripod_test_support::{
+    fuzz::{etcd_file, http2, json, peer_frames, snapshot, wal},
+    random::{env_number, seed},
+};
 
 /// Default time per target, in seconds.
 const SECONDS: u64 = 2;
@@ -68,7 +58,7 @@ fn run_target(
     std::thread::spawn(move || {
         let started = Instant::now();
         let mut run = 0;
-        while started.elapsed() < duration {
+        while run < RUNS_MIN || started.elapsed() < duration {
             count.store(run, Ordering::Relaxed);
             let input = mutator.input(seed, run);
             let run_started = Instant::now();
@@ -85,7 +75,7 @@ fn run_target(
         let _ = sender.send(Outcome::Passed { runs: run });
     });
     let timed_out = |_| Outcome::TimedOut { run: counter.load(Ordering::Relaxed) };
-    receiver.recv_timeout(duration + 2 * INPUT_TIMEOUT).unwrap_or_else(timed_out)
+    receiver.recv_timeout(duration + 6 * INPUT_TIMEOUT).unwrap_or_else(timed_out)
 }
 
 /// Fuzzes a target and, on failure, panics with the information needed to reproduce it.
@@ -96,7 +86,6 @@ fn fuzz(name: &str, mutator: Mutator, target: impl Fn(&[u8]) + Send + 'static) {
     match run_target(seed, Duration::from_secs(seconds), mutator, target) {
         Outcome::Passed { runs } => {
             eprintln!("fuzz: {name}: {runs} runs passed");
-            assert!(runs >= RUNS_MIN || seconds < SECONDS, "{name}: only {runs} runs");
         }
         Outcome::TimedOut { run } => {
             panic!("{name}: run {run} of TRIPOD_TEST_SEED={seed} takes over {INPUT_TIMEOUT:?}")

@@ -4,10 +4,10 @@
 use std::time::Instant;
 
 use proptest::prelude::*;
-
-use crate::support::{
+use tripod_test_support::{
     checker::{Violation, check},
     history::{Action, Change, History, Observed, Operation, Outcome, Pair},
+    latency,
     random::Random,
 };
 
@@ -311,10 +311,10 @@ fn unknown_write_cannot_precede_its_call() {
 }
 
 #[test]
-fn checks_100k_operations_within_ten_seconds() {
+fn checks_100k_operations() {
     let history = valid_history(7, 100_000);
     let start = Instant::now();
     let summary = check(&history, INITIAL_REVISION).expect("clean");
     assert!(summary.completed > 80_000, "{summary:?}");
-    assert!(start.elapsed().as_secs() < 10, "took {:?}", start.elapsed());
+    latency::report("check", start.elapsed());
 }

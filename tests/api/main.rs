@@ -1,18 +1,17 @@
-//! Single-server tests and source lints.
+//! Single-member API tests and source lints. They need no external tools or privileges.
 
-pub(crate) mod bad_input;
 mod bench;
-mod checker;
-mod circles;
-mod differential;
+mod custom_api;
 mod examples;
 mod fuzz;
-mod lessons;
-mod observe;
-mod odd_requests;
+mod linearizability_checker;
+mod malformed_input;
+mod module_cycles;
+mod observability;
 mod plain_http;
-mod second_api;
-mod tidy;
+mod security_advisories;
+mod source_lints;
+mod streaming;
 mod tls;
 mod ui;
 mod websocket;

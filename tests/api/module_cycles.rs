@@ -4,37 +4,42 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 
-use super::tidy::{expect_none, sources};
-use crate::support::binary::repository;
+use super::source_lints::{expect_none, library_sources, sources};
 
 /// Crates whose modules must be acyclic.
-const CRATES: [&str; 5] = [
+const CRATES: [&str; 6] = [
     "raft/src/",
     "src/",
-    "src/orchestrator/",
-    "src/orchestrator/agent/",
-    "src/orchestrator/objects/",
+    "src/bin/tripod/",
+    "src/orchestrator/agent/src/",
+    "src/orchestrator/api/src/",
+    "src/orchestrator/control-plane/src/",
 ];
 
-/// Returns the first path segment after each `crate::`, including those in brace groups.
+/// Returns the module of each `crate::` path, including those in brace groups.
 fn referenced_modules(text: &str) -> BTreeSet<String> {
-    let mut modules = BTreeSet::new();
-    for rest in text.split("crate::").skip(1) {
-        let Some(list) = rest.strip_prefix('{') else {
-            modules.insert(first_segment(rest));
-            continue;
-        };
-        let mut depth = 0_usize;
-        for part in list.split_inclusive(['{', '}', ',']) {
-            if depth == 0 {
-                modules.insert(first_segment(part.trim_start()));
-            }
-            match part.chars().last() {
-                Some('{') => depth += 1,
-                Some('}') if depth == 0 => break,
-                Some('}') => depth -= 1,
-                _ => {}
-            }
+    text.split("crate::").skip(1).flat_map(modules_in).collect()
+}
+
+/// Returns the modules of the use tree at the start of `text`. Each child of `net` is a module.
+fn modules_in(text: &str) -> Vec<String> {
+    let text = text.trim_start();
+    if let Some(rest) = text.strip_prefix("net::") {
+        return modules_in(rest).iter().map(|child| format!("net::{child}")).collect();
+    }
+    if !text.starts_with('{') {
+        return vec![first_segment(text)];
+    }
+    let (mut modules, mut depth) = (Vec::new(), 0_usize);
+    for (index, delimiter) in text.match_indices(['{', '}', ',']) {
+        match delimiter {
+            "{" => depth += 1,
+            "}" if depth == 1 => break,
+            "}" => depth -= 1,
+            _ => {}
+        }
+        if depth == 1 && delimiter != "}" {
+            modules.extend(modules_in(&text[index + 1..]));
         }
     }
     modules
@@ -66,14 +71,11 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
     let mut findings = Vec::new();
     for krate in CRATES {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
-        for source in sources(&[krate])? {
-            let module = first_segment(&source.path[krate.len()..]);
-            if repository().join(krate).join(&module).join("Cargo.toml").exists() {
-                // Cargo already rejects cycles between crates.
-                continue;
-            }
+        let sources = if krate == "src/" { library_sources()? } else { sources(&[krate])? };
+        for source in sources {
+            let module = modules_in(&source.path[krate.len()..].replace('/', "::")).remove(0);
             let code: String = source.code_without_tests().collect::<Vec<_>>().join("\n");
-            if module != "lib" {
+            if module != "lib" && module != "main" {
                 uses.entry(module).or_default().extend(referenced_modules(&code));
             }
         }
@@ -81,7 +83,7 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
         for (module, used) in &mut uses {
             used.retain(|name| name != module && modules.contains(name));
         }
-        assert!(uses.values().map(BTreeSet::len).sum::<usize>() > 15, "{krate}: {uses:?}");
+        assert!(uses.values().map(BTreeSet::len).sum::<usize>() > 5, "{krate}: {uses:?}");
         let cycles = modules.iter().filter_map(|module| find_cycle(module, &uses));
         findings.extend(cycles.map(|path| format!("{krate}: {}", path.join(" -> "))));
     }
@@ -96,6 +98,8 @@ fn detects_cycles_in_any_import_style() {
     let all: Vec<_> =
         referenced_modules(text).into_iter().filter(|name| !name.is_empty()).collect();
     assert_eq!(all, ["Gone", "a", "f", "h"]);
+    let nested = referenced_modules("use crate::{a, net::{peer, tls::{B, C}}};");
+    assert_eq!(Vec::from_iter(nested), ["a", "net::peer", "net::tls"]);
     let uses = |pairs: &[(&str, &str)]| {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
         for (from, to) in pairs {

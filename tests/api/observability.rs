@@ -11,8 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use parser::{Families, parse};
 use tokio_stream::StreamExt as _;
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Options},
     http::Http,
     port::Port,

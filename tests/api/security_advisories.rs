@@ -4,8 +4,7 @@
 use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context as _, Result};
-
-use crate::support::binary::repository;
+use tripod_test_support::binary::repository;
 
 const DOCUMENT: &str = "docs/security-lessons.md";
 

@@ -6,8 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-
-use crate::support::binary::repository;
+use tripod_test_support::binary::repository;
 
 /// Maximum lines per file, excluding tests.
 const FILE_LINES_MAX: usize = 600;
@@ -44,26 +43,40 @@ impl Source {
         if self.is_tests() {
             return 0;
         }
-        self.text.lines().take_while(|line| !line.starts_with("#[cfg(test)]")).count()
+        // Test-only declarations such as `mod tests;` may precede the code.
+        let lines: Vec<&str> = self.text.lines().collect();
+        let starts_tests = |pair: &[&str]| {
+            (pair[0] == "#[cfg(test)]" || pair[0].starts_with("#[cfg(all(test"))
+                && pair[1].contains("mod ")
+                && pair[1].ends_with('{')
+        };
+        lines.windows(2).position(starts_tests).unwrap_or(lines.len())
     }
+}
+
+/// Returns the sorted paths of all files under `dirs`, relative to the repository root.
+fn files(dirs: &[&str]) -> Result<Vec<String>> {
+    let mut files = Vec::new();
+    let mut stack: Vec<PathBuf> = dirs.iter().map(|name| repository().join(name)).collect();
+    while let Some(path) = stack.pop() {
+        if !path.is_dir() {
+            files.push(path.strip_prefix(repository())?.to_string_lossy().into_owned());
+        } else if !path.ends_with("target") {
+            for entry in fs::read_dir(&path)? {
+                stack.push(entry?.path());
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
 }
 
 /// Returns all Rust sources under `dirs`.
 pub(super) fn sources(dirs: &[&str]) -> Result<Vec<Source>> {
     let mut sources = Vec::new();
-    let mut stack: Vec<PathBuf> = dirs.iter().map(|name| repository().join(name)).collect();
-    while let Some(path) = stack.pop() {
-        if path.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                stack.push(entry?.path());
-            }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = fs::read_to_string(&path)?;
-            let path = path.strip_prefix(repository())?.to_string_lossy().into_owned();
-            sources.push(Source { path, text });
-        }
+    for path in files(dirs)?.into_iter().filter(|path| path.ends_with(".rs")) {
+        sources.push(Source { text: read(&path)?, path });
     }
-    sources.sort_by(|a, b| a.path.cmp(&b.path));
     anyhow::ensure!(!sources.is_empty(), "no sources in {dirs:?}");
     Ok(sources)
 }
@@ -73,34 +86,61 @@ pub(super) fn expect_none(rule: &str, findings: &[String]) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
 }
 
-/// Cargo prevents the reverse dependency, because the server depends on the CLI crate.
-#[test]
-fn only_entry_point_depends_on_cli() -> Result<()> {
+/// Returns the lines of non-test code in `sources` that contain one of `names`.
+fn references(sources: &[Source], names: &[&str]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources {
+        let lines =
+            source.code_without_tests().filter(|line| names.iter().any(|name| line.contains(name)));
+        findings.extend(lines.map(|line| format!("{}: {}", source.path, line.trim())));
+    }
+    findings
+}
+
+/// Returns the sources of the `tripod` library crate.
+pub(super) fn library_sources() -> Result<Vec<Source>> {
     let mut sources = sources(&["src"])?;
-    sources.retain(|source| source.code().any(|(_, line)| line.contains("tripod_cli::")));
-    let dependents: Vec<_> = sources.iter().map(|source| &source.path).collect();
-    assert_eq!(dependents, ["src/program.rs"]);
+    sources.retain(|source| {
+        !source.path.starts_with("src/bin/") && !source.path.starts_with("src/orchestrator/")
+    });
+    Ok(sources)
+}
+
+#[test]
+fn library_does_not_depend_on_binary() -> Result<()> {
+    let names = ["mod bin;", "::bin::", "#[path", "tripod_agent::", "global_allocator"];
+    expect_none(
+        "the library must not depend on the binary",
+        &references(&library_sources()?, &names),
+    );
+    Ok(())
+}
+
+/// The store must build without the `kubernetes` feature.
+#[test]
+fn only_server_and_public_api_depend_on_control_plane() -> Result<()> {
+    let allowed = ["src/server.rs", "src/server/", "src/embed.rs", "src/embed/", "src/lib.rs"];
+    let mut sources = library_sources()?;
+    sources.retain(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
+    let findings = references(&sources, &["tripod_control_plane", "crate::orchestrator"]);
+    expect_none("unexpected dependencies on the control plane", &findings);
+    Ok(())
+}
+
+#[test]
+fn only_orchestrator_has_crates_under_src() -> Result<()> {
+    let mut manifests = files(&["src"])?;
+    manifests.retain(|path| path.ends_with("/Cargo.toml"));
+    let crates = ["agent", "api", "control-plane"];
+    assert_eq!(manifests, crates.map(|name| format!("src/orchestrator/{name}/Cargo.toml")));
     Ok(())
 }
 
 /// Serving another API must not require the etcd API.
 #[test]
-fn transport_and_frontend_do_not_depend_on_api() -> Result<()> {
-    let mut findings = Vec::new();
-    for source in sources(&["src"])? {
-        let part = source.path.trim_start_matches("src/");
-        let is_lower_layer = part.starts_with("transport") || part.starts_with("frontend");
-        if !is_lower_layer || source.is_tests() {
-            continue;
-        }
-        let references = source
-            .code()
-            .filter(|(_, line)| line.contains("api::") || line.contains("tripod_proto"));
-        findings.extend(
-            references.map(|(number, _)| format!("{}:{number} references api", source.path)),
-        );
-    }
-    expect_none("transport and frontend must not depend on api", &findings);
+fn net_does_not_depend_on_etcd_api() -> Result<()> {
+    let findings = references(&sources(&["src/net"])?, &["etcd::", "crate::etcd", "proto::"]);
+    expect_none("net must not depend on the etcd API", &findings);
     Ok(())
 }
 
@@ -211,14 +251,9 @@ fn scripts_referenced_in_docs_exist() -> Result<()> {
 #[test]
 fn scripts_are_executable_and_strict() -> Result<()> {
     let mut findings = Vec::new();
-    for dir in ["scripts", "tests"] {
-        for entry in fs::read_dir(repository().join(dir))? {
-            let path = entry?.path();
-            if path.extension().is_none_or(|extension| extension != "sh") {
-                continue;
-            }
-            check_script(&path, &mut findings)?;
-        }
+    for path in files(&["scripts", "tests", "benches"])?.iter().filter(|path| path.ends_with(".sh"))
+    {
+        check_script(&repository().join(path), &mut findings)?;
     }
     check_script(&repository().join(".ci/run"), &mut findings)?;
     expect_none("scripts", &findings);

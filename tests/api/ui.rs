@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Options},
     http::Http,
     wait,

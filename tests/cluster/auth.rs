@@ -1,71 +1,27 @@
 //! Authentication tests on real processes: secrets on disk and in logs, restarts, snapshots,
 //! replication and login floods.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tonic::{Code, Request, Status};
-use tripod::etcd::proto::{authpb, etcdserverpb as pb};
-
-use crate::support::{
+use tonic::{Code, Status};
+use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_test_support::{
+    auth::{
+        MIN_BCRYPT_COST, ROOT_PASSWORD, USER_PASSWORD, add_user, enable, grant_role, login, put,
+        with_token,
+    },
     client::Client,
     cluster::{Cluster, Options, START_TIMEOUT},
     wait,
 };
 
-pub(crate) const ROOT_PASSWORD: &str = "correct-horse-battery";
-pub(crate) const USER_PASSWORD: &str = "tr0ub4dor-and-3";
 /// Short enough to trigger the weak-password warning.
 const SHORT_PASSWORD: &str = "x7%Qz!w";
-/// Minimum bcrypt cost, to keep the tests fast.
-pub(crate) const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
-
-/// Wraps `message` in a request that carries `token`, unless the token is empty.
-pub(crate) fn with_token<T>(token: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    if let (false, Ok(token)) = (token.is_empty(), token.parse()) {
-        request.metadata_mut().insert("token", token);
-    }
-    request
-}
-
-async fn add_user(client: &Client, token: &str, name: &str, password: &str) -> Result<(), Status> {
-    let (name, password) = (name.to_owned(), password.to_owned());
-    let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
-    client.auth().user_add(with_token(token, request)).await.map(drop)
-}
-
-async fn grant_role(client: &Client, token: &str, user: &str, role: &str) -> Result<(), Status> {
-    let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-    client.auth().user_grant_role(with_token(token, request)).await.map(drop)
-}
-
-/// Creates root and a user with read-write access to `k`, then enables authentication.
-pub(crate) async fn enable(client: &Client) -> Result<(), Status> {
-    add_user(client, "", "root", ROOT_PASSWORD).await?;
-    grant_role(client, "", "root", "root").await?;
-    add_user(client, "", "user", USER_PASSWORD).await?;
-    client.auth().role_add(pb::AuthRoleAddRequest { name: "role".into() }).await?;
-    let perm = Some(authpb::Permission { perm_type: 2, key: "k".into(), ..Default::default() });
-    let grant = pb::AuthRoleGrantPermissionRequest { name: "role".into(), perm };
-    client.auth().role_grant_permission(grant).await?;
-    grant_role(client, "", "user", "role").await?;
-    client.auth().auth_enable(pb::AuthEnableRequest {}).await.map(drop)
-}
-
-pub(crate) async fn login(client: &Client, name: &str, password: &str) -> Result<String, Status> {
-    let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    Ok(client.auth().authenticate(request).await?.into_inner().token)
-}
 
 async fn get(client: &Client, token: &str, key: &'static str) -> Result<(), Status> {
     let request = pb::RangeRequest { key: key.into(), ..Default::default() };
     client.kv().range(with_token(token, request)).await.map(drop)
-}
-
-async fn put(client: &Client, token: &str, key: &'static str) -> Result<(), Status> {
-    let request = pb::PutRequest { key: key.into(), ..Default::default() };
-    client.kv().put(with_token(token, request)).await.map(drop)
 }
 
 fn ensure_rejected<T: std::fmt::Debug>(
@@ -273,7 +229,7 @@ async fn secrets_do_not_leak_to_disk_or_logs() -> Result<()> {
     ensure!(!log.contains(value), "server log contains a value");
     // CVE-2020-15115: as in etcd, passwords of any length are accepted, but a weak one logs a
     // warning.
-    let warnings = log.lines().filter(|line| line.contains("easy to guess"));
+    let warnings = log.lines().filter(|line| line.contains("weak password"));
     let warnings: Vec<_> = warnings.collect();
     ensure!(warnings.len() == 1 && warnings[0].contains("careless"), "{warnings:?}");
     let mut texts = vec![("server log".to_owned(), log.into_bytes())];
@@ -302,48 +258,6 @@ fn contains(bytes: &[u8], needle: &[u8]) -> bool {
     const BLANK: [u8; 4096] = [0; 4096];
     let blank = bytes.rchunks(BLANK.len()).take_while(|page| *page == BLANK).count();
     bytes[..bytes.len() - blank * BLANK.len()].windows(needle.len()).any(|window| window == needle)
-}
-
-/// CVE-2020-15115: short passwords invite brute-force logins, so the resources spent on logins are
-/// bounded.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn login_flood_is_rejected_without_slowing_other_clients() -> Result<()> {
-    const LOGINS: usize = 400;
-    /// Well above the latency of a put, well below the time for hundreds of hashes.
-    const PUT_LATENCY_MAX: Duration = Duration::from_millis(1_000);
-    let cluster = Cluster::start(Options::candidate(1)?).await?;
-    let client = cluster.members[0].client();
-    enable(&client).await?;
-    let user = login(&client, "user", USER_PASSWORD).await?;
-    let url = cluster.members[0].client_url();
-    let flood: Vec<_> = (0..LOGINS)
-        .map(|_| {
-            let client = Client::with_timeout(&url, Duration::from_secs(60));
-            tokio::spawn(async move { login(&client, "user", "wrong").await })
-        })
-        .collect();
-    let mut latencies = Vec::new();
-    for _ in 0..50 {
-        let start = Instant::now();
-        put(&client, &user, "k").await?;
-        latencies.push(start.elapsed());
-    }
-    // If puts queued behind the logins, all of them would be slow.
-    latencies.sort_unstable();
-    let slow = latencies[latencies.len() - 3];
-    let mut rejected = 0;
-    for login in flood {
-        let status = login.await?.err().context("wrong password was accepted")?;
-        match status.code() {
-            Code::ResourceExhausted => rejected += 1,
-            Code::InvalidArgument => {}
-            _ => anyhow::bail!("{status:?}"),
-        }
-    }
-    eprintln!("flood: {rejected} of {LOGINS} logins rejected, third slowest put {slow:?}");
-    ensure!(rejected > 0, "login queue is unbounded");
-    ensure!(slow < PUT_LATENCY_MAX, "puts took {slow:?}");
-    cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,8 +16,7 @@ use tripod::etcd::proto::{
     },
     v3lockpb::{LockRequest, LockResponse, lock_client::LockClient},
 };
-
-use crate::support::{
+use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     http::Http,

@@ -1,5 +1,5 @@
-//! Interrupted startups and corrupt or missing files. A member must fail with a clear error, repair
-//! itself from its peers, or be unaffected. It must never serve wrong data.
+//! Corrupt or missing files. A member must fail with a clear error, repair itself from its peers,
+//! or keep all of its data.
 
 use std::{
     fs,
@@ -8,82 +8,14 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-
-use crate::support::{
-    client::Client,
+use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
+    purged_log::{fill, fingerprint, options},
     wait,
 };
 
-/// System calls that modify the disk.
-const WRITE_SYSCALLS: [&str; 5] = [
-    "write,pwrite64",
-    "rename,renameat2",
-    "unlink,unlinkat,rmdir",
-    "ftruncate,fallocate",
-    "fdatasync,fsync",
-];
-/// Upper bound on calls of one kind by one thread during startup.
-const CALLS_MAX: u64 = 200;
 /// Timeout for a starting member to either serve or exit.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Enough puts to purge the log several times.
-const PUTS: usize = 900;
-
-/// Returns options that purge the log frequently.
-fn options(size: usize) -> Result<Options> {
-    Ok(Options::candidate(size)?.flag("--snapshot-count=50").flag("--snapshot-catchup-entries=20"))
-}
-
-async fn fill(client: &Client) -> Result<i64> {
-    for number in 0..PUTS {
-        client
-            .put(format!("key/{:02}", number % 60), format!("{number} {}", "x".repeat(700)))
-            .await?;
-    }
-    client.revision().await
-}
-
-/// Returns the KV hash and event count, which cover all client-visible state and history.
-async fn fingerprint(client: &Client, revision: i64) -> Result<(u32, usize)> {
-    let hash = client.hash_kv(revision).await?.hash;
-    Ok((hash, client.events(2, revision).await?.len()))
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn survives_kill_at_every_startup_write() -> Result<()> {
-    let mut cluster = Cluster::start(options(1)?).await?;
-    let client = cluster.members[0].client();
-    let revision = fill(&client).await?;
-    let want = fingerprint(&client, revision).await?;
-    cluster.members[0].kill()?;
-    let mut killed = 0;
-    for calls in WRITE_SYSCALLS {
-        for nth in 1.. {
-            ensure!(nth <= CALLS_MAX, "startup never gets past {calls}");
-            let (trace, inject) =
-                (format!("trace={calls}"), format!("inject={calls}:signal=KILL:when={nth}"));
-            let tracer =
-                ["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-e", &trace, "-e", &inject];
-            cluster.members[0].start_under(&tracer)?;
-            if cluster.members[0].wait_healthy(START_TIMEOUT).await.is_ok() {
-                // Startup makes fewer than `nth` such calls.
-                cluster.members[0].kill()?;
-                break;
-            }
-            cluster.members[0].wait_exit(STARTUP_TIMEOUT)?;
-            killed += 1;
-        }
-        cluster.start_stopped().await.with_context(|| calls.to_owned())?;
-        let found = fingerprint(&cluster.members[0].client(), revision).await?;
-        ensure!(found == want, "after kills at {calls}: got {found:?}, expected {want:?}");
-        cluster.members[0].kill()?;
-    }
-    eprintln!("corruption: {killed} startups killed");
-    ensure!(killed >= 10, "strace killed only {killed} startups");
-    cluster.start_stopped().await?;
-    cluster.close()
-}
 
 /// A way to corrupt one file.
 #[derive(Clone, Copy, Debug)]
@@ -269,7 +201,7 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
             "round {round}: repair changed the Raft log"
         );
         let log = cluster.members[victim].log()[before..].to_owned();
-        if !log.contains("received the state of this member") {
+        if !log.contains("fetched snapshot from peer") {
             bail!("round {round}: member did not fetch a snapshot, so repair was not exercised");
         }
         let revision = cluster.members[victim].client().revision().await?;

@@ -4,10 +4,9 @@ use std::{process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use tokio::{net::UdpSocket, task::JoinHandle};
-
-use crate::{
-    clients::run,
-    support::cluster::{Cluster, Options},
+use tripod_test_support::{
+    cluster::{Cluster, Options},
+    process::run,
 };
 
 /// Type of SRV records.
@@ -130,7 +129,7 @@ async fn slow_request_warnings_omit_keys_and_values() -> Result<()> {
     let cluster = Cluster::start(options).await?;
     cluster.members[0].client().put("secret-key", "secret-value").await?;
     let timeout = Duration::from_secs(10);
-    crate::support::wait::eventually("both lines", timeout, || async {
+    tripod_test_support::wait::eventually("both lines", timeout, || async {
         cluster.members[0].client().put("secret-key", "secret-value").await?;
         let log = cluster.members[0].log();
         ensure!(log.contains("apply request took too long"), "{log}");

@@ -4,8 +4,7 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
     kube::Kube,
     port::Port,

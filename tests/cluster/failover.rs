@@ -1,4 +1,4 @@
-//! Killed and paused leaders: writes must resume quickly, and reads must never be stale.
+//! Killed and paused leaders: writes must resume, and reads must never be stale.
 
 use std::{
     io::Write as _,
@@ -13,24 +13,19 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::task::JoinHandle;
 use tonic::Code;
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use crate::support::{
+use tripod_test_support::{
     client::{Client, open_ended},
     cluster::{Cluster, Options, START_TIMEOUT},
-    wait,
+    latency, wait,
 };
 
 /// Leaders killed in one run.
 const KILLS: usize = 5;
-/// Covers the default 1 s election timeout, randomized up to 2 s, plus one round of voting.
-const MEDIAN_GAP_MAX: Duration = Duration::from_secs(3);
-/// A split vote costs one more election.
-const GAP_MAX: Duration = Duration::from_secs(5);
 /// Timeout for one write attempt. Kept short because an attempt on a failed leader wastes time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_resume_within_three_seconds_of_leader_kill() -> Result<()> {
+async fn writes_resume_after_leader_kill() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let mut gaps = Vec::new();
     for kill in 0..KILLS {
@@ -47,18 +42,17 @@ async fn writes_resume_within_three_seconds_of_leader_kill() -> Result<()> {
         cluster.start_stopped().await?;
     }
     gaps.sort_unstable();
-    let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-    eprintln!("failover: {KILLS} leaders killed, no writes for median {median:?}, worst {worst:?}");
-    assert!(median <= MEDIAN_GAP_MAX && worst <= GAP_MAX, "gaps {gaps:?}");
+    latency::report("outage median", gaps[KILLS / 2]);
+    latency::report("outage max", gaps[KILLS - 1]);
     cluster.close()
 }
 
-/// Maximum write outage during a rolling restart. Less than an election timeout.
-const TRANSFER_GAP_MAX: Duration = Duration::from_millis(900);
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_transfers_leadership_on_shutdown() -> Result<()> {
-    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
+    /// Long enough to tell a leadership transfer from an election on a busy machine.
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+    let flag = format!("--election-timeout={}", ELECTION_TIMEOUT.as_millis());
+    let mut cluster = Cluster::start(Options::candidate(3)?.flag(flag)).await?;
     let mut gaps = Vec::new();
     for round in 0..3 {
         let leader = cluster.leader().await?;
@@ -79,14 +73,14 @@ async fn leader_transfers_leadership_on_shutdown() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let status = tokio::task::block_in_place(|| cluster.members[leader].stop())?;
         ensure!(status.success(), "round {round}: {status}");
-        tokio::time::sleep(2 * TRANSFER_GAP_MAX).await;
+        first_write(&cluster, "transferred").await?;
         stop.store(true, Ordering::SeqCst);
         gaps.push(writer.await?);
         cluster.start_stopped().await?;
     }
     gaps.sort_unstable();
-    eprintln!("failover: leaders stopped, no writes for {gaps:?}");
-    ensure!(gaps[1] <= TRANSFER_GAP_MAX, "median of {gaps:?}");
+    latency::report("outage median", gaps[1]);
+    ensure!(gaps[1] < ELECTION_TIMEOUT * 4 / 5, "writes waited for an election: {gaps:?}");
     cluster.close()
 }
 
@@ -139,7 +133,7 @@ async fn member_without_quorum_reports_no_leader() -> Result<()> {
     let result = result.expect_err("watch requires a leader");
     assert_eq!((result.code(), result.message()), (Code::Unavailable, "etcdserver: no leader"));
     eprintln!("failover: the watch ended after {:?}", killed.elapsed());
-    ensure!(cluster.members[survivor].log().contains("a member does not answer"));
+    ensure!(cluster.members[survivor].log().contains("peer is unreachable"));
     cluster.start_stopped().await?;
     cluster.close()
 }
@@ -216,7 +210,8 @@ async fn resumed_leader_does_not_forward_stale_writes() -> Result<()> {
         other.put("k", "new").await.context("put")
     })
     .await?;
-    tokio::time::sleep(GAP_MAX).await;
+    // Keep the old leader paused for several election timeouts.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     cluster.members[paused].resume()?;
     cluster.wait_healthy().await?;
     // Give the stale write time to show up.

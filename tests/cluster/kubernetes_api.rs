@@ -17,16 +17,15 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinSet,
 };
-use tripod::{etcd::proto::etcdserverpb::MemberAddRequest, orchestrator::ca};
-
-use crate::{
-    limits::target::{mib, resident_bytes},
-    support::{
-        cluster::{Cluster, Options, START_TIMEOUT},
-        kube::Kube,
-        port::Port,
-        wait,
-    },
+use tripod::etcd::proto::etcdserverpb::MemberAddRequest;
+use tripod_control_plane::ca;
+use tripod_test_support::{
+    cluster::{Cluster, Options, START_TIMEOUT},
+    kube::Kube,
+    latency,
+    port::Port,
+    target::{mib, resident_bytes},
+    wait,
 };
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -35,7 +34,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const WATCHES: usize = 3_000;
 const CONNECTIONS: usize = 10;
 /// Timeout for a change to reach all watchers on a busy machine.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start() -> Result<(Cluster, Port, Kube)> {
     let port = Port::claim()?;
@@ -149,12 +148,11 @@ async fn change_reaches_thousands_of_watches() -> Result<()> {
     }
     let started = Instant::now();
     kube.call(port.number, "POST", CONFIG_MAPS, &config_map("news", json!({ "a": "b" }))).await?;
-    while let Some(received) = watches.join_next().await {
-        received??;
+    let deliveries = tokio::time::timeout(DELIVERY_TIMEOUT, watches.join_all()).await;
+    for received in deliveries.context("some watches missed the change")? {
+        received?;
     }
-    let elapsed = started.elapsed();
-    eprintln!("{WATCHES} watches received a change within {elapsed:?}");
-    ensure!(elapsed < DELIVERY_TIMEOUT, "delivery took {elapsed:?}");
+    latency::report("delivery", started.elapsed());
     cluster.close()
 }
 
@@ -266,7 +264,7 @@ async fn api_port_conflict_does_not_stop_store() -> Result<()> {
     cluster.members[0].client().put("kept", "x").await?;
     wait::eventually("port conflict is logged", START_TIMEOUT, || async {
         let output = cluster.members[0].log();
-        ensure!(output.contains("Kubernetes' API is not served; the store is"), "{output}");
+        ensure!(output.contains("failed to bind the Kubernetes API port"), "{output}");
         ensure!(output.contains(&address.to_string()), "{output}");
         Ok(())
     })

@@ -1,52 +1,29 @@
-//! All tests that spawn processes. They share one binary so that the library and clients are linked
-//! once.
-//!
-//! The top-level modules test multi-process clusters with faults, recovery and real clients. [`it`]
-//! tests single servers and lints the sources. [`limits`] tests resource limits.
-//!
-//! Some tests measure time or memory. `tests/verify.sh` (or `.config/nextest.toml` for nextest)
-//! controls which tests run concurrently.
-
-#[path = "../it/mod.rs"]
-mod it;
-#[path = "../limits/mod.rs"]
-mod limits;
-#[path = "../support/mod.rs"]
-mod support;
+//! Multi-process cluster tests: failover, membership, recovery and security. They need no external
+//! tools or privileges.
 
 mod auth;
 mod centers;
 mod chaos;
-mod clients;
 mod concurrency;
+mod config;
+mod corruption;
 mod ctl;
-mod damage;
 mod defragment;
 mod dev;
 mod discovery;
-mod disk;
-mod dropin;
 mod extreme_values;
 mod failover;
-mod hostile;
-mod hostile_kube;
-mod installing;
-mod joining;
-mod kubectl;
-mod leader_faults;
-mod load;
-mod nodes;
+mod kubernetes_api;
+mod lab;
+mod membership;
 mod placement;
-mod plain_http;
-mod power;
 mod recovery;
-mod rendered;
-mod reserved;
+mod rendered_config;
+mod reserved_keys;
 mod rollout;
-mod secured;
-mod settings;
-mod slow_disk;
+mod security;
 mod snapshots;
-mod storm;
 mod tls;
 mod upgrade;
+mod v2;
+mod wal;

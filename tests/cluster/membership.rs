@@ -8,17 +8,13 @@ use tripod::etcd::proto::etcdserverpb::{
     Member as MemberInfo, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
 };
-
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Member, Options, START_TIMEOUT},
-    wait,
+    latency, wait,
 };
 
 /// Timeout for a rejected member to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a member with a new address to become healthy. Covers its startup and its peers'
-/// reconnect backoff.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn add(via: &Member, url: String, is_learner: bool) -> Result<MemberInfo, Status> {
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner };
@@ -251,7 +247,7 @@ async fn wiped_member_does_not_elect_stale_leader() -> Result<()> {
 
 /// Follows etcd's procedure: update the peer URL first, then restart the member at the new address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_is_healthy_soon_after_peer_url_update() -> Result<()> {
+async fn member_is_healthy_after_peer_url_update() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
     let leader = cluster.leader().await?;
     let moving = (leader + 1) % 3;
@@ -264,8 +260,8 @@ async fn member_is_healthy_soon_after_peer_url_update() -> Result<()> {
     // --initial-cluster still has the old address, as a systemd unit would.
     cluster.members[moving].start()?;
     let start = Instant::now();
-    cluster.members[moving].wait_healthy(MOVE_TIMEOUT).await?;
-    eprintln!("joining: a member that moved is healthy after {:?}", start.elapsed());
+    cluster.members[moving].wait_healthy(START_TIMEOUT).await?;
+    latency::report("time to healthy", start.elapsed());
     cluster.close()
 }
 
@@ -279,8 +275,8 @@ async fn moved_member_serves_before_peer_url_update() -> Result<()> {
     cluster.members[moving].move_peer_port()?;
     let start = Instant::now();
     cluster.members[moving].start()?;
-    cluster.members[moving].wait_healthy(MOVE_TIMEOUT).await?;
-    eprintln!("joining: a member with a stale peer URL is healthy after {:?}", start.elapsed());
+    cluster.members[moving].wait_healthy(START_TIMEOUT).await?;
+    latency::report("time to healthy", start.elapsed());
     ensure!(cluster.members[moving].log().contains("run 'member update"), "log has no advice");
     // The moved member must count toward quorum.
     cluster.members[leader].kill()?;
@@ -325,7 +321,7 @@ async fn honors_wal_dir() -> Result<()> {
     cluster.members[0].kill()?;
     cluster.members[0].remove_flag(&flag);
     let log = start_expecting_exit(&mut cluster.members[0])?;
-    ensure!(log.contains("move the directory there, or start with the --wal-dir"), "{log}");
+    ensure!(log.contains("move the log there, or start with the previous --wal-dir"), "{log}");
     cluster.members[0].add_flag(flag);
     cluster.members[0].start()?;
     cluster.wait_healthy().await?;

@@ -7,11 +7,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use tripod::etcd::proto::etcdserverpb::{Durability, MemberListRequest};
-
-use crate::support::{
-    binary::tool,
+use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
+    process::run,
     wait,
 };
 
@@ -61,22 +60,20 @@ async fn members_publish_and_update_placement() -> Result<()> {
     let expected = [("east-1", "oslo"), ("east-2", ""), ("north", "bergen")];
     wait_for_placements(&cluster.members[1], expected).await?;
 
-    let list = |mut command: Command| -> Result<String> {
-        let output = command
-            .env("ETCDCTL_API", "3")
-            .args(["--endpoints", &cluster.endpoints(), "member", "list", "-w", "table"])
-            .output()?;
-        Ok(String::from_utf8(output.stdout)?)
-    };
-    let mut ctl = Command::new(env!("CARGO_BIN_EXE_tripod"));
-    ctl.arg("ctl");
-    let table = list(ctl)?;
+    let table = run(Command::new(env!("CARGO_BIN_EXE_tripod")).args([
+        "ctl",
+        "--endpoints",
+        &cluster.endpoints(),
+        "member",
+        "list",
+        "-w",
+        "table",
+    ]))?;
     ensure!(
         table.contains("| CENTER |  SITE  |") && table.contains("|  north | bergen |"),
         "{table}"
     );
-    let table = list(Command::new(tool("etcdctl")?))?;
-    ensure!(table.contains("| IS LEARNER |\n") && table.contains(" m2 |"), "{table}");
+
     cluster.close()
 }
 
@@ -143,8 +140,8 @@ async fn prefers_snapshot_from_same_center() -> Result<()> {
     cluster.start_stopped().await?;
     cluster.wait_consistent(client.revision().await?).await?;
     let (source_log, target_log) = (cluster.members[2].log(), cluster.members[3].log());
-    ensure!(target_log.contains("received the state of a member in this center"), "{target_log}");
-    ensure!(source_log.contains("gives its state to another member"), "{source_log}");
+    ensure!(target_log.contains("fetched snapshot from a member in this center"), "{target_log}");
+    ensure!(source_log.contains("serving snapshot to peer"), "{source_log}");
     // Replication resumes after the snapshot.
     client.put("after", "y").await?;
     cluster.wait_consistent(client.revision().await?).await?;

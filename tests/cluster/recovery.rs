@@ -5,15 +5,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use crate::{
-    load::Watcher,
-    support::{
-        client::Client,
-        cluster::{Cluster, Member, Options, START_TIMEOUT},
-        history::Change,
-        wait,
-    },
+use tripod_test_support::{
+    client::Client,
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
+    history::Change,
+    wait,
+    workload::Watcher,
 };
 
 /// Number of entries that etcd 3.5 retains after a snapshot. Not configurable.
@@ -125,7 +122,7 @@ async fn full_restart_preserves_state() -> Result<()> {
         member.signal(rustix::process::Signal::TERM)?;
     }
     for member in &mut cluster.members {
-        let status = member.wait_exit(crate::support::cluster::STOP_TIMEOUT)?;
+        let status = member.wait_exit(tripod_test_support::cluster::STOP_TIMEOUT)?;
         // etcd re-raises the signal after shutdown. Exit code 0 is also fine.
         let by_signal = std::os::unix::process::ExitStatusExt::signal(&status) == Some(15);
         ensure!(status.success() || by_signal, "{}: {status}", member.name);

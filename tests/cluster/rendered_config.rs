@@ -3,7 +3,8 @@
 //! Rendered members use fixed ports, so each one gets its own loopback address.
 
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     net::{Ipv4Addr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command},
@@ -12,8 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod::centers::planning::{deploy, manifest::Manifest};
-
-use crate::support::{cluster::START_TIMEOUT, port::Port, wait::eventually_blocking};
+use tripod_test_support::{cluster::START_TIMEOUT, port::Port, wait::eventually_blocking};
 
 /// A running member. Dropping it kills the process and adds its log to the test output.
 struct Server {

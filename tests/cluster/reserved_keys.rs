@@ -9,18 +9,14 @@ use tripod::etcd::proto::{
     etcdserverpb as pb,
     etcdserverpb::{request_op, watch_request::RequestUnion},
 };
-
-use crate::{
+use tripod_test_support::{
     auth::{ROOT_PASSWORD, enable, login, with_token},
-    clients::run,
-    support::{
-        client::{Client, open_ended},
-        cluster::{Cluster, Options, START_TIMEOUT},
-        port::Port,
-        tls::Certificates,
-        wait,
-    },
-    tls::client_flags,
+    client::{Client, open_ended},
+    cluster::{Cluster, Options, START_TIMEOUT},
+    port::Port,
+    process::run,
+    tls::{Certificates, client_flags},
+    wait,
 };
 
 /// A secret key that exists in every cluster, so the tests need not create one.

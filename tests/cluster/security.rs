@@ -25,16 +25,14 @@ use tripod::etcd::proto::{
     },
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
-
-use crate::{
+use tripod_test_support::{
     auth::{MIN_BCRYPT_COST, ROOT_PASSWORD, USER_PASSWORD, enable, login, with_token},
-    support::{
-        client::{ALL_KEYS, Client},
-        cluster::{Cluster, Options, START_TIMEOUT},
-        http::{Http, HttpResponse},
-        random::{self, Random},
-        wait,
-    },
+    client::{ALL_KEYS, Client},
+    cluster::{Cluster, Options, START_TIMEOUT},
+    http::{Http, HttpResponse},
+    random,
+    random::Random,
+    wait,
 };
 
 /// Grants the user created by [`enable`] read-write access to all keys.

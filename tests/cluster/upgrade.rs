@@ -5,8 +5,7 @@ use std::{fs, process::Command};
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use crate::support::{
+use tripod_test_support::{
     binary::repository,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     kube::Kube,

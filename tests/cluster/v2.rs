@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Options},
     http::{Http, Lines},
     wait,

@@ -1,53 +1,14 @@
 //! Runs unmodified third-party etcd clients against a three-member cluster.
 
-use std::{
-    path::PathBuf,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-
-use crate::support::{
-    binary::{repository, tool},
-    cluster::{Cluster, Options},
-    wait,
+use tripod_test_support::{
+    binary::{repository, tool, tool_path},
+    cluster::{Cluster, Options, START_TIMEOUT},
+    process::run,
+    wait::eventually_blocking,
 };
-
-/// Timeout for one client process.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Returns the path of a tool that `scripts/setup.sh` installed under target/tools.
-pub(crate) fn tool_path(path: &str) -> Result<PathBuf> {
-    let full = repository().join("target/tools").join(path);
-    ensure!(full.exists(), "{} is missing: run scripts/setup.sh", full.display());
-    Ok(full)
-}
-
-/// Runs a command to completion and returns its stdout. Errors include stdout and stderr.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
-    let name = format!("{command:?}");
-    let out = tempfile::NamedTempFile::new()?;
-    let err = tempfile::NamedTempFile::new()?;
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(out.reopen()?)
-        .stderr(err.reopen()?)
-        .spawn()
-        .with_context(|| format!("cannot run {name}: run scripts/setup.sh"))?;
-    let status = wait::eventually_blocking(&name, COMMAND_TIMEOUT, || {
-        child.try_wait()?.context("still running")
-    });
-    if status.is_err() {
-        child.kill()?;
-        child.wait()?;
-    }
-    let stdout = std::fs::read_to_string(out.path())?;
-    let stderr = std::fs::read_to_string(err.path())?;
-    let status = status.with_context(|| format!("{stdout}{stderr}"))?;
-    ensure!(status.success(), "{name}: {status}\n{stdout}{stderr}");
-    Ok(stdout)
-}
 
 async fn with_cluster(check: impl FnOnce(&Cluster) -> Result<()> + Send + 'static) -> Result<()> {
     let cluster = Cluster::start(Options::candidate(3)?).await?;
@@ -164,7 +125,7 @@ async fn python_clients_work() -> Result<()> {
         let python = tool_path("python/bin/python")?;
         for script in ["etcd3gw_smoke.py", "etcd3_smoke.py"] {
             let port = cluster.members[1].client_port().to_string();
-            let script = repository().join("tests/clients").join(script);
+            let script = repository().join("tests/compat/clients").join(script);
             run(Command::new(&python).arg(script).args(["127.0.0.1", &port]))?;
         }
         Ok(())
@@ -178,9 +139,29 @@ async fn nodejs_client_works() -> Result<()> {
         let modules = tool_path("node/node_modules")?;
         run(Command::new("node")
             .env("NODE_PATH", modules)
-            .arg(repository().join("tests/clients/etcd3_smoke.js"))
+            .arg(repository().join("tests/compat/clients/etcd3_smoke.js"))
             .arg(cluster.endpoints()))
         .map(drop)
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcdctl_ignores_member_placement() -> Result<()> {
+    let options = Options::candidate(3)?.flag("--center=north").flag("--site=bergen");
+    let cluster = Cluster::start(options).await?;
+    let etcdctl = tool("etcdctl")?;
+    eventually_blocking("all members are listed", START_TIMEOUT, || {
+        let table = run(Command::new(&etcdctl).args([
+            "--endpoints",
+            &cluster.endpoints(),
+            "member",
+            "list",
+            "-w",
+            "table",
+        ]))?;
+        ensure!(table.contains("| IS LEARNER |\n") && table.contains(" m2 |"), "{table}");
+        Ok(())
+    })?;
+    cluster.close()
 }

@@ -3,15 +3,11 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-
-use crate::{
-    clients::{run, tool_path},
-    support::{
-        binary::{repository, tool},
-        cluster::{Cluster, Options},
-        tls::{Certificates, NAMELESS},
-    },
-    tls::client_flags,
+use tripod_test_support::{
+    binary::{repository, tool, tool_path},
+    cluster::{Cluster, Options},
+    process::run,
+    tls::{Certificates, NAMELESS, client_flags},
 };
 
 const PASSWORD: &str = "correct horse";
@@ -96,7 +92,7 @@ fn check_libraries(cluster: &Cluster, certificates: &Certificates) -> Result<()>
             .env("SMOKE_USER", "root")
             .env("SMOKE_PASSWORD", PASSWORD))
     };
-    let scripts = repository().join("tests/clients");
+    let scripts = repository().join("tests/compat/clients");
     let rust = tool_path("rust-client/debug/etcd-client-smoke")?;
     run_with("root", Command::new(rust).arg(cluster.endpoints()))?;
     let python = tool_path("python/bin/python")?;

@@ -5,7 +5,7 @@
 # terms and revisions are equal; then the transcripts (output, stderr, exit code) are compared.
 # Nondeterministic values are masked: lease IDs, durations, Raft indexes and database sizes.
 #
-# Usage: scripts/ctl-diff.sh ETCD_DIR TRIPOD      (ETCD_DIR holds etcd and etcdctl 3.5)
+# Usage: tests/compat/ctl-diff.sh ETCD_DIR TRIPOD      (ETCD_DIR holds etcd and etcdctl 3.5)
 set -u
 etcd_dir=${1:?directory of etcd and etcdctl}
 tripod=${2:?tripod binary}

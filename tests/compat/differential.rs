@@ -14,16 +14,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use tripod_test_support::{
+    cluster::Options,
+    random::{Random, env_number, seed},
+};
 
 use self::{
     generate::Generator,
     normalize::{difference, normalize_response},
     runner::{Revisions, Runner},
     step::Step,
-};
-use crate::support::{
-    cluster::Options,
-    random::{Random, env_number, seed},
 };
 
 /// Default for `TRIPOD_DIFFERENTIAL_SEEDS`.

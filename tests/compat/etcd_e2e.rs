@@ -11,8 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::support::{binary::tool, cluster::START_TIMEOUT, http::Http, port::Port, wait};
+use tripod_test_support::{binary::tool, cluster::START_TIMEOUT, http::Http, port::Port, wait};
 
 /// The only log line that the framework waits for at startup.
 const READY: &str = "ready to serve client requests";

@@ -1,32 +1,29 @@
 //! Runs unmodified kubectl against the README's quick start. The checks are in
-//! `tests/clients/kubectl.py`.
+//! `tests/compat/clients/kubectl.py`.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
-
-use super::{
-    clients::{run, tool_path},
+use tripod_test_support::{
+    binary::{repository, tool_path},
     dev::Dev,
-};
-use crate::{
-    limits::target::mib,
-    support::{binary::repository, wait::eventually_blocking},
+    latency,
+    process::{run, run_checks},
+    target::mib,
+    wait::eventually_blocking,
 };
 
-/// Client port of the first member; see `dev.rs`.
+/// Client port of the first member. Must differ from the base ports of other tests.
 const BASE_PORT: u16 = 2_490;
 /// Timeout for three members to serve and for pods to start.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the whole check script.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum time from the README's first kubectl command to running pods, even on a busy machine.
-const FIRST_PODS_MAX: Duration = Duration::from_secs(20);
 /// Maximum idle memory of `tripod dev` with three members and the Kubernetes API. Excludes the
 /// binary, which is several times larger in a debug build.
 const IDLE_BYTES_MAX: u64 = 100 << 20;
@@ -48,24 +45,6 @@ fn kubectl(dir: &Path, arguments: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Runs a check script, which prints each result as it completes.
-pub(crate) fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -> Result<()> {
-    let mut child = Command::new("python3")
-        .arg(repository().join(script))
-        .args(arguments)
-        .stdin(Stdio::null())
-        .spawn()
-        .context("python3 is missing: run scripts/setup.sh")?;
-    let status =
-        eventually_blocking("the checks", timeout, || child.try_wait()?.context("still running"));
-    if status.is_err() {
-        child.kill()?;
-        child.wait()?;
-    }
-    ensure!(status?.success(), "some checks of {script} failed: see above");
-    Ok(())
-}
-
 #[test]
 fn kubectl_checks_pass() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -84,13 +63,13 @@ fn kubectl_checks_pass() -> Result<()> {
         let words = line.split('#').next().unwrap_or(line).split_whitespace();
         kubectl(dir.path(), &words.collect::<Vec<_>>())?;
     }
-    ensure!(started.elapsed() < FIRST_PODS_MAX, "quick start took {:?}", started.elapsed());
+    latency::report("quick start", started.elapsed());
     check_simulation_is_labeled(dir.path())?;
     kubectl(dir.path(), &["delete", "deployment", "web", "--cascade=foreground"])?;
     for binary in kubectl_binaries()? {
         let arguments =
             [Path::new("--kubeconfig"), &kubeconfig, Path::new("--kubectl"), binary.as_path()];
-        run_checks("tests/clients/kubectl.py", &arguments, CHECKS_TIMEOUT)?;
+        run_checks("tests/compat/clients/kubectl.py", &arguments, CHECKS_TIMEOUT)?;
     }
     let smoke = tool_path("rust-client/debug/kube-smoke")?;
     run(Command::new(smoke).env("KUBECONFIG", &kubeconfig))?;

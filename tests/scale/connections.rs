@@ -8,14 +8,13 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use socket2::{Domain, Socket, Type};
-
-use super::target::{Target, mib, size};
-use crate::{
-    it::bad_input::frames::{
+use tripod_test_support::{
+    cluster::Options,
+    frames::{
         CONTINUATION, DATA, END_HEADERS, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, WATCH, call,
         connection, frame, header,
     },
-    support::cluster::Options,
+    target::{Target, mib, size},
 };
 
 /// The member's open file limit during the connection flood.
@@ -83,7 +82,7 @@ fn connection_flood_does_not_block_other_clients() -> Result<()> {
     }
     let files = target.open_files()?;
     eprintln!(
-        "limits: {remaining} of {flood} connections kept after {:.1?}, {files} files open",
+        "{remaining} of {flood} connections kept after {:.1?}, {files} files open",
         start.elapsed()
     );
     ensure!(remaining >= PER_SOURCE_MAX / 2, "only {remaining} are left");
@@ -161,10 +160,7 @@ fn rejects_streams_above_advertised_limit() -> Result<()> {
         }
         ensure!(rejected[0] == 2 * limit + 1, "first rejected stream is {}", rejected[0]);
         writer.join().expect("writer panicked")?;
-        eprintln!(
-            "limits: {limit} streams open, 100 rejected, {} MiB resident",
-            mib(target.resident()?)
-        );
+        eprintln!("{limit} streams open, 100 rejected, {} MiB resident", mib(target.resident()?));
         ensure!(target.resident()? < 512 << 20, "{} MiB", mib(target.resident()?));
         target.check_probe(probe, "stream flood")?;
         drop(stream);
@@ -220,7 +216,7 @@ fn flood(port: u16, mut buffer: Vec<u8>, unit: impl Fn(u32) -> Vec<u8>) -> Resul
             "server accepted {sent} bytes in {number} units"
         );
     }
-    eprintln!("limits: closed after {} KiB, {:.1?}", sent >> 10, started.elapsed());
+    eprintln!("closed after {} KiB, {:.1?}", sent >> 10, started.elapsed());
     Ok(reader.join().expect("reader panicked"))
 }
 
@@ -254,7 +250,7 @@ fn frame_floods_close_only_their_connection() -> Result<()> {
     ];
     for (name, prefix, unit) in floods {
         let code = flood(target.port(), prefix, unit).context(name)?;
-        eprintln!("limits: flood of {name}: goaway {code:?}");
+        eprintln!("flood of {name}: goaway {code:?}");
         // The GOAWAY may be lost if client data is still in flight.
         ensure!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{name}: {code:?}");
     }

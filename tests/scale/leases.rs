@@ -7,9 +7,12 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tripod::etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
 };
-
-use super::target::{PeakMemory, Target, mib, size, with_stable_leader};
-use crate::support::{client::Client, cluster::Options, wait};
+use tripod_test_support::{
+    client::Client,
+    cluster::Options,
+    target::{PeakMemory, Target, mib, size, with_stable_leader},
+    wait,
+};
 
 /// Number of leases that expire together, as (CI, full).
 const LEASES: (usize, usize) = (8_000, 100_000);
@@ -74,7 +77,7 @@ fn many_leases_expire() -> Result<bool> {
         Ok(())
     }))?;
     eprintln!(
-        "limits: {count} leases granted in {granted:.1?}, gone {:.1?} after the first",
+        "{count} leases granted in {granted:.1?}, gone {:.1?} after the first",
         start.elapsed()
     );
     ensure!(target.count("leased")? == 0, "keys outlived their leases");
@@ -85,7 +88,7 @@ fn many_leases_expire() -> Result<bool> {
     let bound = BASE_BYTES_MAX + LEASE_BYTES_MAX * count as u64;
     for peak in peaks {
         let peak = peak.bytes();
-        eprintln!("limits: a member held at most {} MiB", mib(peak));
+        eprintln!("a member held at most {} MiB", mib(peak));
         ensure!(peak < bound, "{} MiB, bound {}", mib(peak), mib(bound));
     }
     target.finish()?;
@@ -119,7 +122,7 @@ fn handles_large_revoke_and_renewal_flood() -> Result<()> {
         client.lease().lease_revoke(revoke).await?;
         Ok(())
     })?;
-    eprintln!("limits: lease with {ATTACHED_KEYS} keys revoked in {:.1?}", start.elapsed());
+    eprintln!("lease with {ATTACHED_KEYS} keys revoked in {:.1?}", start.elapsed());
     ensure!(target.count("attached")? == 0, "keys outlived the lease");
 
     let before = target.resident()?;
@@ -142,7 +145,7 @@ fn handles_large_revoke_and_renewal_flood() -> Result<()> {
         Ok(())
     })?;
     let growth = target.resident()?.saturating_sub(before);
-    eprintln!("limits: {renewals} renewals in {:.1?}, {} MiB more", start.elapsed(), mib(growth));
+    eprintln!("{renewals} renewals in {:.1?}, {} MiB more", start.elapsed(), mib(growth));
     ensure!(growth < RETAINED_BYTES_MAX, "{} MiB retained", mib(growth));
     target.check_probe(probe, "large revoke and renewal flood")?;
     target.finish()

@@ -1,16 +1,17 @@
-//! Pushes a member to and beyond its limits: sizes, counts, depths, floods, slow or silent clients,
-//! and full disks. Each test checks that the load is rejected or bounded, a probe client is served
-//! in bounded time, memory and open files stay within a limit, and no acknowledged write is lost.
+//! Pushes a member to and beyond its limits: sizes, counts, floods, and slow or silent clients.
+//! The load must be rejected or bounded, other clients must be served, and memory and open files
+//! must stay within a budget.
 //!
-//! Sizes are (CI, full) pairs. The CI size suits a debug build on two cores, and
-//! `TRIPOD_LIMITS=full` selects the full size. Measurements are printed.
+//! Run `scripts/setup.sh`, then `cargo test --test scale`. Sizes are (CI, full) pairs, and
+//! `TRIPOD_LIMITS=full` selects the full size.
 
 mod connections;
+mod floods;
 mod leases;
 mod peers;
 mod quota;
 mod ranges;
 mod requests;
-mod slow;
-pub(crate) mod target;
+mod slow_clients;
+mod snapshots;
 mod watchers;

@@ -1,16 +1,18 @@
 //! Limits on the peer port: silent peers, oversized frames and forwarding loops.
 
 use std::{
-    io::{Read as _, Write as _},
+    io::{ErrorKind, Read as _, Write as _},
     net::TcpStream,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use super::target::{Target, mib, resident_bytes, with_stable_leader};
-use crate::support::{cluster::Options, wait};
+use tripod_test_support::{
+    cluster::Options,
+    target::{Target, mib, resident_bytes, with_stable_leader},
+    wait,
+};
 
 /// Number of silent connections. A member accepts at most 256 peer connections.
 const SILENT_PEERS: usize = 600;
@@ -94,12 +96,19 @@ fn run_silent_peers() -> Result<bool> {
         .map(|_| TcpStream::connect(("127.0.0.1", port)))
         .collect::<Result<_, _>>()?;
     let start = Instant::now();
+    // Wait for each close. The file count alone is also low before the server accepts.
+    for mut peer in &silent {
+        peer.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+        if let Err(error) = peer.read_to_end(&mut Vec::new()) {
+            ensure!(error.kind() == ErrorKind::ConnectionReset, "peer is still connected: {error}");
+        }
+    }
     wait::eventually_blocking("silent peers are gone", HANDSHAKE_TIMEOUT, || {
         let open = target.open_files()?;
         ensure!(open < files + 20, "{open} files open, {files} before");
         Ok(())
     })?;
-    eprintln!("limits: {SILENT_PEERS} silent peers gone after {:.1?}", start.elapsed());
+    eprintln!("{SILENT_PEERS} silent peers gone after {:.1?}", start.elapsed());
     drop(silent);
     let after = target.run(async { Ok(target.client().status().await?.raft_term) })?;
     if after != term {
@@ -140,7 +149,7 @@ fn huge_peer_frames_use_bounded_memory() -> Result<()> {
         Ok(())
     })?;
     let growth = resident_bytes(target.cluster.members[0].pid()?)?.saturating_sub(before);
-    eprintln!("limits: {HUGE_FRAME_PEERS} declared frames of 8 MiB took {} MiB", mib(growth));
+    eprintln!("{HUGE_FRAME_PEERS} declared frames of 8 MiB took {} MiB", mib(growth));
     ensure!(growth < GROWTH_BYTES_MAX, "{} MiB", mib(growth));
     drop(open);
     target.check_probe(probe, "giant frames")?;

@@ -8,9 +8,11 @@ use tripod::etcd::proto::{
     etcdserverpb as pb,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };
-
-use super::target::{Target, put_op, size};
-use crate::support::{cluster::Options, wait};
+use tripod_test_support::{
+    cluster::Options,
+    target::{Target, put_op, size},
+    wait,
+};
 
 /// Backend quota of each member.
 const QUOTA_BYTES: usize = 4 << 20;
@@ -46,7 +48,7 @@ fn full_quota_rejects_writes_until_recovery() -> Result<()> {
             ensure!(puts < 4 * QUOTA_BYTES / VALUE_BYTES, "the quota never fills");
         };
         ensure_no_space::<()>(Err(error))?;
-        eprintln!("limits: quota of {QUOTA_BYTES} bytes full after {puts} puts of {VALUE_BYTES}");
+        eprintln!("quota of {QUOTA_BYTES} bytes full after {puts} puts of {VALUE_BYTES}");
         for client in &clients {
             wait::eventually("every member rejects writes", ALARM_TIMEOUT, || async {
                 ensure_no_space(client.put("small", "v").await)
@@ -144,7 +146,7 @@ fn compaction_storm_does_not_affect_readers_or_watchers() -> Result<()> {
         let request = pb::WatchRequest {
             request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
         };
-        let requests = crate::support::client::open_ended(vec![request]);
+        let requests = tripod_test_support::client::open_ended(vec![request]);
         let mut stream = client.watch_service().watch(requests).await?.into_inner();
         let created = stream.message().await?.context("created")?;
         ensure!(created.created, "{created:?}");
@@ -179,7 +181,7 @@ fn compaction_storm_does_not_affect_readers_or_watchers() -> Result<()> {
         tokio::time::timeout(Duration::from_secs(30), watcher)
             .await
             .context("events missing")???;
-        eprintln!("limits: {compactions} compactions between {writes} writes");
+        eprintln!("{compactions} compactions between {writes} writes");
         Ok(())
     })?;
     target.check_probe(probe, "compaction storm")?;

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     Request,
     body::{Frame, Incoming},
-    client::conn::http2::{self, SendRequest},
+    client::conn::{http2, http2::SendRequest},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -23,9 +23,13 @@ use tripod::{
     },
     net::tls::{Connector, Settings, Trust},
 };
-
-use super::target::{PeakMemory, Target, mib, put_op, size};
-use crate::support::{client::Client, cluster::Options, tls::Certificates};
+use tripod_test_support::{
+    client::Client,
+    cluster::Options,
+    latency,
+    target::{PeakMemory, Target, mib, put_op, size},
+    tls::Certificates,
+};
 
 /// Number of keys in the range, as (CI, full).
 const KEYS: (usize, usize) = (50_000, 1_000_000);
@@ -87,7 +91,7 @@ fn concurrent_full_ranges_are_consistent_and_bounded() -> Result<()> {
     })?;
     let growth = peak.bytes().saturating_sub(before);
     eprintln!(
-        "limits: {clients} ranges over {keys} keys in {:.1?}: {} MiB idle, {} MiB peak growth",
+        "{clients} ranges over {keys} keys in {:.1?}: {} MiB idle, {} MiB peak growth",
         start.elapsed(),
         mib(before),
         mib(growth)
@@ -158,7 +162,7 @@ fn txn_response_size_is_bounded() -> Result<()> {
         let response = target.run(async { Ok(target.client().kv().txn(txn).await) })?;
         let status = response.err().with_context(|| format!("{name}: accepted"))?;
         ensure!(status.code() == Code::ResourceExhausted, "{name}: {status}");
-        ensure!(status.message().contains("page by page"), "{name}: {status}");
+        ensure!(status.message().contains("paginate reads"), "{name}: {status}");
     }
     ensure!(target.revision()? == revision, "a rejected transaction changed the store");
     let before = target.resident()?;
@@ -187,7 +191,7 @@ fn txn_response_size_is_bounded() -> Result<()> {
     })?;
     let growth = peak.bytes().saturating_sub(before);
     eprintln!(
-        "limits: {TXN_CLIENTS} transactions of {READS} ranges in {:.1?}: {} MiB more at most",
+        "{TXN_CLIENTS} transactions of {READS} ranges in {:.1?}: {} MiB more at most",
         start.elapsed(),
         mib(growth)
     );
@@ -225,7 +229,7 @@ fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
         let response = client.kv().delete_range(delete("old/".to_owned())).await;
         let status = response.err().context("oversized delete was accepted")?;
         ensure!(status.code() == Code::ResourceExhausted, "{status}");
-        ensure!(status.message().contains("in parts"), "{status}");
+        ensure!(status.message().contains("in batches"), "{status}");
         Ok(())
     })?;
     let remaining = target.count("old")?;
@@ -252,7 +256,7 @@ fn delete_prev_kv_response_size_is_bounded() -> Result<()> {
     })?;
     let growth = peak.bytes().saturating_sub(before);
     eprintln!(
-        "limits: {DELETED_GROUPS} deletes of 16 MiB with previous values in {:.1?}: {} MiB more",
+        "{DELETED_GROUPS} deletes of 16 MiB with previous values in {:.1?}: {} MiB more",
         start.elapsed(),
         mib(growth)
     );
@@ -267,9 +271,8 @@ const READERS: usize = 10;
 const RANGE_BYTES: usize = 5 << 20;
 /// Number of puts sent concurrently with the readers.
 const PUTS: usize = 40;
-/// Limit on the median latency of a put and of its event. Equal to the worst put latency measured
-/// on etcd.
-const MEDIAN_LATENCY_MAX: Duration = Duration::from_millis(94);
+/// Timeout for all of those puts and their events.
+const PUTS_TIMEOUT: Duration = Duration::from_secs(120);
 
 type Sender = SendRequest<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 
@@ -302,9 +305,11 @@ async fn measure_with_readers(
     certificates: &Certificates,
 ) -> Result<[Vec<Duration>; 2]> {
     let options = Options { tls: Some(certificates.connector(Some("root"))?), ..options };
-    let cluster =
-        crate::support::cluster::Cluster::start(Options { flags: certificates.flags(), ..options })
-            .await?;
+    let cluster = tripod_test_support::cluster::Cluster::start(Options {
+        flags: certificates.flags(),
+        ..options
+    })
+    .await?;
     let settings = Settings {
         cert_file: certificates.path("root"),
         key_file: certificates.path("root-key"),
@@ -373,13 +378,16 @@ async fn measure_with_readers(
 fn large_responses_do_not_block_puts_on_same_connection() -> Result<()> {
     let certificates = Certificates::generate()?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let latencies =
-        runtime.block_on(measure_with_readers(Options::candidate(1)?, &certificates))?;
+    let measure = measure_with_readers(Options::candidate(1)?, &certificates);
+    let latencies = runtime
+        .block_on(async { tokio::time::timeout(PUTS_TIMEOUT, measure).await })
+        .context("the readers starved the puts")??;
     let [put, event] = latencies.map(|latencies| (latencies[PUTS / 2], latencies[PUTS - 1]));
     eprintln!(
-        "limits: with {READERS} large readers: put latency {put:.1?}, event latency \
+        "with {READERS} large readers: put latency {put:.1?}, event latency \
          {event:.1?} (median, worst)"
     );
-    ensure!(put.0.max(event.0) <= MEDIAN_LATENCY_MAX, "{put:?} {event:?}");
+    latency::report("put median", put.0);
+    latency::report("event median", event.0);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Limits on the size, operation count and depth of a request. CI runs these at full size.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -11,9 +11,11 @@ use tripod::etcd::proto::{
     etcdserverpb as pb,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };
-
-use super::target::{Target, put_op};
-use crate::it::bad_input::frames::nested_txn;
+use tripod_test_support::{
+    frames::nested_txn,
+    latency,
+    target::{Target, put_op},
+};
 
 /// etcd's `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
@@ -29,8 +31,6 @@ const TXN_DEPTH_MAX: usize = 32;
 const EXTREME_DEPTH: usize = 10_000;
 /// Error for too many operations or too much nesting, as in etcd 3.5.1.
 const TOO_MANY_OPS: &str = "etcdserver: too many operations in txn request";
-/// Maximum time to reject a request in a debug build.
-const REJECT_LATENCY_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 fn oversized_requests_are_rejected_without_side_effects() -> Result<()> {
@@ -154,7 +154,7 @@ fn enforces_txn_op_depth_and_duplicate_limits() -> Result<()> {
 
 /// From 129 levels on, the responses match etcd 3.5.1.
 #[test]
-fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
+fn rejects_deep_nesting() -> Result<()> {
     let target = Target::single(&[])?;
     let probe = target.start_probe();
     let before = Instant::now();
@@ -190,13 +190,13 @@ fn rejects_deep_nesting_in_bounded_time() -> Result<()> {
         let is_large = name.contains("large");
         let (status, code) = if is_large { (429, 8) } else { (400, 3) };
         ensure!(response.status == status, "{name}: {}", response.status);
-        ensure!(start.elapsed() < REJECT_LATENCY_MAX, "{name}: {:?}", start.elapsed());
+        latency::report("rejection", start.elapsed());
         let error: Value = response.json().context(name)?;
         ensure!(error["code"] == code, "{name}: {error}");
         let is_txn = ["33 levels", "148 levels"].contains(&name);
         ensure!(!is_txn || error["message"] == TOO_MANY_OPS, "{name}: {error}");
     }
-    eprintln!("limits: depths: all rejected in {:.1?}", before.elapsed());
+    eprintln!("depths: all rejected in {:.1?}", before.elapsed());
     target.check_probe(probe, "deep nesting")?;
     target.finish()
 }

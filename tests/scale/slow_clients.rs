@@ -7,9 +7,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-
-use super::target::{Target, mib};
-use crate::support::wait;
+use tripod_test_support::{
+    target::{Target, mib},
+    wait,
+};
 
 /// Number of clients of each kind.
 const CLIENTS: usize = 300;
@@ -75,7 +76,7 @@ fn slow_headers_and_bodies_time_out() -> Result<()> {
     }
     let growth = peak.saturating_sub(before);
     eprintln!(
-        "limits: {} slow clients gone after {:.1?}, {} MiB more at most",
+        "{} slow clients gone after {:.1?}, {} MiB more at most",
         2 * CLIENTS,
         start.elapsed(),
         mib(growth)
@@ -89,7 +90,7 @@ fn slow_headers_and_bodies_time_out() -> Result<()> {
         ensure!(open + stalled_count < files + 20, "{open} files open, {files} before");
         Ok(())
     })?;
-    eprintln!("limits: {stalled_count} stalled readers disconnected after {:.1?}", start.elapsed());
+    eprintln!("{stalled_count} stalled readers disconnected after {:.1?}", start.elapsed());
     drop(stalled);
     target.finish()
 }

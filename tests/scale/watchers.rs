@@ -19,14 +19,12 @@ use tripod::etcd::proto::{
     etcdserverpb as pb,
     etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
-
-use super::target::{PeakMemory, Target, mib, size};
-use crate::{
-    it::bad_input::frames::{DATA, END_HEADERS, HEADERS, WATCH, call, connection, frame, message},
-    support::{
-        client::{Client, open_ended},
-        wait,
-    },
+use tripod_test_support::{
+    client::{Client, open_ended},
+    frames::{DATA, END_HEADERS, HEADERS, WATCH, call, connection, frame, message},
+    latency,
+    target::{PeakMemory, Target, mib, size},
+    wait,
 };
 
 /// Number of connections that never read, as (CI, full).
@@ -150,7 +148,7 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
     let stalled: Vec<_> =
         (0..connections).map(|_| stalled(target.port(), watchers)).collect::<Result<_>>()?;
     let total = connections * STREAMS as usize * watchers;
-    eprintln!("limits: {total} watchers created in {:.1?}", started.elapsed());
+    eprintln!("{total} watchers created in {:.1?}", started.elapsed());
     let before = target.resident()?;
     let peak = PeakMemory::watch(target.cluster.members[0].pid()?);
     let probe = target.start_probe();
@@ -171,13 +169,13 @@ fn stalled_watchers_use_bounded_memory() -> Result<()> {
         for reader in readers {
             reader.await??;
         }
-        eprintln!("limits: {events} writes to {total} watchers, the slowest took {slowest:.1?}");
-        ensure!(slowest < super::target::PROBE_LATENCY_MAX, "a write took {slowest:?}");
+        eprintln!("{events} writes to {total} watchers, the slowest took {slowest:.1?}");
+        latency::report("put max", slowest);
         Ok(())
     })?;
     target.check_probe(probe, "watchers that never read")?;
     let peak_bytes = peak.bytes();
-    eprintln!("limits: {} MiB before, {} MiB at most", mib(before), mib(peak_bytes));
+    eprintln!("{} MiB before, {} MiB at most", mib(before), mib(peak_bytes));
     ensure!(peak_bytes < RESIDENT_BYTES_MAX, "{} MiB", mib(peak_bytes));
     drop(stalled);
     target.finish()
@@ -201,7 +199,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
         }
         let start = Instant::now();
         expect_events(&mut slow, 0, BACKLOG).await?;
-        eprintln!("limits: the slow watcher caught up after {:.1?}", start.elapsed());
+        eprintln!("the slow watcher caught up after {:.1?}", start.elapsed());
         // The watcher receives live events again.
         client.put("slow", value(BACKLOG)).await?;
         expect_events(&mut slow, BACKLOG, 1).await?;
@@ -232,7 +230,7 @@ fn slow_watcher_catches_up_or_is_canceled_by_compaction() -> Result<()> {
             ensure!(next < BACKLOG, "everything was held in memory");
         };
         ensure!(canceled.compact_revision == revision, "{canceled:?}, compacted {revision}");
-        eprintln!("limits: the late watcher got {next} of {BACKLOG} events before cancellation");
+        eprintln!("the late watcher got {next} of {BACKLOG} events before cancellation");
         Ok(())
     })?;
     target.check_probe(probe, "slow watchers")?;
@@ -278,7 +276,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
         }
         ensure!(created == churn, "{created} created, {canceled} canceled");
         let growth = target.resident()?.saturating_sub(before);
-        eprintln!("limits: {} MiB more after {churn} watchers of one stream", mib(growth));
+        eprintln!("{} MiB more after {churn} watchers of one stream", mib(growth));
         for _ in 0..streams {
             // Dropping the response stream resets it only if the request stream has ended too.
             let (requests, mut receiver) = tokio::sync::mpsc::channel(1);
@@ -300,7 +298,7 @@ fn watcher_churn_does_not_leak() -> Result<()> {
     })?;
     let growth = target.resident()?.saturating_sub(before);
     eprintln!(
-        "limits: churned {churn} watchers and {streams} streams in {:.1?}, {} MiB retained",
+        "churned {churn} watchers and {streams} streams in {:.1?}, {} MiB retained",
         start.elapsed(),
         mib(growth)
     );

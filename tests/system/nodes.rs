@@ -1,21 +1,23 @@
 //! Runs real containers on two nodes that are isolated by namespaces. The checks are in
-//! `tests/nodes/checks.py`.
+//! `tests/system/nodes/checks.py`.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-
-use super::{clients::tool_path, kubectl::run_checks};
+use anyhow::Result;
+use tripod_test_support::{
+    binary::tool_path,
+    process::{require_root, run_checks},
+};
 
 /// Timeout for all checks, which take about two minutes.
 const TIMEOUT: Duration = Duration::from_secs(480);
 
 #[test]
 fn containers_run_serve_and_reschedule() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "containers need root: run the tests as root");
+    require_root()?;
     let (tripod, kubectl) = (env!("CARGO_BIN_EXE_tripod"), tool_path("kubectl/bin/kubectl")?);
     let client = tool_path("rust-client/debug/kube-smoke")?;
     let arguments = ["--tripod".as_ref(), tripod.as_ref(), "--kubectl".as_ref(), &*kubectl];
     let client = ["--client".as_ref(), &*client];
-    run_checks("tests/nodes/checks.py", &[&arguments[..], &client].concat(), TIMEOUT)
+    run_checks("tests/system/nodes/checks.py", &[&arguments[..], &client].concat(), TIMEOUT)
 }

@@ -3,7 +3,7 @@
 //!
 //! Each member has two independent fault injectors: one for its process and disk, and one for its
 //! network. After each round all faults are healed and the client history is verified.
-//! `TRIPOD_STORM_SECONDS=3600 cargo test --test cluster storm -- --nocapture` runs for an hour.
+//! Set `TRIPOD_CHAOS_SECONDS=3600` to run for an hour.
 
 use std::{
     collections::BTreeMap,
@@ -12,22 +12,21 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-
-use crate::{
-    chaos::{compact, verify},
-    load::{Load, Watcher},
-    power::DiskCluster,
+use tripod_test_support::{
+    checker::Summary,
+    cluster::Member,
+    consistency::{compact, verify},
+    lab,
+    lab::{NetNs, PacketLoss},
+    power::PowerDisk,
+    random::{Random, env_number, seed},
     slow_disk::SlowDisk,
-    support::{
-        checker::Summary,
-        cluster::Member,
-        lab::{self, NetNs, PacketLoss},
-        power::{PowerDisk, skip_without_root},
-        random::{Random, env_number, seed},
-    },
+    workload::{Load, Watcher},
 };
 
-/// Default for `TRIPOD_STORM_SECONDS`, the duration of the run.
+use crate::power_loss::DiskCluster;
+
+/// Default for `TRIPOD_CHAOS_SECONDS`, the duration of the run.
 const SECONDS: u64 = 300;
 /// Duration of fault injection between verifications.
 const ROUND: Duration = Duration::from_secs(20);
@@ -150,11 +149,11 @@ fn run_round(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
-    if skip_without_root("simulating power loss")? || !lab::enter()? {
+    if !lab::enter()? {
         return Ok(());
     }
-    let (seed, seconds) = (seed(), env_number("TRIPOD_STORM_SECONDS").unwrap_or(SECONDS));
-    eprintln!("storm: TRIPOD_TEST_SEED={seed} TRIPOD_STORM_SECONDS={seconds}");
+    let (seed, seconds) = (seed(), env_number("TRIPOD_CHAOS_SECONDS").unwrap_or(SECONDS));
+    eprintln!("faults: TRIPOD_TEST_SEED={seed} TRIPOD_CHAOS_SECONDS={seconds}");
     let mut random = Random::new(seed);
     let namespaces =
         (0..3).map(|index| Ok(NetNs::create(index)?.into())).collect::<Result<Vec<_>>>()?;
@@ -183,13 +182,15 @@ async fn stays_linearizable_under_overlapping_faults() -> Result<()> {
             compact(&fixture.cluster, &changes, &mut random).await.with_context(context)?;
         }
         drop(guard);
-        eprintln!("storm: round {round}: {summary:?}");
+        eprintln!("faults: round {round}: {summary:?}");
         if Instant::now() >= end {
             break;
         }
     }
     load.finish().await?;
-    eprintln!("storm: {counts:?}; all healthy at most {slowest:?} after the last fault of a round");
+    eprintln!(
+        "faults: {counts:?}; all healthy at most {slowest:?} after the last fault of a round"
+    );
     ensure!(counts.len() == FAULTS.len() + LOSSES.len(), "too short to prove anything: {counts:?}");
     ensure!(summary.completed > 1_000, "too little load to prove anything: {summary:?}");
     fixture.cluster.close()

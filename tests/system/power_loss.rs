@@ -1,6 +1,6 @@
 //! Power loss: the members' file systems drop unsynced data at critical moments.
 //!
-//! `TRIPOD_POWER_CUTS=60 cargo test --test cluster power -- --nocapture` runs 60 power losses per
+//! `TRIPOD_POWER_CUTS=60 cargo test --test system power -- --nocapture` runs 60 power losses per
 //! test. If containers may start concurrently, run it under `unshare -m`: a new mount namespace
 //! keeps a reference to a shut-down file system, which then stays unusable after a remount.
 
@@ -8,18 +8,16 @@ use std::{ops::Range, sync::Arc};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tripod::etcd::proto::etcdserverpb as pb;
-
-use crate::{
-    chaos::{compact, sleep_between, verify},
-    load::Load,
-    support::{
-        client::Client,
-        cluster::{Cluster, Member, Options, START_TIMEOUT},
-        lab::NetNs,
-        power::{PowerDisk, skip_without_root},
-        random::{Random, env_number, seed},
-        wait,
-    },
+use tripod_test_support::{
+    client::Client,
+    cluster::{Cluster, Member, Options, START_TIMEOUT},
+    consistency::{compact, sleep_between, verify},
+    lab::NetNs,
+    power::PowerDisk,
+    process::require_root,
+    random::{Random, env_number, seed},
+    wait,
+    workload::Load,
 };
 
 /// Default for `TRIPOD_POWER_CUTS`, the number of power losses per test.
@@ -170,9 +168,7 @@ impl DiskCluster {
 }
 
 async fn survives(kind: &str, size: usize) -> Result<()> {
-    if skip_without_root("simulating power loss")? {
-        return Ok(());
-    }
+    require_root()?;
     let (seed, rounds) = (seed(), env_number("TRIPOD_POWER_CUTS").unwrap_or(ROUNDS));
     eprintln!("power: {kind}, {size} members, TRIPOD_TEST_SEED={seed} TRIPOD_POWER_CUTS={rounds}");
     let scenarios: &[Scenario] = match size {
@@ -234,9 +230,7 @@ power_cuts! {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     const WRITES: u64 = 30;
-    if skip_without_root("simulating power loss")? {
-        return Ok(());
-    }
+    require_root()?;
     let mut fixture = DiskCluster::start("xfs", 3, Vec::new()).await?;
     for (member, location) in fixture.cluster.members.iter_mut().zip(["home", "home", "away"]) {
         member.stop()?;

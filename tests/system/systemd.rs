@@ -4,8 +4,7 @@
 use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
-
-use crate::support::binary::repository;
+use tripod_test_support::binary::repository;
 
 /// Installs into private tmpfs mounts, with a fake systemctl that records its calls. The first
 /// start must not block; later ones must wait until the member serves.

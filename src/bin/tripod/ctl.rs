@@ -1,7 +1,7 @@
 //! `tripod ctl`: etcdctl's commands over gRPC, for any etcd-compatible server.
 //!
-//! Arguments, output and exit codes are those of etcdctl 3.5 (`scripts/ctl-diff.sh` compares the
-//! two). Intentional differences: usage errors print Tripod's help text, and inputs that make
+//! Arguments, output and exit codes are those of etcdctl 3.5 (`tests/compat/ctl-diff.sh` compares
+//! the two). Intentional differences: usage errors print Tripod's help text, and inputs that make
 //! etcdctl panic produce an error message. Source: observed behavior of etcdctl 3.5.1.
 
 mod args;

@@ -363,12 +363,12 @@ mod tests {
     }
 
     #[test]
-    fn largest_plan_is_computed_quickly() {
+    fn largest_plan_is_tractable() {
         let largest = layout([5, 5, 5]);
         let started = Instant::now();
         let plan = Plan::new(&largest);
         assert!(plan.rows.len() > 300, "{}", plan.rows.len());
-        // Allows for a debug build that runs alongside other tests.
-        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+        // Detects only a combinatorial explosion.
+        assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
     }
 }

@@ -1,6 +1,6 @@
 //! Randomly mutates valid inputs.
 
-use crate::support::random::Random;
+use tripod_test_support::random::Random;
 
 /// Maximum number of mutations per input.
 const MUTATIONS_MAX: usize = 6;

@@ -8,13 +8,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-
-use super::{TIMEOUT, parser::Families, scrape, value};
-use crate::support::{
+use tripod_test_support::{
     binary::repository,
     cluster::{Cluster, Options},
     wait,
 };
+
+use super::{TIMEOUT, parser::Families, scrape, value};
 
 /// Prefixes of exported metric names.
 const PREFIXES: [&str; 5] = ["etcd_", "grpc_server_", "process_", "os_fd_", "tripod_"];

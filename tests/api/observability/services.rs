@@ -14,9 +14,9 @@ use tripod::etcd::proto::{
         server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
     },
 };
+use tripod_test_support::cluster::{Cluster, Options};
 
 use super::TIMEOUT;
-use crate::support::cluster::{Cluster, Options};
 
 async fn channel(url: String) -> Result<Channel> {
     Ok(Channel::from_shared(url)?.connect().await?)

@@ -1,12 +1,13 @@
 //! `/kv`: the v3 key space as plain bytes.
 
-use std::process::Command;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use tripod_test_support::{
+    http::{Http, HttpResponse, Lines},
+    server::Server,
+};
 
-use super::{Server, default_deadline};
-use crate::support::http::{Http, HttpResponse, Lines};
+use super::default_deadline;
 
 fn header_number(response: &HttpResponse, name: &str) -> i64 {
     response.header(name).and_then(|value| value.parse().ok()).unwrap_or(-1)
@@ -56,7 +57,7 @@ fn errors_have_expected_status_and_message() -> Result<()> {
     type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a [u8], u16, &'a str);
     let cases: &[Case<'_>] = &[
         ("GET", "/kv/none", &[], b"", 404, "no such key"),
-        ("GET", "/kv/", &[], b"", 400, "a key is missing"),
+        ("GET", "/kv/", &[], b"", 400, "missing key"),
         ("GET", "/kv/%zz", &[], b"", 400, "invalid URL escape"),
         ("GET", "/kv/k?rev=99", &[], b"", 400, "future revision"),
         ("GET", "/kv/k?rev=1", &[], b"", 400, "compacted"),
@@ -204,32 +205,5 @@ fn compacted_watch_ends_with_error_event() -> Result<()> {
     let (name, _, data) = event(&mut lines)?;
     assert_eq!((name.as_str(), &data["compact_revision"]), ("error", &json!(4)));
     assert_eq!(lines.next_line(default_deadline())?, None, "the stream ends");
-    server.close()
-}
-
-#[test]
-fn readme_walkthrough_works_with_curl() -> Result<()> {
-    let server = Server::start(&[])?;
-    let url = format!("http://127.0.0.1:{}", server.port());
-    let curl = |args: &[&str]| -> Result<String> {
-        let output = Command::new("curl").args(["-sS", "--max-time", "20"]).args(args).output();
-        let output = output.context("curl is missing")?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    let kv = format!("{url}/kv/greeting");
-    curl(&["-X", "PUT", "--data-binary", "hello", &kv])?;
-    assert_eq!(curl(&[&kv])?, "hello");
-    let etag = curl(&["-o", "/dev/null", "-w", "%header{etag}", &kv])?;
-    let etag = if etag.starts_with('"') { etag } else { "\"2\"".to_owned() };
-    let put = ["-X", "PUT", "-w", "%{http_code}", "--data-binary", "again", "-H"];
-    let matching = format!("If-Match: {etag}");
-    assert_eq!(curl(&[&put[..], &[&matching, &kv]].concat())?, "204");
-    assert!(curl(&[&put[..], &[&matching, &kv]].concat())?.ends_with("412"));
-    assert_eq!(curl(&[&format!("{url}/kv/?prefix")])?, "greeting\n");
-    assert_eq!(curl(&["-X", "DELETE", &kv])?, "1\n");
-    let v2 = format!("{url}/v2/keys/message");
-    assert!(curl(&[&v2, "-XPUT", "-d", "value=Hello world"])?.contains("\"action\":\"set\""));
-    assert!(curl(&[&v2])?.contains("Hello world"));
     server.close()
 }

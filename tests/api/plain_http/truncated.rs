@@ -8,8 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-
-use super::Server;
+use tripod_test_support::server::Server;
 
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded\r\n";
 const PUT: &str = r#"{"key":"Y29uZg==","value":"Y3V0"}"#;
@@ -37,7 +36,7 @@ fn truncated_request_has_no_effect() -> Result<()> {
     let mut http = server.http();
     http.form("PUT", "/v2/keys/conf", "value=precious")?;
     http.request("PUT", "/kv/conf", &[], b"precious")?;
-    let state = |http: &mut crate::support::http::Http| -> Result<_> {
+    let state = |http: &mut tripod_test_support::http::Http| -> Result<_> {
         let (v2, v3) = (http.get("/v2/keys/?recursive=true")?, http.get("/kv/conf")?);
         Ok((v2.json()?["node"].clone(), v3.text(), v3.header("etag").map(str::to_owned)))
     };

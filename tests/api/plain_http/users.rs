@@ -5,9 +5,12 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::json;
+use tripod_test_support::{
+    http::{Http, Lines},
+    server::Server,
+};
 
-use super::{Server, default_deadline};
-use crate::support::http::{Http, Lines};
+use super::default_deadline;
 
 /// Creates root and a user with read access to the prefix `r/`, then enables authentication.
 fn enable(http: &mut Http) -> Result<()> {

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use serde_json::json;
+use tripod_test_support::{http::Lines, server::Server, wait};
 
-use super::{Server, default_deadline};
-use crate::support::{http::Lines, wait};
+use super::default_deadline;
 
 #[test]
 fn keys_are_set_read_compared_and_deleted() -> Result<()> {
@@ -51,7 +51,7 @@ fn wait_sends_headers_before_first_event() -> Result<()> {
         let event = lines.next(default_deadline())?.unwrap_or_default();
         assert_eq!(event["node"]["value"], value);
     }
-    let watchers = |http: &mut crate::support::http::Http| -> Result<u64> {
+    let watchers = |http: &mut tripod_test_support::http::Http| -> Result<u64> {
         Ok(http.get("/v2/stats/store")?.json()?["watchers"].as_u64().unwrap_or(99))
     };
     assert_eq!(watchers(&mut http)?, 1);
@@ -90,7 +90,7 @@ fn restart_keeps_keys_index_history_and_expirations() -> Result<()> {
     let mut http = server.http();
     let after = http.form("GET", "/v2/keys/?recursive=true", "")?;
     assert_eq!(after.header("x-etcd-index"), before.header("x-etcd-index"));
-    let node = |response: &crate::support::http::HttpResponse| -> Result<serde_json::Value> {
+    let node = |response: &tripod_test_support::http::HttpResponse| -> Result<serde_json::Value> {
         let mut node = response.json()?["node"]["nodes"][0]["nodes"][0].clone();
         node["ttl"] = json!("ignored");
         Ok(node)

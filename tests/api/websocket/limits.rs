@@ -11,12 +11,11 @@ use tokio::{
     time::timeout,
 };
 use tokio_tungstenite::tungstenite::Message;
-
-use super::{Received, Socket, TIMEOUT, base64, call, put};
-use crate::support::{
+use tripod_test_support::{
     cluster::{Cluster, Options},
     http::Http,
     random::{Random, seed},
+    websocket::{Received, Socket, TIMEOUT, base64, call, put},
 };
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,9 +9,9 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
+use tripod_test_support::random::Random;
 
 use super::step::{Method, Step, Transport};
-use crate::support::random::Random;
 
 /// Includes keys that are prefixes of each other, adjacent keys, and the lowest and highest bytes.
 const KEYS: [&[u8]; 18] = [

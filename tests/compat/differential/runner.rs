@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::{Status, Streaming};
 use tripod::etcd::proto::DESCRIPTORS;
-
-use super::step::{Method, Step, Transport, integer};
-use crate::support::{
+use tripod_test_support::{
     client::{Client, open_ended},
     cluster::{Cluster, Options},
     http::{Http, Lines},
 };
+
+use super::step::{Method, Step, Transport, integer};
 
 /// Timeout for one response or one complete watch.
 const TIMEOUT: Duration = Duration::from_secs(10);

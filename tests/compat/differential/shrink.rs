@@ -63,7 +63,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::it::differential::step::{Method, Transport};
+    use crate::differential::step::{Method, Transport};
 
     fn call(number: usize) -> Step {
         let body = json!({ "number": number });

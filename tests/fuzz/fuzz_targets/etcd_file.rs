@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/etcd_file.rs"]
-mod body;
+//! libFuzzer entry point for the `etcd_file` harness.
 
-libfuzzer_sys::fuzz_target!(|changes: Vec<(u16, u8)>| body::run(&changes));
+#![no_main]
+
+use tripod_test_support::fuzz::etcd_file;
+
+libfuzzer_sys::fuzz_target!(|changes: Vec<(u16, u8)>| etcd_file::run(&changes));

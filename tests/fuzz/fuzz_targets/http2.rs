@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/http2.rs"]
-mod body;
+//! libFuzzer entry point for the `http2` harness.
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| body::run(bytes));
+#![no_main]
+
+use tripod_test_support::fuzz::http2;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| http2::run(bytes));

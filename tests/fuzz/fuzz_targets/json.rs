@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/json.rs"]
-mod body;
+//! libFuzzer entry point for the `json` harness.
 
-libfuzzer_sys::fuzz_target!(|input: (u8, &[u8])| body::run(input.0, input.1));
+#![no_main]
+
+use tripod_test_support::fuzz::json;
+
+libfuzzer_sys::fuzz_target!(|input: (u8, &[u8])| json::run(input.0, input.1));

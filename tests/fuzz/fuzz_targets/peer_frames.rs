@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/peer_frames.rs"]
-mod body;
+//! libFuzzer entry point for the `peer_frames` harness.
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| body::run(bytes));
+#![no_main]
+
+use tripod_test_support::fuzz::peer_frames;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| peer_frames::run(bytes));

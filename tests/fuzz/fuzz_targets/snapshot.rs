@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/snapshot.rs"]
-mod body;
+//! libFuzzer entry point for the `snapshot` harness.
 
-libfuzzer_sys::fuzz_target!(|chunks: Vec<&[u8]>| body::run(&chunks));
+#![no_main]
+
+use tripod_test_support::fuzz::snapshot;
+
+libfuzzer_sys::fuzz_target!(|chunks: Vec<&[u8]>| snapshot::run(&chunks));

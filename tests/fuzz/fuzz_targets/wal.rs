@@ -1,5 +1,7 @@
-#![no_main]
-#[path = "../bodies/wal.rs"]
-mod body;
+//! libFuzzer entry point for the `wal` harness.
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| body::run(bytes));
+#![no_main]
+
+use tripod_test_support::fuzz::wal;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| wal::run(bytes));

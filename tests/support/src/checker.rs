@@ -14,14 +14,14 @@
 
 use std::{collections::HashMap, fmt};
 
-use super::history::{Action, Change, History, Observed, Operation, Outcome, Pair};
+use crate::history::{Action, Change, History, Observed, Operation, Outcome, Pair};
 
 /// Maximum number of violations reported per history. The first is usually the cause.
 const VIOLATIONS_MAX: usize = 20;
 
 /// Behavior that a linearizable server cannot produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Violation {
+pub enum Violation {
     /// The changes skip or repeat a revision.
     Gap { after: i64, found: i64 },
     /// A change's revisions or version do not follow from the previous state.
@@ -48,15 +48,15 @@ impl fmt::Display for Violation {
 
 /// Statistics of a valid history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub struct Summary {
     /// Operations that got a response.
-    pub(crate) completed: usize,
+    pub completed: usize,
     /// Operations without a response that took effect.
-    pub(crate) resolved: usize,
+    pub resolved: usize,
     /// Operations without a response that had no visible effect.
-    pub(crate) unresolved: usize,
+    pub unresolved: usize,
     /// Number of changes in the store.
-    pub(crate) changes: usize,
+    pub changes: usize,
 }
 
 /// Checks a history of a store that was empty at `first_revision`.
@@ -65,7 +65,7 @@ pub(crate) struct Summary {
 ///
 /// # Errors
 /// Returns the first violations if the history is not linearizable.
-pub(crate) fn check(history: &History, first_revision: i64) -> Result<Summary, Vec<Violation>> {
+pub fn check(history: &History, first_revision: i64) -> Result<Summary, Vec<Violation>> {
     let mut checker = Checker::new(history, first_revision);
     checker.replay();
     checker.check_real_time();

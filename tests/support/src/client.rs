@@ -22,64 +22,64 @@ use tripod::etcd::proto::{
 };
 
 /// Default call timeout. A member without a leader can block for a long time.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// Key and range end that select all keys.
-pub(crate) const ALL_KEYS: (&[u8], &[u8]) = (b"\0", b"\0");
+pub const ALL_KEYS: (&[u8], &[u8]) = (b"\0", b"\0");
 
 /// A gRPC client for one member. Connects lazily and is cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub struct Client {
     channel: Channel,
 }
 
 impl Client {
     /// Creates a client for the member at `url` with [`CALL_TIMEOUT`].
-    pub(crate) fn new(url: &str) -> Self {
+    pub fn new(url: &str) -> Self {
         Self::with_timeout(url, CALL_TIMEOUT)
     }
 
     /// Creates a client with a custom call timeout.
-    pub(crate) fn with_timeout(url: &str, timeout: Duration) -> Self {
+    pub fn with_timeout(url: &str, timeout: Duration) -> Self {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("valid URL");
         let endpoint = endpoint.connect_timeout(Duration::from_secs(1)).timeout(timeout);
         Self { channel: endpoint.connect_lazy() }
     }
 
     /// The KV service.
-    pub(crate) fn kv(&self) -> KvClient<Channel> {
+    pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Auth service.
-    pub(crate) fn auth(&self) -> AuthClient<Channel> {
+    pub fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel.clone())
     }
 
     /// The Lease service.
-    pub(crate) fn lease(&self) -> LeaseClient<Channel> {
+    pub fn lease(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Watch service.
-    pub(crate) fn watch_service(&self) -> WatchClient<Channel> {
+    pub fn watch_service(&self) -> WatchClient<Channel> {
         WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The Cluster service.
-    pub(crate) fn cluster(&self) -> ClusterClient<Channel> {
+    pub fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
 
     /// The Maintenance service.
-    pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Puts `value` and returns the response.
-    pub(crate) async fn put(
+    pub async fn put(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
@@ -89,22 +89,19 @@ impl Client {
     }
 
     /// A linearizable read of one key.
-    pub(crate) async fn get(&self, key: impl Into<Bytes>) -> Result<pb::RangeResponse, Status> {
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<pb::RangeResponse, Status> {
         let request = pb::RangeRequest { key: key.into(), ..Default::default() };
         Ok(self.kv().range(request).await?.into_inner())
     }
 
     /// Deletes one key.
-    pub(crate) async fn delete(
-        &self,
-        key: impl Into<Bytes>,
-    ) -> Result<pb::DeleteRangeResponse, Status> {
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<pb::DeleteRangeResponse, Status> {
         let request = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
         Ok(self.kv().delete_range(request).await?.into_inner())
     }
 
     /// Reads all keys from this member's local state (a serializable read).
-    pub(crate) async fn range_all(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
+    pub async fn range_all(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(ALL_KEYS.0),
             range_end: Bytes::from_static(ALL_KEYS.1),
@@ -116,27 +113,24 @@ impl Client {
     }
 
     /// Returns the current revision, using a linearizable read.
-    pub(crate) async fn revision(&self) -> Result<i64> {
+    pub async fn revision(&self) -> Result<i64> {
         let response = self.get("revision probe").await?;
         Ok(response.header.context("missing response header")?.revision)
     }
 
     /// Returns the member's status.
-    pub(crate) async fn status(&self) -> Result<pb::StatusResponse> {
+    pub async fn status(&self) -> Result<pb::StatusResponse> {
         Ok(self.maintenance().status(pb::StatusRequest::default()).await?.into_inner())
     }
 
     /// Hash of this member's data as of `revision`.
-    pub(crate) async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse> {
+    pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse> {
         let request = pb::HashKvRequest { revision };
         Ok(self.maintenance().hash_kv(request).await?.into_inner())
     }
 
     /// Opens a watch on all keys, starting at `start_revision`.
-    pub(crate) async fn watch_all(
-        &self,
-        start_revision: i64,
-    ) -> Result<Streaming<pb::WatchResponse>> {
+    pub async fn watch_all(&self, start_revision: i64) -> Result<Streaming<pb::WatchResponse>> {
         let create = pb::WatchCreateRequest {
             key: Bytes::from_static(ALL_KEYS.0),
             range_end: Bytes::from_static(ALL_KEYS.1),
@@ -152,7 +146,7 @@ impl Client {
 
     /// Returns all events in `start_revision..=end_revision`. The store must have reached
     /// `end_revision`.
-    pub(crate) async fn events(
+    pub async fn events(
         &self,
         start_revision: i64,
         end_revision: i64,
@@ -186,14 +180,14 @@ impl Client {
     }
 
     /// A unary call with encoded messages.
-    pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
+    pub async fn unary(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
         let mut grpc = self.raw().await?;
         let path = path.parse().map_err(|_| Status::internal("path"))?;
         Ok(grpc.unary(Request::new(request), path, BytesCodec).await?.into_inner())
     }
 
     /// A bidirectional call with encoded messages.
-    pub(crate) async fn stream(
+    pub async fn stream(
         &self,
         path: &str,
         requests: impl Stream<Item = Bytes> + Send + 'static,
@@ -212,7 +206,7 @@ impl Client {
 }
 
 /// Returns a stream that yields `items` and then stays open.
-pub(crate) fn open_ended<T: Send + 'static>(items: Vec<T>) -> impl Stream<Item = T> + Send {
+pub fn open_ended<T: Send + 'static>(items: Vec<T>) -> impl Stream<Item = T> + Send {
     use futures::StreamExt as _;
     futures::stream::iter(items).chain(futures::stream::pending())
 }

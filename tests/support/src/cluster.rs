@@ -15,47 +15,50 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tripod::net::tls::Connector;
 
-use super::{binary::ServerBinary, client::Client, http::Http, lab::NetNs, port::Port, wait};
+use crate::{
+    binary::ServerBinary, client::Client, concurrency::acquire_permit, http::Http, lab::NetNs,
+    port::Port, wait,
+};
 
 /// Timeout for a start, including election and catch-up on a busy machine.
-pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(40);
+pub const START_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for a graceful shutdown.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of log bytes printed per member when a test fails.
 const LOG_TAIL_BYTES: u64 = 6_000;
 
 /// Configuration of a test cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub struct Options {
     /// The server binary.
-    pub(crate) binary: ServerBinary,
+    pub binary: ServerBinary,
     /// Number of members.
-    pub(crate) size: usize,
+    pub size: usize,
     /// Flags passed to every member in addition to its addresses.
-    pub(crate) flags: Vec<String>,
+    pub flags: Vec<String>,
     /// Parent of the data directories. Defaults to a temporary directory.
-    pub(crate) data_root: Option<PathBuf>,
+    pub data_root: Option<PathBuf>,
     /// Connector for the client ports. If set, both client and peer URLs use TLS.
-    pub(crate) tls: Option<Arc<Connector>>,
+    pub tls: Option<Arc<Connector>>,
     /// Open file limit of each member. Inherited by default.
-    pub(crate) files_max: Option<u64>,
+    pub files_max: Option<u64>,
     /// One network namespace per member. If empty, all members share 127.0.0.1.
-    pub(crate) namespaces: Vec<Arc<NetNs>>,
+    pub namespaces: Vec<Arc<NetNs>>,
 }
 
 impl Options {
     /// `size` members of the server under test.
-    pub(crate) fn candidate(size: usize) -> Result<Self> {
+    pub fn candidate(size: usize) -> Result<Self> {
         Ok(Self::new(ServerBinary::candidate()?, size))
     }
 
     /// One member of real etcd.
-    pub(crate) fn reference() -> Result<Self> {
+    pub fn reference() -> Result<Self> {
         Ok(Self::new(ServerBinary::reference()?, 1))
     }
 
     /// One member of an older etcd.
-    pub(crate) fn older_reference() -> Result<Self> {
+    pub fn older_reference() -> Result<Self> {
         Ok(Self::new(ServerBinary::older_reference()?, 1))
     }
 
@@ -72,7 +75,7 @@ impl Options {
     }
 
     /// Adds a flag for all members.
-    pub(crate) fn flag(mut self, flag: impl Into<String>) -> Self {
+    pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self
     }
@@ -80,11 +83,11 @@ impl Options {
 
 /// One member: its addresses, its data and, while it runs, its process.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub struct Member {
     /// Its name in `--initial-cluster`.
-    pub(crate) name: String,
+    pub name: String,
     /// Its data directory.
-    pub(crate) data_dir: PathBuf,
+    pub data_dir: PathBuf,
     log_path: PathBuf,
     client_port: Port,
     peer_port: Port,
@@ -101,12 +104,12 @@ pub(crate) struct Member {
 
 impl Member {
     /// Returns the client URL, with scheme `https` in a TLS cluster.
-    pub(crate) fn client_url(&self) -> String {
+    pub fn client_url(&self) -> String {
         format!("{}://{}:{}", self.scheme(), self.host(), self.client_port.number)
     }
 
     /// Returns the peer URL.
-    pub(crate) fn peer_url(&self) -> String {
+    pub fn peer_url(&self) -> String {
         format!("{}://{}:{}", self.scheme(), self.host(), self.peer_port.number)
     }
 
@@ -115,7 +118,7 @@ impl Member {
     }
 
     /// Returns the member's network namespace.
-    pub(crate) fn netns(&self) -> Result<&Arc<NetNs>> {
+    pub fn netns(&self) -> Result<&Arc<NetNs>> {
         self.netns.as_ref().context("member has no network namespace")
     }
 
@@ -124,81 +127,81 @@ impl Member {
     }
 
     /// Port of `client_url`.
-    pub(crate) fn client_port(&self) -> u16 {
+    pub fn client_port(&self) -> u16 {
         self.client_port.number
     }
 
     /// Port of `peer_url`.
-    pub(crate) fn peer_port(&self) -> u16 {
+    pub fn peer_port(&self) -> u16 {
         self.peer_port.number
     }
 
     /// Returns a gRPC client for this member.
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         Client::new(&self.client_url())
     }
 
     /// Returns an HTTP client for this member.
-    pub(crate) fn http(&self) -> Http {
+    pub fn http(&self) -> Http {
         Http::with_host(self.host(), self.client_port.number)
     }
 
     /// True between a start and a stop or kill, whether or not it serves.
-    pub(crate) fn is_started(&self) -> bool {
+    pub fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
     /// Process id while started.
-    pub(crate) fn pid(&self) -> Result<u32> {
+    pub fn pid(&self) -> Result<u32> {
         Ok(self.child.as_ref().context("the member is not started")?.id())
     }
 
     /// Adds a flag for subsequent starts. The last occurrence of a flag wins.
-    pub(crate) fn add_flag(&mut self, flag: impl Into<String>) {
+    pub fn add_flag(&mut self, flag: impl Into<String>) {
         self.flags.push(flag.into());
     }
 
     /// Removes a flag added by [`Member::add_flag`].
-    pub(crate) fn remove_flag(&mut self, flag: &str) {
+    pub fn remove_flag(&mut self, flag: &str) {
         self.flags.retain(|existing| existing != flag);
     }
 
     /// Picks a new peer port for subsequent starts.
-    pub(crate) fn move_peer_port(&mut self) -> Result<()> {
+    pub fn move_peer_port(&mut self) -> Result<()> {
         self.peer_port = Port::claim()?;
         Ok(())
     }
 
     /// Omits `--initial-cluster` from subsequent starts.
-    pub(crate) fn clear_initial_cluster(&mut self) {
+    pub fn clear_initial_cluster(&mut self) {
         self.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
     }
 
     /// Sets an environment variable for subsequent starts.
-    pub(crate) fn set_env(&mut self, name: &str, value: &str) {
+    pub fn set_env(&mut self, name: &str, value: &str) {
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
     /// Deletes the data directory of a stopped member.
-    pub(crate) fn wipe(&self) -> Result<()> {
+    pub fn wipe(&self) -> Result<()> {
         ensure!(self.child.is_none(), "{} is running", self.name);
         Ok(std::fs::remove_dir_all(&self.data_dir)?)
     }
 
     /// Returns the member's output so far.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         let bytes = std::fs::read(&self.log_path).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Starts the process without waiting for it to serve.
-    pub(crate) fn start(&mut self) -> Result<()> {
+    pub fn start(&mut self) -> Result<()> {
         self.start_under(&[])
     }
 
     /// Starts the process under a wrapper that execs it and so preserves the PID, such as `strace
     /// -D`.
-    pub(crate) fn start_under(&mut self, tracer: &[&str]) -> Result<()> {
+    pub fn start_under(&mut self, tracer: &[&str]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already started", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path)?;
         let mut command = self.binary.command_with_file_limit(self.files_max);
@@ -229,14 +232,14 @@ impl Member {
     }
 
     /// Sends `signal` to the process.
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         let raw = i32::try_from(self.pid()?)?;
         let pid = Pid::from_raw(raw).context("process ids are positive")?;
         Ok(kill_process(pid, signal)?)
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub(crate) fn kill(&mut self) -> Result<()> {
+    pub fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the member is not started")?;
         child.kill()?;
         child.wait()?;
@@ -244,23 +247,23 @@ impl Member {
     }
 
     /// Sends SIGTERM and waits up to [`STOP_TIMEOUT`] for the exit status.
-    pub(crate) fn stop(&mut self) -> Result<ExitStatus> {
+    pub fn stop(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_exit(STOP_TIMEOUT)
     }
 
     /// Pauses the process with SIGSTOP.
-    pub(crate) fn pause(&self) -> Result<()> {
+    pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
     /// Resumes the process with SIGCONT.
-    pub(crate) fn resume(&self) -> Result<()> {
+    pub fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
     /// Waits for the process to exit.
-    pub(crate) fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
+    pub fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let name = self.name.clone();
         let child = self.child.as_mut().context("the member is not started")?;
         let description = format!("{name} exits");
@@ -272,7 +275,7 @@ impl Member {
     }
 
     /// Fails if the process has exited.
-    pub(crate) fn check_running(&mut self) -> Result<()> {
+    pub fn check_running(&mut self) -> Result<()> {
         let name = self.name.clone();
         let child = self.child.as_mut().context("the member is not started")?;
         match child.try_wait()? {
@@ -282,7 +285,7 @@ impl Member {
     }
 
     /// Waits until `/health` passes, which requires a leader and a linearizable read.
-    pub(crate) async fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
+    pub async fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         loop {
             self.check_running()?;
@@ -334,16 +337,16 @@ fn is_healthy(http: Http) -> bool {
 /// A running cluster. Dropping it kills its processes and removes its data. Unless
 /// [`Cluster::close`] was called, the test is assumed to have failed and the logs are printed.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// The members, in the order of their names.
-    pub(crate) members: Vec<Member>,
+    pub members: Vec<Member>,
     options: Options,
     dir: TempDir,
 }
 
 impl Cluster {
     /// Starts all members and waits until each is healthy.
-    pub(crate) async fn start(options: Options) -> Result<Self> {
+    pub async fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::prepare(options)?;
         for member in &mut cluster.members {
             member.start()?;
@@ -353,7 +356,8 @@ impl Cluster {
     }
 
     /// Configures the members without starting them.
-    pub(crate) fn prepare(options: Options) -> Result<Self> {
+    pub fn prepare(options: Options) -> Result<Self> {
+        acquire_permit();
         let dir = tempfile::Builder::new().prefix("tripod-test-").tempdir()?;
         let data_root = options.data_root.clone().unwrap_or_else(|| dir.path().to_owned());
         let mut members = (0..options.size)
@@ -368,7 +372,7 @@ impl Cluster {
     }
 
     /// Configures a new member to join the cluster, without starting it. Returns its index.
-    pub(crate) fn prepare_member(&mut self) -> Result<usize> {
+    pub fn prepare_member(&mut self) -> Result<usize> {
         let index = self.members.len();
         let data_root =
             self.options.data_root.clone().unwrap_or_else(|| self.dir.path().to_owned());
@@ -381,7 +385,7 @@ impl Cluster {
     }
 
     /// Sets `--initial-cluster` of member `index` to the members at `positions`.
-    pub(crate) fn set_initial_cluster(&mut self, index: usize, positions: &[usize]) {
+    pub fn set_initial_cluster(&mut self, index: usize, positions: &[usize]) {
         let peers = positions.iter().map(|position| &self.members[*position]);
         let list: Vec<String> =
             peers.map(|member| format!("{}={}", member.name, member.peer_url())).collect();
@@ -389,7 +393,7 @@ impl Cluster {
     }
 
     /// Finishes a passing test. Fails if a started member has exited unexpectedly.
-    pub(crate) fn close(mut self) -> Result<()> {
+    pub fn close(mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| member.is_started()) {
             member.check_running()?;
         }
@@ -398,14 +402,14 @@ impl Cluster {
     }
 
     /// Suppresses the logs on drop, for tests that report failures themselves.
-    pub(crate) fn suppress_logs(&mut self) {
+    pub fn suppress_logs(&mut self) {
         for member in &mut self.members {
             member.quiet = true;
         }
     }
 
     /// Waits until every started member is healthy.
-    pub(crate) async fn wait_healthy(&mut self) -> Result<()> {
+    pub async fn wait_healthy(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| member.is_started()) {
             member.wait_healthy(START_TIMEOUT).await?;
         }
@@ -413,7 +417,7 @@ impl Cluster {
     }
 
     /// Starts every member that is down and waits until all are healthy.
-    pub(crate) async fn start_stopped(&mut self) -> Result<()> {
+    pub async fn start_stopped(&mut self) -> Result<()> {
         for member in self.members.iter_mut().filter(|member| !member.is_started()) {
             member.start()?;
         }
@@ -421,12 +425,12 @@ impl Cluster {
     }
 
     /// Client URLs of all members, comma separated.
-    pub(crate) fn endpoints(&self) -> String {
+    pub fn endpoints(&self) -> String {
         self.members.iter().map(Member::client_url).collect::<Vec<_>>().join(",")
     }
 
     /// Waits for a member to report itself as leader and returns its index.
-    pub(crate) async fn leader(&self) -> Result<usize> {
+    pub async fn leader(&self) -> Result<usize> {
         wait::eventually("a leader is known", START_TIMEOUT, || self.current_leader()).await
     }
 
@@ -446,7 +450,7 @@ impl Cluster {
 
     /// Waits until all members have applied `revision`, checks that their hashes match, and returns
     /// the hash.
-    pub(crate) async fn wait_consistent(&self, revision: i64) -> Result<u32> {
+    pub async fn wait_consistent(&self, revision: i64) -> Result<u32> {
         let mut first: Option<(String, u32)> = None;
         for member in &self.members {
             let client = member.client();

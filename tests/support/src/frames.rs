@@ -1,27 +1,27 @@
 //! Malformed inputs, and valid inputs to mutate.
 
-use crate::support::random::Random;
+use crate::random::Random;
 
 /// The HTTP/2 connection preface (RFC 9113, section 3.4).
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 // Frame types of RFC 9113, section 6.
-pub(crate) const DATA: u8 = 0;
-pub(crate) const HEADERS: u8 = 1;
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
 const PRIORITY: u8 = 2;
-pub(crate) const RST_STREAM: u8 = 3;
-pub(crate) const SETTINGS: u8 = 4;
+pub const RST_STREAM: u8 = 3;
+pub const SETTINGS: u8 = 4;
 const PUSH_PROMISE: u8 = 5;
-pub(crate) const PING: u8 = 6;
+pub const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
-pub(crate) const CONTINUATION: u8 = 9;
+pub const CONTINUATION: u8 = 9;
 // Flags of DATA and HEADERS.
-pub(crate) const END_STREAM: u8 = 1;
-pub(crate) const END_HEADERS: u8 = 4;
+pub const END_STREAM: u8 = 1;
+pub const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 
 /// Encodes one frame.
-pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a small payload");
     let mut bytes = length.to_be_bytes()[1..].to_vec();
     bytes.extend([kind, flags]);
@@ -31,7 +31,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
 }
 
 /// Encodes the preface and an empty SETTINGS frame, followed by `frames`.
-pub(crate) fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
+pub fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = PREFACE.to_vec();
     bytes.extend(frame(SETTINGS, 0, 0, b""));
     bytes.extend(frames.concat());
@@ -39,7 +39,7 @@ pub(crate) fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// A literal header field without indexing (RFC 7541, section 6.2.2); short names and values.
-pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
+pub fn header(name: &str, value: &str) -> Vec<u8> {
     let length = |text: &str| u8::try_from(text.len()).ok().filter(|length| *length < 127);
     let mut bytes = vec![0, length(name).expect("a short name")];
     bytes.extend(name.as_bytes());
@@ -49,7 +49,7 @@ pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
 }
 
 /// The header block of a gRPC call.
-pub(crate) fn call(path: &str) -> Vec<u8> {
+pub fn call(path: &str) -> Vec<u8> {
     let fields = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -62,7 +62,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
 }
 
 /// Encodes a length-prefixed gRPC message.
-pub(crate) fn message(compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
+pub fn message(compressed: u8, claimed_length: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![compressed];
     bytes.extend(claimed_length.to_be_bytes());
     bytes.extend(payload);
@@ -78,15 +78,15 @@ fn complete_call(path: &str, compressed: u8, claimed_length: u32, payload: &[u8]
 }
 
 /// Concatenates the frames of `count` streams with consecutive odd IDs.
-pub(crate) fn on_streams(count: u32, frames: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
+pub fn on_streams(count: u32, frames: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
     (0..count).flat_map(|index| frames(2 * index + 1)).collect()
 }
 
-pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
-pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub const PUT: &str = "/etcdserverpb.KV/Put";
+pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Returns malformed inputs for the client port.
-pub(crate) fn client_garbage() -> Vec<(&'static str, Vec<u8>)> {
+pub fn client_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let mut all = http1_garbage();
     all.extend(http2_garbage());
     all.extend(grpc_garbage());
@@ -221,7 +221,7 @@ fn grpc_garbage() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Encodes `depth` nested transactions: `TxnRequest.success[0].request_txn...`
-pub(crate) fn nested_txn(depth: usize) -> Vec<u8> {
+pub fn nested_txn(depth: usize) -> Vec<u8> {
     let field = |tag: u8, payload: &[u8]| {
         let mut bytes = vec![tag];
         let mut length = payload.len();
@@ -237,7 +237,7 @@ pub(crate) fn nested_txn(depth: usize) -> Vec<u8> {
 }
 
 /// Returns malformed inputs for the peer port.
-pub(crate) fn peer_garbage() -> Vec<(&'static str, Vec<u8>)> {
+pub fn peer_garbage() -> Vec<(&'static str, Vec<u8>)> {
     let mut long_frame = u32::MAX.to_be_bytes().to_vec();
     long_frame.extend([1; 100]);
     let mut long_frame_little = u64::MAX.to_le_bytes().to_vec();
@@ -260,7 +260,7 @@ pub(crate) fn peer_garbage() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Returns valid requests to mutate.
-pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
+pub fn valid_requests() -> Vec<Vec<u8>> {
     let json = |path: &str, body: &str| {
         format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
             .into_bytes()
@@ -284,7 +284,7 @@ pub(crate) fn valid_requests() -> Vec<Vec<u8>> {
 
 /// Applies a few small random mutations. They cannot hit the seeded keys, which no valid request
 /// mentions.
-pub(crate) fn mutate(mut bytes: Vec<u8>, random: &mut Random) -> Vec<u8> {
+pub fn mutate(mut bytes: Vec<u8>, random: &mut Random) -> Vec<u8> {
     for _ in 0..=random.below(4) {
         let offset = random.below(bytes.len().max(1));
         match random.below(6) {

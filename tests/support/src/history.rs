@@ -9,15 +9,15 @@ use tripod::etcd::proto::mvccpb;
 
 /// The value and metadata of an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pair {
+pub struct Pair {
     /// The value. Unique within a history, so it identifies the operation that wrote it.
-    pub(crate) value: String,
+    pub value: String,
     /// Revision at which the key was created.
-    pub(crate) create_revision: i64,
+    pub create_revision: i64,
     /// Revision of the last change.
-    pub(crate) mod_revision: i64,
+    pub mod_revision: i64,
     /// Number of writes since the key was created.
-    pub(crate) version: i64,
+    pub version: i64,
 }
 
 impl From<&mvccpb::KeyValue> for Pair {
@@ -33,7 +33,7 @@ impl From<&mvccpb::KeyValue> for Pair {
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     /// Write `value` unconditionally.
     Put { key: String, value: String },
     /// Remove the key.
@@ -46,7 +46,7 @@ pub(crate) enum Action {
 
 impl Action {
     /// Returns the key that the action accesses.
-    pub(crate) fn key(&self) -> &str {
+    pub fn key(&self) -> &str {
         match self {
             Self::Put { key, .. }
             | Self::Delete { key }
@@ -58,7 +58,7 @@ impl Action {
 
 /// The part of a response that depends on the store's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Observed {
+pub enum Observed {
     /// A put or a successful swap.
     Wrote,
     /// A put that returned the previous value.
@@ -71,7 +71,7 @@ pub(crate) enum Observed {
 
 /// The outcome of an operation as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// A response, with its header revision and result.
     Completed { revision: i64, observed: Observed },
     /// An error or timeout. The operation may have taken effect, may do so later, or never.
@@ -80,34 +80,33 @@ pub(crate) enum Outcome {
 
 /// One operation. Times are nanoseconds on one monotonic clock.
 #[derive(Clone, Debug)]
-pub(crate) struct Operation {
+pub struct Operation {
     /// The issuing client, which has at most one operation in flight.
-    #[expect(dead_code, reason = "printed with violations")]
-    pub(crate) client: usize,
+    pub client: usize,
     /// Before the request was sent.
-    pub(crate) called_ns: u64,
+    pub called_ns: u64,
     /// After the response arrived.
-    pub(crate) returned_ns: u64,
+    pub returned_ns: u64,
     /// The request.
-    pub(crate) action: Action,
+    pub action: Action,
     /// The result.
-    pub(crate) outcome: Outcome,
+    pub outcome: Outcome,
 }
 
 /// A change to one key, observed by a watch on all keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub struct Change {
     /// Revision of the change.
-    pub(crate) revision: i64,
+    pub revision: i64,
     /// The key.
-    pub(crate) key: String,
+    pub key: String,
     /// The new pair; `None` for a delete.
-    pub(crate) pair: Option<Pair>,
+    pub pair: Option<Pair>,
 }
 
 impl Change {
     /// The change in a watch event; `None` if the event carries no key.
-    pub(crate) fn from_event(event: &mvccpb::Event) -> Option<Self> {
+    pub fn from_event(event: &mvccpb::Event) -> Option<Self> {
         let kv = event.kv.as_ref()?;
         let is_put = event.r#type() == mvccpb::event::EventType::Put;
         Some(Self {
@@ -120,38 +119,38 @@ impl Change {
 
 /// All operations of a run and all changes of the store during it, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     /// Unordered.
-    pub(crate) operations: Vec<Operation>,
+    pub operations: Vec<Operation>,
     /// Ordered by revision.
-    pub(crate) changes: Vec<Change>,
+    pub changes: Vec<Change>,
 }
 
 /// Collects operations from many tasks on one clock.
 #[derive(Debug)]
-pub(crate) struct Recorder {
+pub struct Recorder {
     start: Instant,
     operations: Mutex<Vec<Operation>>,
 }
 
 impl Recorder {
     /// A recorder whose clock starts now.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { start: Instant::now(), operations: Mutex::default() }
     }
 
     /// Returns the current time on the recorder's clock.
-    pub(crate) fn now_ns(&self) -> u64 {
+    pub fn now_ns(&self) -> u64 {
         nanoseconds(self.start.elapsed())
     }
 
     /// Records a finished operation.
-    pub(crate) fn record(&self, operation: Operation) {
+    pub fn record(&self, operation: Operation) {
         self.operations.lock().expect("mutex poisoned").push(operation);
     }
 
     /// Returns the operations recorded so far.
-    pub(crate) fn operations(&self) -> Vec<Operation> {
+    pub fn operations(&self) -> Vec<Operation> {
         self.operations.lock().expect("mutex poisoned").clone()
     }
 }
@@ -161,6 +160,6 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 /// Converts a recorded key or value to a string.
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -19,35 +19,35 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// A complete response.
 #[derive(Clone, Debug)]
-pub(crate) struct HttpResponse {
+pub struct HttpResponse {
     /// HTTP status.
-    pub(crate) status: u16,
+    pub status: u16,
     /// Header names in lower case, and values.
-    pub(crate) headers: Vec<(String, String)>,
+    pub headers: Vec<(String, String)>,
     /// The body, with chunked encoding removed.
-    pub(crate) body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
 impl HttpResponse {
     /// The body as text.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
     /// The body as JSON.
-    pub(crate) fn json(&self) -> Result<Value> {
+    pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body).with_context(|| format!("not JSON: {}", self.text()))
     }
 
     /// First value of a header, by its lower-case name.
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 
 /// A client for one server. Reuses one connection and reconnects when it breaks.
 #[derive(Debug)]
-pub(crate) struct Http {
+pub struct Http {
     address: SocketAddr,
     timeout: Duration,
     connection: Option<Connection>,
@@ -55,45 +55,45 @@ pub(crate) struct Http {
 
 impl Http {
     /// Creates a client for a port on 127.0.0.1. Connects lazily.
-    pub(crate) fn new(port: u16) -> Self {
+    pub fn new(port: u16) -> Self {
         Self::with_host(Ipv4Addr::LOCALHOST, port)
     }
 
     /// Creates a client for `host` and `port`.
-    pub(crate) fn with_host(host: impl Into<IpAddr>, port: u16) -> Self {
+    pub fn with_host(host: impl Into<IpAddr>, port: u16) -> Self {
         let address = SocketAddr::new(host.into(), port);
         Self { address, timeout: Duration::from_secs(10), connection: None }
     }
 
     /// Sets the timeout of each call.
-    pub(crate) fn timeout(mut self, timeout: Duration) -> Self {
+    pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
     /// Sends a GET request.
-    pub(crate) fn get(&mut self, path: &str) -> Result<HttpResponse> {
+    pub fn get(&mut self, path: &str) -> Result<HttpResponse> {
         self.call("GET", path, b"")
     }
 
     /// Sends a POST request with a JSON body.
-    pub(crate) fn post(&mut self, path: &str, body: &Value) -> Result<HttpResponse> {
+    pub fn post(&mut self, path: &str, body: &Value) -> Result<HttpResponse> {
         self.call("POST", path, body.to_string().as_bytes())
     }
 
     /// Sends `body` verbatim with a JSON content type.
-    pub(crate) fn call(&mut self, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse> {
+    pub fn call(&mut self, method: &str, path: &str, body: &[u8]) -> Result<HttpResponse> {
         self.request(method, path, JSON, body)
     }
 
     /// Sends a form-encoded body, like `curl -d`.
-    pub(crate) fn form(&mut self, method: &str, path: &str, form: &str) -> Result<HttpResponse> {
+    pub fn form(&mut self, method: &str, path: &str, form: &str) -> Result<HttpResponse> {
         let headers = [("Content-Type", "application/x-www-form-urlencoded")];
         self.request(method, path, &headers, form.as_bytes())
     }
 
     /// Sends a request with the given headers.
-    pub(crate) fn request(
+    pub fn request(
         &mut self,
         method: &str,
         path: &str,
@@ -281,10 +281,10 @@ fn is_chunked(headers: &[(String, String)]) -> bool {
 
 /// A streaming response with one JSON document per line.
 #[derive(Debug)]
-pub(crate) struct Lines {
+pub struct Lines {
     connection: Connection,
     /// HTTP status, once the headers have arrived. A watch sends them with its first message.
-    pub(crate) status: Option<u16>,
+    pub status: Option<u16>,
     chunked: bool,
     text: Vec<u8>,
     ended: bool,
@@ -292,14 +292,14 @@ pub(crate) struct Lines {
 
 impl Lines {
     /// Sends a POST request. Read the response with [`Lines::next`].
-    pub(crate) fn post(port: u16, path: &str, body: &[u8]) -> Result<Self> {
+    pub fn post(port: u16, path: &str, body: &[u8]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("POST", path, JSON, body)?;
         Ok(Self::new(connection))
     }
 
     /// Sends a GET request. Read the response with [`Lines::next`] or [`Lines::next_line`].
-    pub(crate) fn get(port: u16, path: &str, headers: &[(&str, &str)]) -> Result<Self> {
+    pub fn get(port: u16, path: &str, headers: &[(&str, &str)]) -> Result<Self> {
         let mut connection = Connection::open(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
         connection.send("GET", path, headers, b"")?;
         Ok(Self::new(connection))
@@ -310,7 +310,7 @@ impl Lines {
     }
 
     /// Waits for the response headers and returns the status.
-    pub(crate) fn read_status(&mut self, deadline: Instant) -> Result<u16> {
+    pub fn read_status(&mut self, deadline: Instant) -> Result<u16> {
         if let Some(status) = self.status {
             return Ok(status);
         }
@@ -321,7 +321,7 @@ impl Lines {
     }
 
     /// The next line of text; `None` at the end of the stream.
-    pub(crate) fn next_line(&mut self, deadline: Instant) -> Result<Option<String>> {
+    pub fn next_line(&mut self, deadline: Instant) -> Result<Option<String>> {
         self.read_status(deadline)?;
         loop {
             if let Some(end) = self.text.iter().position(|byte| *byte == b'\n') {
@@ -337,7 +337,7 @@ impl Lines {
 
     /// Returns the next document, or `None` at the end of the stream. Fails if `deadline` passes
     /// first.
-    pub(crate) fn next(&mut self, deadline: Instant) -> Result<Option<Value>> {
+    pub fn next(&mut self, deadline: Instant) -> Result<Option<Value>> {
         self.read_status(deadline)?;
         loop {
             if let Some(end) = self.text.iter().position(|byte| *byte == b'\n') {
@@ -354,7 +354,7 @@ impl Lines {
     }
 
     /// The next chunk as the server sent it; `None` at the end of the stream.
-    pub(crate) fn next_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
+    pub fn next_chunk(&mut self, deadline: Instant) -> Result<Option<Vec<u8>>> {
         self.read_status(deadline)?;
         ensure!(self.chunked && self.text.is_empty(), "response is not chunked");
         self.connection.chunk(deadline)

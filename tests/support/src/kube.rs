@@ -18,18 +18,18 @@ use tokio_rustls::client::TlsStream;
 use tripod::net::tls::{Connector, Settings, Trust};
 
 /// Timeout for one call.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Client credentials that are valid for all members of a cluster.
 #[derive(Debug)]
-pub(crate) struct Kube {
+pub struct Kube {
     ca_file: PathBuf,
     files: TempDir,
 }
 
 impl Kube {
     /// Loads the admin credentials that a member wrote to `data_dir`.
-    pub(crate) fn from_data_dir(data_dir: &Path) -> Result<Self> {
+    pub fn from_data_dir(data_dir: &Path) -> Result<Self> {
         let ca_file = data_dir.join("kubernetes/ca.crt");
         let dir = data_dir.join("kubernetes");
         let config = fs::read_to_string(dir.join("admin.kubeconfig"))?;
@@ -45,7 +45,7 @@ impl Kube {
     }
 
     /// Returns a client that uses another PEM certificate and key.
-    pub(crate) fn with_identity(&self, certificate: &[u8], key: &[u8]) -> Result<Self> {
+    pub fn with_identity(&self, certificate: &[u8], key: &[u8]) -> Result<Self> {
         let files = tempfile::tempdir()?;
         fs::write(files.path().join("crt"), certificate)?;
         fs::write(files.path().join("key"), key)?;
@@ -53,7 +53,7 @@ impl Kube {
     }
 
     /// Opens a TLS connection that offers these ALPN protocols.
-    pub(crate) async fn connect(
+    pub async fn connect(
         &self,
         port: u16,
         protocols: &'static [&'static [u8]],
@@ -70,13 +70,7 @@ impl Kube {
     }
 
     /// Sends one request on a new connection. `PATCH` is a merge patch, and a null body is omitted.
-    pub(crate) async fn call(
-        &self,
-        port: u16,
-        method: &str,
-        path: &str,
-        body: &Value,
-    ) -> Result<Value> {
+    pub async fn call(&self, port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
         tokio::time::timeout(CALL_TIMEOUT, self.exchange(port, method, path, body))
             .await
             .context("request timed out")?

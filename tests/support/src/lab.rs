@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::wait;
+use crate::{process::require_root, wait};
 
 /// Environment variable that is set inside the router's namespace.
 const ENTERED: &str = "TRIPOD_TEST_LAB";
@@ -25,8 +25,15 @@ const FIRST_RULE_PRIORITY: u32 = 1000;
 /// Timeout for a namespace to come up.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// True if this process runs on the router; else runs the calling test there and tells how it went.
-pub(crate) fn enter() -> Result<bool> {
+/// Returns whether this process runs in the router's namespace.
+pub fn is_inside() -> bool {
+    std::env::var_os(ENTERED).is_some()
+}
+
+/// Returns true in the router's namespace. Outside it, runs the calling test there and returns
+/// false once it has passed.
+pub fn enter() -> Result<bool> {
+    require_root()?;
     let thread = std::thread::current();
     let test = thread.name().context("lab::enter must be called on the test's own thread")?;
     if let Some(marker) = std::env::var_os(ENTERED) {
@@ -37,9 +44,7 @@ pub(crate) fn enter() -> Result<bool> {
     }
     let mut command = Command::new("unshare");
     command.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-    if !rustix::process::geteuid().is_root() {
-        command.arg("--map-root-user");
-    }
+
     run_child_test(command.arg(std::env::current_exe()?), test)?;
     Ok(false)
 }
@@ -47,7 +52,7 @@ pub(crate) fn enter() -> Result<bool> {
 /// Runs `test` in a child test binary and checks that it called [`enter`] and passed.
 ///
 /// The exit status is not enough: the test harness also succeeds when no test matches the name.
-fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
+pub fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
     let marker = tempfile::NamedTempFile::new()?;
     command.args(["--exact", test, "--include-ignored", "--nocapture"]).env(ENTERED, marker.path());
     let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
@@ -58,7 +63,7 @@ fn run_child_test(command: &mut Command, test: &str) -> Result<()> {
 
 /// The direction in which the router drops a member's peer traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PacketLoss {
+pub enum PacketLoss {
     /// Packets from the member.
     Egress,
     /// Packets to the member.
@@ -69,14 +74,14 @@ pub(crate) enum PacketLoss {
 
 /// The network namespace of one member.
 #[derive(Debug)]
-pub(crate) struct NetNs {
+pub struct NetNs {
     number: u8,
     holder: Child,
 }
 
 impl NetNs {
     /// Creates namespace `number`, which must be unused.
-    pub(crate) fn create(number: u8) -> Result<Self> {
+    pub fn create(number: u8) -> Result<Self> {
         let holder = Command::new("unshare")
             .args(["--net", "sleep", "infinity"])
             .stdin(Stdio::null())
@@ -107,7 +112,7 @@ impl NetNs {
     }
 
     /// Returns the address of the member in this namespace.
-    pub(crate) fn address(&self) -> Ipv4Addr {
+    pub fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, self.number, 1)
     }
 
@@ -116,7 +121,7 @@ impl NetNs {
     }
 
     /// Wraps `command` to run in this namespace, preserving the PID.
-    pub(crate) fn wrap(&self, command: &Command) -> Command {
+    pub fn wrap(&self, command: &Command) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.arg(format!("--net={}", self.namespace()));
         nsenter.arg(command.get_program()).args(command.get_args());
@@ -124,7 +129,7 @@ impl NetNs {
     }
 
     /// Drops packets between this member and its peers, including on established connections.
-    pub(crate) fn drop_packets(&self, loss: PacketLoss) -> Result<()> {
+    pub fn drop_packets(&self, loss: PacketLoss) -> Result<()> {
         let address = self.address().to_string();
         for (direction, from, to) in
             [(0, address.as_str(), MEMBER_SUBNET), (1, MEMBER_SUBNET, address.as_str())]
@@ -140,7 +145,7 @@ impl NetNs {
     }
 
     /// Stops dropping packets.
-    pub(crate) fn heal(&self) -> Result<()> {
+    pub fn heal(&self) -> Result<()> {
         for direction in 0..2 {
             // The rule may not exist.
             let _ = Command::new("ip")
@@ -172,13 +177,5 @@ fn run_command(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
-    Ok(())
-}
-
-#[test]
-fn a_child_process_that_runs_no_test_is_an_error() -> Result<()> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let result = run_child_test(command.stdout(Stdio::null()), "no_such_test");
-    ensure!(result.is_err_and(|error| error.to_string().contains("did not run")));
     Ok(())
 }

@@ -3,16 +3,34 @@
 //! The server under test is `tripod serve`, or the binary named by `TRIPOD_SERVER_BIN`. Any binary
 //! that accepts etcd's flags works, including etcd itself.
 
-pub(crate) mod binary;
-pub(crate) mod checker;
-pub(crate) mod client;
-pub(crate) mod cluster;
-pub(crate) mod history;
-pub(crate) mod http;
-pub(crate) mod kube;
-pub(crate) mod lab;
-pub(crate) mod port;
-pub(crate) mod power;
-pub(crate) mod random;
-pub(crate) mod tls;
-pub(crate) mod wait;
+#![expect(missing_docs, reason = "test helpers are not a public API")]
+
+pub mod auth;
+pub mod binary;
+pub mod checker;
+pub mod client;
+pub mod cluster;
+pub mod concurrency;
+pub mod consistency;
+pub mod dev;
+pub mod frames;
+pub mod fuzz;
+pub mod history;
+pub mod http;
+pub mod kube;
+pub mod lab;
+pub mod latency;
+pub mod leader_faults;
+pub mod port;
+pub mod power;
+pub mod process;
+pub mod purged_log;
+pub mod random;
+pub mod server;
+pub mod slow_disk;
+pub mod snapshot;
+pub mod target;
+pub mod tls;
+pub mod wait;
+pub mod websocket;
+pub mod workload;

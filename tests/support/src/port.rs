@@ -14,15 +14,15 @@ const COUNT: u16 = 8_000;
 
 /// A claimed TCP port on 127.0.0.1.
 #[derive(Debug)]
-pub(crate) struct Port {
+pub struct Port {
     /// The port number.
-    pub(crate) number: u16,
+    pub number: u16,
     _claim: UdpSocket,
 }
 
 impl Port {
     /// Claims a free port.
-    pub(crate) fn claim() -> Result<Self> {
+    pub fn claim() -> Result<Self> {
         let spread = std::process::id().wrapping_mul(37);
         (0..COUNT)
             .map(|step| {

@@ -7,14 +7,14 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 
 /// Size of the sparse image file.
 const IMAGE_BYTES: &str = "1G";
 
 /// A loop-mounted file system, unmounted and removed on drop.
 #[derive(Debug)]
-pub(crate) struct PowerDisk {
+pub struct PowerDisk {
     image: PathBuf,
     mount: PathBuf,
 }
@@ -22,7 +22,7 @@ pub(crate) struct PowerDisk {
 impl PowerDisk {
     /// Creates a file system of type `kind` (`xfs`, `ext4`) and mounts it at the new directory
     /// `mount`.
-    pub(crate) fn create(kind: &str, mount: &Path) -> Result<Self> {
+    pub fn create(kind: &str, mount: &Path) -> Result<Self> {
         let disk = Self { image: mount.with_extension("image"), mount: mount.to_owned() };
         std::fs::create_dir_all(mount)?;
         run(Command::new("truncate").args(["-s", IMAGE_BYTES]).arg(&disk.image))?;
@@ -32,17 +32,17 @@ impl PowerDisk {
     }
 
     /// Returns the mount point.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.mount
     }
 
     /// Simulates power loss. All I/O fails until [`PowerDisk::power_on`].
-    pub(crate) fn power_off(&self) -> Result<()> {
+    pub fn power_off(&self) -> Result<()> {
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.mount))
     }
 
     /// Remounts the file system with only its synced data. It must no longer be in use.
-    pub(crate) fn power_on(&self) -> Result<()> {
+    pub fn power_on(&self) -> Result<()> {
         let lock = lock_loop_devices()?;
         run(Command::new("umount").arg(&self.mount))?;
         drop(lock);
@@ -70,16 +70,6 @@ fn lock_loop_devices() -> Result<File> {
     let file = File::create(std::env::temp_dir().join("tripod-loop-devices.lock"))?;
     file.lock()?;
     Ok(file)
-}
-
-/// Returns whether to skip a test that needs root. Skipping is an error in CI.
-pub(crate) fn skip_without_root(feature: &str) -> Result<bool> {
-    if rustix::process::geteuid().is_root() {
-        return Ok(false);
-    }
-    ensure!(std::env::var_os("CI").is_none(), "{feature} needs root");
-    eprintln!("{feature}: SKIPPED, it needs root");
-    Ok(true)
 }
 
 fn run(command: &mut Command) -> Result<()> {

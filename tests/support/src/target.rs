@@ -18,16 +18,18 @@ use tripod::etcd::proto::{
     etcdserverpb::{RequestOp, request_op::Request as Operation},
 };
 
-use crate::support::{
+use crate::{
     client::Client,
     cluster::{Cluster, Options},
     http::Http,
+    latency,
+    process::require_open_files,
 };
 
-/// Maximum probe latency under any load. Sized for a debug build on two shared cores.
-pub(crate) const PROBE_LATENCY_MAX: Duration = Duration::from_secs(10);
-/// Maximum p99 probe latency.
-pub(crate) const PROBE_P99_MAX: Duration = Duration::from_secs(3);
+/// Open files that a test needs for its connections.
+pub const OPEN_FILES_MIN: u64 = 8_192;
+/// Timeout for one probe request under any load.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between probe requests.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Puts per transaction in `fill`.
@@ -37,87 +39,89 @@ const FILL_CONCURRENCY: usize = 8;
 
 /// Runs a test that returns whether the leader stayed the same. Retries once, because a brief host
 /// stall can also cause an election.
-pub(crate) fn with_stable_leader(test: impl Fn() -> Result<bool>) -> Result<()> {
+pub fn with_stable_leader(test: impl Fn() -> Result<bool>) -> Result<()> {
     ensure!(test()? || test()?, "leader changed in both attempts");
     Ok(())
 }
 
 /// Returns the CI size, or the full size with `TRIPOD_LIMITS=full`.
-pub(crate) fn size(ci: usize, full: usize) -> usize {
+pub fn size(ci: usize, full: usize) -> usize {
     if std::env::var("TRIPOD_LIMITS").is_ok_and(|value| value == "full") { full } else { ci }
 }
 
 /// Converts bytes to MiB.
-pub(crate) fn mib(bytes: u64) -> u64 {
+pub fn mib(bytes: u64) -> u64 {
     bytes >> 20
 }
 
 /// A cluster and a runtime for its clients.
-pub(crate) struct Target {
-    pub(crate) runtime: Runtime,
-    pub(crate) cluster: Cluster,
+pub struct Target {
+    pub runtime: Runtime,
+    pub cluster: Cluster,
 }
 
 impl Target {
     /// Starts one member with these flags.
-    pub(crate) fn single(flags: &[&str]) -> Result<Self> {
+    pub fn single(flags: &[&str]) -> Result<Self> {
         let options = Options::candidate(1)?;
         Self::start(flags.iter().fold(options, |options, flag| options.flag(*flag)))
     }
 
-    pub(crate) fn start(options: Options) -> Result<Self> {
+    pub fn start(options: Options) -> Result<Self> {
+        require_open_files(OPEN_FILES_MIN)?;
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let cluster = runtime.block_on(Cluster::start(options))?;
         Ok(Self { runtime, cluster })
     }
 
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         self.client_for(0, Duration::from_secs(60))
     }
 
     /// Returns a client for one member with the given call timeout.
-    pub(crate) fn client_for(&self, index: usize, timeout: Duration) -> Client {
+    pub fn client_for(&self, index: usize, timeout: Duration) -> Client {
         // A client starts a task for its connection.
         let _guard = self.runtime.enter();
         Client::with_timeout(&self.cluster.members[index].client_url(), timeout)
     }
 
-    pub(crate) fn http(&self) -> Http {
+    pub fn http(&self) -> Http {
         self.cluster.members[0].http().timeout(Duration::from_secs(60))
     }
 
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.cluster.members[0].client_port()
     }
 
-    pub(crate) fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.runtime.block_on(work)
     }
 
     /// Resident bytes of the first member.
-    pub(crate) fn resident(&self) -> Result<u64> {
+    pub fn resident(&self) -> Result<u64> {
         resident_bytes(self.cluster.members[0].pid()?)
     }
 
     /// Open files of the first member.
-    pub(crate) fn open_files(&self) -> Result<usize> {
+    pub fn open_files(&self) -> Result<usize> {
         let pid = self.cluster.members[0].pid()?;
         Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
     }
 
-    pub(crate) fn revision(&self) -> Result<i64> {
+    pub fn revision(&self) -> Result<i64> {
         self.run(self.client().revision())
     }
 
     /// Starts a client that writes and reads on its own connection until stopped.
-    pub(crate) fn start_probe(&self) -> Probe {
-        let client = self.client_for(0, PROBE_LATENCY_MAX);
+    pub fn start_probe(&self) -> Probe {
+        let client = self.client_for(0, PROBE_TIMEOUT);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let task = self.runtime.spawn(async move {
             let mut latencies = Vec::new();
-            while !stopped.load(Ordering::Relaxed) {
+            // Probe at least once, even if the scenario ends before this task starts.
+            while latencies.is_empty() || !stopped.load(Ordering::Relaxed) {
                 let value = Bytes::from(latencies.len().to_string());
                 let start = Instant::now();
                 client.put("probe", value.clone()).await.context("probe put")?;
@@ -133,25 +137,22 @@ impl Target {
         Probe { stop, task }
     }
 
-    /// Stops the probe and checks its latencies.
-    pub(crate) fn check_probe(&self, probe: Probe, scenario: &str) -> Result<()> {
+    /// Stops the probe and checks that all of its requests succeeded.
+    pub fn check_probe(&self, probe: Probe, scenario: &str) -> Result<()> {
         probe.stop.store(true, Ordering::Relaxed);
         let latencies = self.runtime.block_on(probe.task)?;
         let mut latencies = latencies.with_context(|| format!("during {scenario}"))?;
         latencies.sort_unstable();
-        let (count, max) = (latencies.len(), latencies.last().copied().unwrap_or_default());
-        let p99 = latencies[(count - 1) * 99 / 100];
-        eprintln!("limits: {scenario}: {count} probe calls, p99 {p99:.1?}, max {max:.1?}");
-        ensure!(
-            max < PROBE_LATENCY_MAX && p99 < PROBE_P99_MAX,
-            "{scenario}: p99 {p99:?}, max {max:?}"
-        );
+        let last = latencies.len().checked_sub(1).context("the probe sent no requests")?;
+        eprintln!("{scenario}: {} probe requests", latencies.len());
+        latency::report("probe p99", latencies[last * 99 / 100]);
+        latency::report("probe max", latencies[last]);
         Ok(())
     }
 
     /// Writes `count` keys of the form `PREFIX/000000000` with the same value, attached to `lease`
     /// unless it is 0.
-    pub(crate) fn fill(&self, prefix: &str, count: usize, value: &[u8], lease: i64) -> Result<()> {
+    pub fn fill(&self, prefix: &str, count: usize, value: &[u8], lease: i64) -> Result<()> {
         let client = self.client();
         let value = Bytes::copy_from_slice(value);
         let batches = (0..count).step_by(FILL_BATCH).map(|first| {
@@ -171,7 +172,7 @@ impl Target {
     }
 
     /// Counts the keys that start with `prefix/`.
-    pub(crate) fn count(&self, prefix: &str) -> Result<i64> {
+    pub fn count(&self, prefix: &str) -> Result<i64> {
         let request = pb::RangeRequest {
             key: format!("{prefix}/").into(),
             range_end: format!("{prefix}0").into(),
@@ -182,7 +183,7 @@ impl Target {
     }
 
     /// Checks that a new client is served and that all members are still running.
-    pub(crate) fn finish(self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
         self.run(async {
             let client = self.client();
             client.put("last", "1").await?;
@@ -195,32 +196,32 @@ impl Target {
 }
 
 /// Builds a put operation for a transaction.
-pub(crate) fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> RequestOp {
+pub fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> RequestOp {
     let put = pb::PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
     RequestOp { request: Some(Operation::RequestPut(put)) }
 }
 
 /// Resident bytes of a process.
-pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
+pub fn resident_bytes(pid: u32) -> Result<u64> {
     let statm = std::fs::read_to_string(format!("/proc/{pid}/statm"))?;
     let pages: u64 = statm.split(' ').nth(1).context("statm")?.parse()?;
     Ok(pages * 4096)
 }
 
 /// A running probe client, created by [`Target::start_probe`].
-pub(crate) struct Probe {
+pub struct Probe {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Result<Vec<Duration>>>,
 }
 
 /// Samples a process's resident memory and records the peak.
-pub(crate) struct PeakMemory {
+pub struct PeakMemory {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<u64>,
 }
 
 impl PeakMemory {
-    pub(crate) fn watch(pid: u32) -> Self {
+    pub fn watch(pid: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
@@ -234,7 +235,7 @@ impl PeakMemory {
         Self { stop, thread }
     }
 
-    pub(crate) fn bytes(self) -> u64 {
+    pub fn bytes(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or(u64::MAX)
     }

@@ -21,13 +21,13 @@ use tripod::net::tls::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_S: i64 = 24 * 3600;
 /// File name of a client certificate without a common name.
-pub(crate) const NAMELESS: &str = "nameless";
+pub const NAMELESS: &str = "nameless";
 
 /// Organization in every certificate.
-pub(crate) const ORGANIZATION: &str = "testers";
+pub const ORGANIZATION: &str = "testers";
 
 /// Returns the current Unix time in seconds.
-pub(crate) fn now() -> i64 {
+pub fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
@@ -35,14 +35,14 @@ pub(crate) fn now() -> i64 {
 /// A directory with a CA (`ca.pem`), a member certificate for 127.0.0.1 (`member.pem`), the users
 /// `root` and `eve`, and a client certificate without a common name (`nameless.pem`). Keys are in
 /// `NAME-key.pem`.
-pub(crate) struct Certificates {
+pub struct Certificates {
     dir: TempDir,
     ca: CertificateAuthority,
 }
 
 impl Certificates {
     /// Generates all certificates, valid from one day ago to one day ahead.
-    pub(crate) fn generate() -> Result<Self> {
+    pub fn generate() -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("tripod-tls-").tempdir()?;
         let subject = |name: &str, hosts: &[&str], for_servers| Subject {
             common_name: if name == NAMELESS { String::new() } else { name.to_owned() },
@@ -71,17 +71,17 @@ impl Certificates {
     }
 
     /// Returns the path of `NAME.pem`.
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(format!("{name}.pem"))
     }
 
     /// Returns the path of `NAME.pem` as a string.
-    pub(crate) fn path_string(&self, name: &str) -> String {
+    pub fn path_string(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 
     /// Rewrites `crl.pem` to revoke exactly these certificates.
-    pub(crate) fn revoke(&self, names: &[&str]) -> Result<()> {
+    pub fn revoke(&self, names: &[&str]) -> Result<()> {
         let serials = names
             .iter()
             .map(|name| Ok(read_cert_info(&self.path(name))?.remove(0).serial))
@@ -91,7 +91,7 @@ impl Certificates {
     }
 
     /// etcd's flags for mutual TLS on both ports, with the CRL.
-    pub(crate) fn flags(&self) -> Vec<String> {
+    pub fn flags(&self) -> Vec<String> {
         let mut flags = vec![format!("--client-crl-file={}", self.path_string("crl"))];
         for port in ["", "peer-"] {
             flags.push(format!("--{port}cert-file={}", self.path_string("member")));
@@ -105,7 +105,7 @@ impl Certificates {
 
     /// Returns a connector that presents the certificate `name`, if any. It uses TLS 1.2, where a
     /// rejected client certificate fails the handshake itself.
-    pub(crate) fn connector(&self, name: Option<&str>) -> Result<Arc<Connector>> {
+    pub fn connector(&self, name: Option<&str>) -> Result<Arc<Connector>> {
         let mut settings =
             Settings { versions: Versions { tls12: true, tls13: false }, ..Settings::default() };
         if let Some(name) = name {
@@ -117,14 +117,14 @@ impl Certificates {
 }
 
 /// Replaces a file atomically.
-pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
+pub fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = path.with_extension("tmp");
     fs::write(&temporary, text)?;
     Ok(fs::rename(&temporary, path)?)
 }
 
 /// Whether the handshake succeeds.
-pub(crate) async fn connects(connector: &Connector, port: u16) -> bool {
+pub async fn connects(connector: &Connector, port: u16) -> bool {
     let attempt = async {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         connector.connect(socket, "127.0.0.1").await
@@ -133,7 +133,7 @@ pub(crate) async fn connects(connector: &Connector, port: u16) -> bool {
 }
 
 /// Sends an HTTP/1.1 GET and returns the status and body.
-pub(crate) async fn get(connector: &Connector, port: u16, path: &str) -> Result<(u16, String)> {
+pub async fn get(connector: &Connector, port: u16, path: &str) -> Result<(u16, String)> {
     let attempt = async {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         let mut stream = connector.connect(socket, "127.0.0.1").await?;
@@ -152,8 +152,15 @@ pub(crate) async fn get(connector: &Connector, port: u16, path: &str) -> Result<
 }
 
 /// Returns whether `/health` passes.
-pub(crate) async fn is_healthy(connector: &Connector, port: u16) -> bool {
+pub async fn is_healthy(connector: &Connector, port: u16) -> bool {
     get(connector, port, "/health")
         .await
         .is_ok_and(|(status, body)| status == 200 && body.contains("true"))
+}
+
+pub fn client_flags(certificates: &Certificates, user: &str) -> Vec<String> {
+    [("cacert", "ca".to_owned()), ("cert", user.to_owned()), ("key", format!("{user}-key"))]
+        .iter()
+        .flat_map(|(flag, file)| [format!("--{flag}"), certificates.path_string(file)])
+        .collect()
 }

@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `condition` until it returns `Ok`. Fails with its last error after `timeout`.
-pub(crate) async fn eventually<T, F, Fut>(
+pub async fn eventually<T, F, Fut>(
     description: &str,
     timeout: Duration,
     mut condition: F,
@@ -33,7 +33,7 @@ where
 }
 
 /// Blocking version of [`eventually`].
-pub(crate) fn eventually_blocking<T>(
+pub fn eventually_blocking<T>(
     description: &str,
     timeout: Duration,
     mut condition: impl FnMut() -> Result<T>,

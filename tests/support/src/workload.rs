@@ -17,7 +17,7 @@ use tokio::{
 use tonic::Status;
 use tripod::etcd::proto::etcdserverpb as pb;
 
-use crate::support::{
+use crate::{
     client::Client,
     history::{Action, Change, Observed, Operation, Outcome, Pair, Recorder},
     random::Random,
@@ -32,7 +32,7 @@ const BACKOFF: Duration = Duration::from_millis(30);
 
 /// A running client workload.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub struct Load {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -49,7 +49,7 @@ struct Shared {
 
 impl Load {
     /// Starts `clients` tasks against the members at `urls`.
-    pub(crate) fn start(urls: Vec<String>, clients: usize, random: &mut Random) -> Self {
+    pub fn start(urls: Vec<String>, clients: usize, random: &mut Random) -> Self {
         let shared = Arc::new(Shared {
             urls,
             recorder: Recorder::new(),
@@ -64,17 +64,17 @@ impl Load {
     }
 
     /// Waits for all running operations and holds back new ones until the guard is dropped.
-    pub(crate) async fn quiesce(&self) -> RwLockWriteGuard<'_, ()> {
+    pub async fn quiesce(&self) -> RwLockWriteGuard<'_, ()> {
         self.shared.gate.write().await
     }
 
     /// Returns the operations recorded so far.
-    pub(crate) fn operations(&self) -> Vec<Operation> {
+    pub fn operations(&self) -> Vec<Operation> {
         self.shared.recorder.operations()
     }
 
     /// Stops the clients and waits for them.
-    pub(crate) async fn finish(self) -> Result<Vec<Operation>> {
+    pub async fn finish(self) -> Result<Vec<Operation>> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await?;
@@ -135,7 +135,7 @@ fn mod_revision_after(revision: i64, observed: &Observed) -> i64 {
 }
 
 /// Executes one action and returns the response revision and the observed result.
-pub(crate) async fn perform(
+pub async fn perform(
     member: &Client,
     action: &Action,
     wants_previous: bool,
@@ -209,7 +209,7 @@ fn swap_request(key: &str, expected: i64, value: &str) -> pb::TxnRequest {
 /// Watches all keys. When its member fails, it resumes on another member after the last received
 /// revision.
 #[derive(Debug)]
-pub(crate) struct Watcher {
+pub struct Watcher {
     changes: Arc<std::sync::Mutex<Vec<Change>>>,
     reconnects: Arc<AtomicI64>,
     task: JoinHandle<()>,
@@ -217,7 +217,7 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     /// Starts watching at `start_revision`.
-    pub(crate) fn start(urls: Vec<String>, start_revision: i64) -> Self {
+    pub fn start(urls: Vec<String>, start_revision: i64) -> Self {
         let changes = Arc::default();
         let reconnects = Arc::new(AtomicI64::new(0));
         let task = tokio::spawn(watch_forever(
@@ -230,19 +230,19 @@ impl Watcher {
     }
 
     /// Returns the changes received so far.
-    pub(crate) fn changes(&self) -> Vec<Change> {
+    pub fn changes(&self) -> Vec<Change> {
         self.changes.lock().expect("mutex poisoned").clone()
     }
 
     /// Returns the number of reconnects.
-    pub(crate) fn reconnects(&self) -> i64 {
+    pub fn reconnects(&self) -> i64 {
         self.reconnects.load(Ordering::Relaxed)
     }
 
     /// Checks that exactly `expected` arrived, in this order.
-    pub(crate) async fn check(&self, expected: &[Change]) -> Result<()> {
+    pub async fn check(&self, expected: &[Change]) -> Result<()> {
         let timeout = Duration::from_secs(20);
-        crate::support::wait::eventually("the watcher has every change", timeout, || async {
+        crate::wait::eventually("the watcher has every change", timeout, || async {
             let actual = self.changes();
             ensure!(
                 actual.len() >= expected.len(),

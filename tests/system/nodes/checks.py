@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 r"""Runs real containers on two nodes, driven by kubectl. Requires root and takes about two minutes.
 
-  tests/nodes/checks.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl \
+  tests/system/nodes/checks.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl \
     --client target/tools/rust-client/debug/kube-smoke [CHECK...]
 
 Two machines, simulated with namespaces, join the cluster with `tripod node`. A third hosts three members, a registry

@@ -11,8 +11,8 @@ def rollout_and_undo(kube):
     kube("annotate", "deployment", "web", "kubernetes.io/change-cause=second")
     kube("set", "image", "deployment/web", "main=busybox:2")
     assert_contains(kube("rollout", "status", "deployment/web", "--timeout=60s"), 'deployment "web" successfully rolled out')
-    kube("annotate", "--overwrite", "deployment", "web", "kubernetes.io/change-cause=told afterwards")
-    kube.wait_until("the latest change cause", lambda: "told afterwards" in kube("rollout", "history", "deployment/web"))
+    kube("annotate", "--overwrite", "deployment", "web", "kubernetes.io/change-cause=added afterwards")
+    kube.wait_until("the latest change cause", lambda: "added afterwards" in kube("rollout", "history", "deployment/web"))
     history = [line.split() for line in kube("rollout", "history", "deployment/web").splitlines()[2:]]
     assert [line[0] for line in history if line] == ["1", "2"], history
     assert_contains(kube("rollout", "history", "deployment/web", "--revision=1"), IMAGE)

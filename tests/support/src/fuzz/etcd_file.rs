@@ -19,7 +19,7 @@ const META_BYTES: usize = 2 * 4096;
 static SAMPLE: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Each entry of `changes` is an offset past the meta pages and the byte to write there.
-pub(crate) fn run(changes: &[(u16, u8)]) {
+pub fn run(changes: &[(u16, u8)]) {
     let mut bytes =
         SAMPLE.get_or_init(|| sample().expect("failed to build the sample file")).clone();
     for &(offset, value) in changes {

@@ -1,5 +1,6 @@
 //! Feeds arbitrary client bytes to a connection after the HTTP/2 preface.
 
-pub(crate) fn run(bytes: &[u8]) {
+/// Runs the harness on one input.
+pub fn run(bytes: &[u8]) {
     let _ = tripod::net::transport::h2::fuzz_connection(bytes);
 }

@@ -6,7 +6,7 @@ use tripod::etcd::json::{Documents, Schema};
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
 /// `choice` selects the message type.
-pub(crate) fn run(choice: u8, text: &[u8]) {
+pub fn run(choice: u8, text: &[u8]) {
     let schema = Schema::etcd();
     let messages: Vec<_> = schema.messages().collect();
     let message = messages[usize::from(choice) % messages.len()];

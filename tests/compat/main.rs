@@ -1,0 +1,17 @@
+//! Compatibility with etcd, etcdctl, kubectl and client libraries.
+//!
+//! Run `scripts/setup.sh`, then `cargo test --test compat`.
+
+mod bench;
+mod clients;
+mod clients_tls_auth;
+mod ctl;
+mod differential;
+mod edge_cases;
+mod etcd_e2e;
+mod kubectl;
+mod quick_start;
+mod shell_suites;
+mod snapshots;
+mod tls;
+mod websocket;

@@ -1,0 +1,75 @@
+//! Runs external commands and checks the privileges and limits of the test process.
+
+use std::{
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+
+use crate::{binary::repository, wait, wait::eventually_blocking};
+
+/// Timeout for one client process.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Runs a command to completion and returns its stdout. Errors include stdout and stderr.
+pub fn run(command: &mut Command) -> Result<String> {
+    let name = format!("{command:?}");
+    let out = tempfile::NamedTempFile::new()?;
+    let err = tempfile::NamedTempFile::new()?;
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(out.reopen()?)
+        .stderr(err.reopen()?)
+        .spawn()
+        .with_context(|| format!("cannot run {name}: run scripts/setup.sh"))?;
+    let status = wait::eventually_blocking(&name, COMMAND_TIMEOUT, || {
+        child.try_wait()?.context("still running")
+    });
+    if status.is_err() {
+        child.kill()?;
+        child.wait()?;
+    }
+    let stdout = std::fs::read_to_string(out.path())?;
+    let stderr = std::fs::read_to_string(err.path())?;
+    let status = status.with_context(|| format!("{stdout}{stderr}"))?;
+    ensure!(status.success(), "{name}: {status}\n{stdout}{stderr}");
+    Ok(stdout)
+}
+
+/// Runs a check script, which prints each result as it completes.
+pub fn run_checks(script: &str, arguments: &[&Path], timeout: Duration) -> Result<()> {
+    let mut child = Command::new("python3")
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .arg(repository().join(script))
+        .args(arguments)
+        .stdin(Stdio::null())
+        .spawn()
+        .context("python3 is missing: run scripts/setup.sh")?;
+    let status =
+        eventually_blocking("the checks", timeout, || child.try_wait()?.context("still running"));
+    if status.is_err() {
+        child.kill()?;
+        child.wait()?;
+    }
+    ensure!(status?.success(), "some checks of {script} failed: see above");
+    Ok(())
+}
+
+/// Fails unless the test runs as root.
+pub fn require_root() -> Result<()> {
+    ensure!(geteuid().is_root(), "this test requires root: use sudo or tests/verify.sh");
+    Ok(())
+}
+
+/// Raises the soft open file limit to the hard limit, which must be at least `count`.
+pub fn require_open_files(count: u64) -> Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    ensure!(
+        maximum.is_none_or(|maximum| maximum >= count),
+        "this test requires {count} open files: raise `ulimit -Hn`"
+    );
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
+}

@@ -1,0 +1,13 @@
+//! Tests that use network namespaces, loop devices, strace, systemd or containers.
+//!
+//! Run `scripts/setup.sh`, then `cargo test --test system` as root.
+
+mod centers;
+mod disk;
+mod interrupted_startup;
+mod leader_faults;
+mod nodes;
+mod overlapping_faults;
+mod power_loss;
+mod slow_disk;
+mod systemd;
