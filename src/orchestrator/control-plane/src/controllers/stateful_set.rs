@@ -3,7 +3,7 @@
 //! Unless the pod management policy is `Parallel`, a pod is created only when its predecessors are
 //! available. Scale-down and updates start at the highest ordinal.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 use tripod_kube_api::{
@@ -177,7 +177,8 @@ impl SetState<'_> {
         let mut budget = CreateBudget::default();
         for ordinal in self.ordinals.clone() {
             if budget.is_exhausted(plan) {
-                return;
+                // Surplus pods may hold the quota that the new pods need, so still delete them.
+                break;
             }
             let position = self.pods.binary_search_by_key(&ordinal, |(ordinal, _)| *ordinal);
             let found = position.ok().map(|position| self.pods[position].1);
@@ -315,8 +316,9 @@ impl SetState<'_> {
             if budget.is_exhausted(plan) {
                 return;
             }
-            self.ensure_claim(claim, &name, &mut pod, plan);
+            self.ensure_claim(claim, &name, plan);
         }
+        self.add_claim_volumes(&name, &mut pod);
         plan.writes.push(Write::Create {
             resource: pods(),
             namespace: namespace.to_owned(),
@@ -324,9 +326,8 @@ impl SetState<'_> {
         });
     }
 
-    /// Creates the pod's claim if it is missing, and adds the volume to the pod. The claim outlives
-    /// the pod.
-    fn ensure_claim(&self, template: &Value, pod_name: &str, pod: &mut Value, plan: &mut Plan) {
+    /// Creates the pod's claim if it is missing. The claim outlives the pod.
+    fn ensure_claim(&self, template: &Value, pod_name: &str, plan: &mut Plan) {
         let namespace = self.object.key.namespace.to_string();
         let volume = text(template, "metadata.name");
         let name = claim_name(volume, pod_name);
@@ -343,10 +344,23 @@ impl SetState<'_> {
             self.record_event("SuccessfulCreate", text, plan);
             plan.writes.push(Write::Create { resource: claims(), namespace, object: claim });
         }
-        let volumes = child_object_mut(pod, "spec").entry("volumes").or_insert_with(|| json!([]));
-        if let Value::Array(volumes) = volumes {
-            volumes.retain(|entry| entry["name"] != volume);
-            volumes.push(json!({ "name": volume, "persistentVolumeClaim": { "claimName": name } }));
+    }
+
+    /// Adds a volume for each claim template, replacing any volume with the same name.
+    fn add_claim_volumes(&self, pod_name: &str, pod: &mut Value) {
+        let mut names = BTreeSet::new();
+        let claim_volumes: Vec<Value> = items(self.value, "spec.volumeClaimTemplates")
+            .map(|template| text(template, "metadata.name"))
+            .filter(|name| names.insert(*name))
+            .map(|name| {
+                let claim = json!({ "claimName": claim_name(name, pod_name) });
+                json!({ "name": name, "persistentVolumeClaim": claim })
+            })
+            .collect();
+        if !claim_volumes.is_empty() {
+            let others =
+                items(pod, "spec.volumes").filter(|volume| !names.contains(text(volume, "name")));
+            pod["spec"]["volumes"] = others.cloned().chain(claim_volumes).collect();
         }
     }
 
@@ -383,5 +397,46 @@ impl SetState<'_> {
             changed["status"] = status;
             plan.writes.push(Write::status(self.object, changed));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestCluster;
+
+    fn start(mut spec: Value) -> (TestCluster, Key) {
+        let mut cluster = TestCluster::new(vec![Box::new(StatefulSetController)]);
+        spec["selector"] = json!({ "matchLabels": { "app": "a" } });
+        spec["template"] = json!({
+            "metadata": { "labels": { "app": "a" } },
+            "spec": { "volumes": [{ "name": "data" }, { "name": "tmp" }] },
+        });
+        let set = json!({ "metadata": { "name": "s" }, "spec": spec });
+        let key = cluster.create(stateful_sets(), "default", set);
+        cluster.run_until_idle();
+        (cluster, key)
+    }
+
+    #[test]
+    fn parallel_set_deletes_surplus_pods_while_creates_are_pending() {
+        let (mut cluster, key) = start(json!({ "podManagementPolicy": "Parallel" }));
+        cluster.edit(stateful_sets(), &key, |set| {
+            set["spec"]["ordinals"] = json!({ "start": 1 });
+            set["spec"]["replicas"] = 1_000.into();
+        });
+        let (_, plan) = cluster.reconcile_next(0).unwrap();
+        assert!(plan.writes.contains(&Write::delete(&cluster.pods()[0])));
+    }
+
+    #[test]
+    fn claims_replace_volumes_with_the_same_name() {
+        let templates = ["log", "data", "log"].map(|name| json!({ "metadata": { "name": name } }));
+        let (cluster, _) = start(json!({ "volumeClaimTemplates": templates }));
+        let pod = cluster.pods()[0].value();
+        let claim_names: Vec<_> = items(&pod, "spec.volumes")
+            .map(|volume| text(volume, "persistentVolumeClaim.claimName"))
+            .collect();
+        assert_eq!(claim_names, ["", "log-s-0", "data-s-0"]);
     }
 }
