@@ -6,7 +6,6 @@
 mod autoscaler;
 mod bootstrap;
 mod cleanup;
-mod create_budget;
 mod cron_job;
 mod csr_signer;
 mod daemon_set;
@@ -29,6 +28,7 @@ mod tests;
 mod volume_binder;
 mod volume_protection;
 mod workload;
+mod write_budget;
 
 pub use bootstrap::BootstrapController;
 pub use csr_signer::CsrSigner;

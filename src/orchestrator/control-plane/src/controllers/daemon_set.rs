@@ -13,11 +13,11 @@ use tripod_kube_api::{
 };
 
 use super::{
-    create_budget::CreateBudget,
     workload::{
         REVISION_HASH_LABEL as HASH, claim_objects, is_active, is_available, pod_from_template,
         report_failed_create, resolve_int_or_percent, sync_revision_history, template_hash,
     },
+    write_budget::WriteBudget,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -124,7 +124,11 @@ impl Controller for DaemonSetController {
         let template = &value["spec"]["template"];
         let hash = template_hash(template, 0);
         let (claimed, writes) = claim_objects(pods(), object, &selector, snapshot);
-        let mut plan = Plan::from(writes);
+        if !writes.is_empty() {
+            // Resolve ownership first, since the pod counts depend on it.
+            return writes.into();
+        }
+        let mut plan = Plan::default();
         let mut by_node: BTreeMap<String, Vec<&Arc<Object>>> = BTreeMap::new();
         // A replacement waits until the old pod has terminated, since both may need the same files
         // or ports.
@@ -153,7 +157,7 @@ impl Controller for DaemonSetController {
             namespace: key.namespace.to_string(),
             object: build_pod(node, template, &hash, object),
         };
-        let mut budget = CreateBudget::default();
+        let mut budget = WriteBudget::default();
         for node in &desired {
             let node_pods = by_node.remove(&*node.key.name).unwrap_or_default();
             let (mut live, finished): (Vec<&Arc<Object>>, Vec<_>) =

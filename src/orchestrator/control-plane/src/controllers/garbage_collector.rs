@@ -4,6 +4,7 @@
 use serde_json::Value;
 use tripod_kube_api::{kinds::RESOURCES, meta::child_object_mut};
 
+use super::write_budget::take_batch;
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object},
@@ -97,7 +98,7 @@ fn remove_owner_ref(owned: &Object, owner: &Object) -> Write {
 /// Removes the owner reference from all dependents, then the owner's finalizer.
 fn orphan_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
     let owned = snapshot.owned_by(&object.uid);
-    let writes: Vec<Write> = owned.map(|owned| remove_owner_ref(owned, object)).collect();
+    let writes = take_batch(owned.map(|owned| remove_owner_ref(owned, object)));
     if writes.is_empty() { vec![remove_finalizer(object, ORPHAN)].into() } else { writes.into() }
 }
 
@@ -128,5 +129,5 @@ fn delete_dependents(object: &Object, snapshot: &Snapshot) -> Plan {
         }
         write
     };
-    remaining.map(delete).collect::<Vec<_>>().into()
+    take_batch(remaining.map(delete)).into()
 }

@@ -24,8 +24,8 @@ use self::{
     },
 };
 use super::{
-    create_budget::{CREATES_MAX, CreateBudget},
     workload::{claim_objects, is_active, pod_from_template, pods_to_delete, report_failed_create},
+    write_budget::{WRITES_MAX, WriteBudget, take_batch},
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -90,15 +90,18 @@ impl Controller for JobController {
             return Plan::default();
         };
         let (job_pods, writes) = claim_objects(pods(), object, &selector, snapshot);
-        let mut plan = Plan::from(writes);
+        if !writes.is_empty() {
+            // Resolve ownership first, since the pod counts depend on it.
+            return writes.into();
+        }
+        let mut plan = Plan::default();
         let (excess, job_pods): (Vec<_>, Vec<_>) =
             job_pods.into_iter().partition(|pod| pod.label(EXCESS_LABEL).is_some());
         let excess = excess.into_iter().filter(|pod| !pod.is_terminating);
         plan.writes.extend(excess.map(|pod| Write::delete(pod)));
         if is_condition_true(&value, "Complete") || is_condition_true(&value, "Failed") {
-            plan.writes.extend(
-                job_pods.iter().filter(|pod| is_tracked(pod)).map(|pod| remove_finalizer(pod)),
-            );
+            let tracked = job_pods.iter().filter(|pod| is_tracked(pod));
+            plan.writes.extend(take_batch(tracked.map(|pod| remove_finalizer(pod))));
             delete_after_ttl(object, &value, now, &mut plan);
             return plan;
         }
@@ -367,7 +370,7 @@ fn manage_pods(
         None => parallelism,
     };
     let is_indexed = text(value, "spec.completionMode") == "Indexed";
-    let missing = desired.saturating_sub(active.len()).min(CREATES_MAX);
+    let missing = desired.saturating_sub(active.len()).min(WRITES_MAX);
     if missing == 0 {
         let surplus = active.len().saturating_sub(desired);
         let mut excess = active.to_vec();
@@ -378,7 +381,7 @@ fn manage_pods(
         } else {
             excess = pods_to_delete(excess, surplus);
         }
-        plan.writes.extend(excess.into_iter().map(|pod| mark_excess(pod)));
+        plan.writes.extend(take_batch(excess.into_iter().map(|pod| mark_excess(pod))));
         return;
     }
     // Returns the backoff that remains after `failed` failures.
@@ -424,7 +427,7 @@ fn manage_pods(
         }
     }
     let mut free = free.into_iter();
-    let mut budget = CreateBudget::default();
+    let mut budget = WriteBudget::default();
     for _ in 0..missing {
         if budget.is_exhausted(plan) {
             return;

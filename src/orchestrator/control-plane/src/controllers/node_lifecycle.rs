@@ -15,6 +15,7 @@ use tripod_kube_api::{
     time,
 };
 
+use super::write_budget::{WriteBudget, take_batch};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object, ZONE_LABEL},
@@ -110,7 +111,7 @@ impl Controller for NodeLifecycleController {
             let since = since.and_then(time::parse).unwrap_or(now.seconds);
             let ready = snapshot.pods_on(&key.name).filter(|pod| pod.pod().is_ready);
             let ready = ready.filter(|pod| pod.pod().ready_since <= since);
-            plan.writes.extend(ready.map(|pod| mark_pod_not_ready(pod, now)));
+            plan.writes.extend(take_batch(ready.map(|pod| mark_pod_not_ready(pod, now))));
             if !plan.writes.is_empty() {
                 return plan;
             }
@@ -210,7 +211,11 @@ fn evict(node: &Value, is_center_lost: bool, snapshot: &Snapshot, now: Now, plan
     if taints.is_empty() {
         return;
     }
+    let mut budget = WriteBudget::default();
     for pod in snapshot.pods_on(text(node, "metadata.name")).filter(|pod| !pod.is_terminating) {
+        if budget.is_exhausted(plan) {
+            return;
+        }
         let value = pod.value();
         let mut tolerated_s: Option<i64> = None;
         let mut is_tolerated = true;

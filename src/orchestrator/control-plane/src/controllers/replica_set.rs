@@ -10,11 +10,11 @@ use tripod_kube_api::{
 };
 
 use super::{
-    create_budget::CreateBudget,
     workload::{
         claim_objects, failed_create_event, is_active, is_available, pod_from_template,
         pods_to_delete,
     },
+    write_budget::WriteBudget,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -90,7 +90,7 @@ impl Controller for ReplicaSetController {
             // After a rejection, probe with a single pod.
             let batch_size =
                 if is_condition_true(&value, REPLICA_FAILURE) { 1 } else { BURST_REPLICAS_MAX };
-            let mut budget = CreateBudget::default();
+            let mut budget = WriteBudget::default();
             for _ in 0..desired.saturating_sub(active.len()).min(batch_size) {
                 if budget.is_exhausted(&plan) {
                     break;

@@ -13,11 +13,11 @@ use tripod_kube_api::{
 };
 
 use super::{
-    create_budget::CreateBudget,
     workload::{
-        REVISION_HASH_LABEL, claim_objects, controller_ref, is_active, is_available,
+        REVISION_HASH_LABEL, claim_eligible_objects, controller_ref, is_active, is_available,
         pod_from_template, report_failed_create, sync_revision_history, template_hash,
     },
+    write_budget::WriteBudget,
 };
 use crate::{
     cache::{Change, snapshot::Snapshot},
@@ -79,12 +79,10 @@ impl Controller for StatefulSetController {
         let Some(selector) = Selector::from_label_selector(&value["spec"]["selector"]) else {
             return Plan::default();
         };
-        let (claimed, mut changes) = claim_objects(pods(), object, &selector, snapshot);
         // Adopt only orphans whose names match the set's naming scheme.
-        changes.retain(|change| match change {
-            Write::Update { object, .. } => parse_ordinal(text(object, "metadata.name")).is_some(),
-            _ => true,
-        });
+        let has_ordinal = |pod: &Object| parse_ordinal(&pod.key.name).is_some();
+        let (claimed, changes) =
+            claim_eligible_objects(pods(), object, &selector, snapshot, has_ordinal);
         if !changes.is_empty() {
             return changes.into();
         }
@@ -146,6 +144,7 @@ impl SetState<'_> {
     fn sync_claim_owners(&self, plan: &mut Plan) {
         let policy = &self.value["spec"]["persistentVolumeClaimRetentionPolicy"];
         let deletes = |when: &str| text(policy, when) == "Delete";
+        let mut budget = WriteBudget::default();
         for (ordinal, pod) in &self.pods {
             let owned_by_pod = deletes("whenScaled") && !self.ordinals.contains(ordinal);
             let owned_by_set = deletes("whenDeleted") && !owned_by_pod;
@@ -157,6 +156,9 @@ impl SetState<'_> {
                     |object: &Object| claim.owners.iter().any(|owner| owner.uid == object.uid);
                 if (is_owned_by(pod), is_owned_by(self.object)) == (owned_by_pod, owned_by_set) {
                     continue;
+                }
+                if budget.is_exhausted(plan) {
+                    return;
                 }
                 let mut changed = claim.value();
                 let mut owners: Vec<Value> =
@@ -174,7 +176,7 @@ impl SetState<'_> {
     /// Takes the next step toward the desired state.
     fn sync_pods(&self, plan: &mut Plan) {
         let in_order = text(self.value, "spec.podManagementPolicy") != "Parallel";
-        let mut budget = CreateBudget::default();
+        let mut budget = WriteBudget::default();
         for ordinal in self.ordinals.clone() {
             if budget.is_exhausted(plan) {
                 // Surplus pods may hold the quota that the new pods need, so still delete them.
@@ -272,7 +274,7 @@ impl SetState<'_> {
     }
 
     /// Creates the pod for an ordinal together with its claims, or adopts a matching orphan.
-    fn create_pod(&self, ordinal: i64, budget: &mut CreateBudget, plan: &mut Plan) {
+    fn create_pod(&self, ordinal: i64, budget: &mut WriteBudget, plan: &mut Plan) {
         let namespace = &*self.object.key.namespace;
         let name = format!("{}-{ordinal}", self.object.key.name);
         let key = Key::new(namespace, &name);

@@ -28,6 +28,7 @@ mod deletion;
 mod jobs;
 mod misc;
 mod with_manager;
+mod write_budget;
 
 /// Upper bound on the rounds needed to converge.
 const ROUNDS_MAX: usize = 100;

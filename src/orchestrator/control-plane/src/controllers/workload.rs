@@ -10,6 +10,7 @@ use tripod_kube_api::{
     status::Status,
 };
 
+use super::write_budget::take_batch;
 use crate::{
     cache::snapshot::Snapshot,
     object::{Key, Object, PodInfo},
@@ -101,31 +102,45 @@ pub(super) fn without_hash(template: &Value) -> Value {
 }
 
 /// Returns the matching objects that `owner` controls, and the writes that adopt matching orphans
-/// and release objects that no longer match.
+/// and release objects that no longer match. The writes may be only the first batch, so callers
+/// must not scale until there are none.
 pub(super) fn claim_objects<'a>(
     resource: &Resource,
     owner: &'a Object,
     selector: &Selector,
     snapshot: &'a Snapshot,
 ) -> (Vec<&'a Arc<Object>>, Vec<Write>) {
-    let (mut claimed, mut writes) = (Vec::new(), Vec::new());
-    for object in snapshot.controlled_by(resource, &owner.uid) {
-        if selector.matches(|key| object.label(key)) {
-            claimed.push(object);
-        } else if !object.is_terminating {
-            let mut released = object.value();
-            if let Some(owners) = child_object_mut(&mut released, "metadata")
-                .get_mut("ownerReferences")
-                .and_then(Value::as_array_mut)
-            {
-                owners.retain(|reference| reference["uid"] != *owner.uid);
-            }
-            writes.push(Write::update(object, released));
+    claim_eligible_objects(resource, owner, selector, snapshot, |_| true)
+}
+
+/// Like [`claim_objects`], but ignores objects that are not eligible.
+pub(super) fn claim_eligible_objects<'a>(
+    resource: &Resource,
+    owner: &'a Object,
+    selector: &Selector,
+    snapshot: &'a Snapshot,
+    is_eligible: impl Fn(&Object) -> bool,
+) -> (Vec<&'a Arc<Object>>, Vec<Write>) {
+    let (claimed, unmatched): (Vec<_>, Vec<_>) = snapshot
+        .controlled_by(resource, &owner.uid)
+        .filter(|object| is_eligible(object))
+        .partition(|object| selector.matches(|key| object.label(key)));
+    let release = |object: &Arc<Object>| {
+        let mut released = object.value();
+        if let Some(owners) = child_object_mut(&mut released, "metadata")
+            .get_mut("ownerReferences")
+            .and_then(Value::as_array_mut)
+        {
+            owners.retain(|reference| reference["uid"] != *owner.uid);
         }
-    }
+        Write::update(object, released)
+    };
+    let mut writes =
+        take_batch(unmatched.into_iter().filter(|object| !object.is_terminating).map(release));
     if !owner.is_terminating {
         let is_adoptable = |object: &&Arc<Object>| {
             selector.matches(|key| object.label(key))
+                && is_eligible(object)
                 && object.controller().is_none()
                 && !object.is_terminating
                 && !object.pod().phase.is_terminal()
@@ -141,12 +156,11 @@ pub(super) fn claim_objects<'a>(
             Write::update(object, adopted)
         };
         let namespace = &*owner.key.namespace;
-        if resource.kind == "Pod" {
-            writes.extend(snapshot.orphan_pods(namespace).filter(is_adoptable).map(adopt));
+        writes.extend(if resource.kind == "Pod" {
+            take_batch(snapshot.orphan_pods(namespace).filter(is_adoptable).map(adopt))
         } else {
-            writes
-                .extend(snapshot.in_namespace(resource, namespace).filter(is_adoptable).map(adopt));
-        }
+            take_batch(snapshot.in_namespace(resource, namespace).filter(is_adoptable).map(adopt))
+        });
     }
     (claimed, writes)
 }

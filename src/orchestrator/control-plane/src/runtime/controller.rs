@@ -90,6 +90,28 @@ impl Write {
     pub fn update(object: &Object, value: Value) -> Self {
         Self::Update { resource: object.resource, subresource: Subresource::Main, object: value }
     }
+
+    /// Returns the approximate JSON size of the object that this write holds, if any.
+    pub(crate) fn object_size(&self) -> Option<usize> {
+        match self {
+            Self::Create { object, .. } | Self::Update { object, .. } => Some(json_size(object)),
+            Self::Delete { .. } | Self::Bind { .. } => None,
+        }
+    }
+}
+
+/// Estimates the JSON size of a value without serializing it.
+pub(crate) fn json_size(value: &Value) -> usize {
+    // Quotes or brackets, and a separator.
+    const PUNCTUATION: usize = 3;
+    let field_size = |(name, value): (&String, &Value)| PUNCTUATION + name.len() + json_size(value);
+    let content = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(json_size).sum(),
+        Value::Object(fields) => fields.iter().map(field_size).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 2,
+    };
+    PUNCTUATION + content
 }
 
 /// The result of reconciling one key.

@@ -17,6 +17,7 @@ use tripod_kube_api::meta::{child_object_mut, items};
 
 use super::policies::{FailureAction, failure_action};
 use crate::{
+    controllers::write_budget::take_batch,
     object::{Object, Phase},
     runtime::controller::Write,
 };
@@ -158,7 +159,7 @@ pub(super) fn sync_finalizers(job: &Value, pods: &[&Arc<Object>]) -> Vec<Write> 
         (recorded.contains(&*pod.uid) || deleted_by_suspend || is_ignored())
             .then(|| remove_finalizer(pod))
     };
-    pods.iter().filter_map(change).collect()
+    take_batch(pods.iter().filter_map(change))
 }
 
 fn add_finalizer(pod: &Object) -> Write {
