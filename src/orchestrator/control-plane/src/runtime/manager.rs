@@ -10,11 +10,15 @@ use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     panic::{self, AssertUnwindSafe},
     pin::Pin,
+    sync::Arc,
     time::Duration,
 };
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep_until},
+};
 use tripod_kube_api::{meta::text, status::Status};
 use tripod_storage::Revision;
 
@@ -27,6 +31,10 @@ use crate::{
 
 /// Maximum number of work items with writes in flight.
 const IN_FLIGHT_MAX: usize = 256;
+/// JSON size of the creates and updates in flight at which reconciling pauses.
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
+/// Maximum JSON size of the objects being deleted at once. Each delete parses its object.
+const DELETE_BYTES_MAX: u32 = 4 << 20;
 /// Base retry backoff. It doubles with each consecutive failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -47,6 +55,8 @@ struct ItemState {
     is_queued: bool,
     /// Whether the item has writes in flight.
     is_in_flight: bool,
+    /// JSON size of the objects in those writes.
+    in_flight_bytes: usize,
     /// The snapshot must reach this revision before the next reconcile.
     min_revision: Revision,
     /// Number of consecutive failures.
@@ -68,6 +78,10 @@ pub struct ControllerManager {
     /// Items waiting for the snapshot to reach a revision.
     waiting: BTreeMap<Revision, Vec<WorkItem>>,
     started: Instant,
+    /// Sum of [`ItemState::in_flight_bytes`] over all items.
+    in_flight_bytes: usize,
+    /// One permit per byte of [`DELETE_BYTES_MAX`].
+    delete_permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for ControllerManager {
@@ -97,13 +111,15 @@ impl ControllerManager {
             timer_seq: 0,
             waiting: BTreeMap::new(),
             started,
+            in_flight_bytes: 0,
+            delete_permits: Arc::new(Semaphore::new(DELETE_BYTES_MAX as usize)),
         }
     }
 
     /// Runs until dropped. First waits for the cache to reach `start_revision`, which covers the
     /// writes of earlier leaders.
     pub async fn run(mut self, start_revision: Revision) {
-        let cache = std::sync::Arc::clone(&self.registry.cache);
+        let cache = Arc::clone(&self.registry.cache);
         cache.wait_for_revision(start_revision).await;
         let mut revisions = cache.revisions();
         let mut in_flight = InFlight::new();
@@ -118,7 +134,7 @@ impl ControllerManager {
                     Deltas::Changes(changes) => self.apply_changes(revision, &changes),
                 }
                 self.process_queue(&mut in_flight);
-                if !self.queue.is_empty() && in_flight.len() < IN_FLIGHT_MAX {
+                if !self.queue.is_empty() && self.has_capacity(&in_flight) {
                     // Let other tasks on this thread run.
                     tokio::task::yield_now().await;
                     continue;
@@ -134,6 +150,10 @@ impl ControllerManager {
         }
     }
 
+    fn has_capacity(&self, in_flight: &InFlight) -> bool {
+        in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+    }
+
     fn now(&self) -> Now {
         Now { seconds: self.registry.env.now(), monotonic: self.started.elapsed() }
     }
@@ -147,7 +167,7 @@ impl ControllerManager {
             .map(|object| Change {
                 revision: object.revision,
                 old: None,
-                new: Some(std::sync::Arc::clone(object)),
+                new: Some(Arc::clone(object)),
             })
             .collect();
         for change in &changes {
@@ -155,7 +175,7 @@ impl ControllerManager {
         }
     }
 
-    fn apply_changes(&mut self, revision: Revision, changes: &[std::sync::Arc<Change>]) {
+    fn apply_changes(&mut self, revision: Revision, changes: &[Arc<Change>]) {
         for change in changes {
             self.snapshot.apply(change);
             self.enqueue_affected(change);
@@ -222,7 +242,7 @@ impl ControllerManager {
     fn process_queue(&mut self, in_flight: &mut InFlight) {
         let now = self.now();
         for _ in 0..RECONCILE_BATCH_MAX {
-            if in_flight.len() >= IN_FLIGHT_MAX {
+            if !self.has_capacity(in_flight) {
                 return;
             }
             let Some(item) = self.queue.pop_front() else { return };
@@ -265,10 +285,14 @@ impl ControllerManager {
         }
         if let Some(state) = self.states.get_mut(&item) {
             state.is_in_flight = true;
+            state.in_flight_bytes = plan.writes.iter().filter_map(Write::object_size).sum();
+            self.in_flight_bytes += state.in_flight_bytes;
         }
+        let permits = Arc::clone(&self.delete_permits);
         let registry = self.registry.clone();
         in_flight.push(Box::pin(async move {
-            let writes = plan.writes.into_iter().map(|write| execute_write(&registry, write));
+            let writes =
+                plan.writes.into_iter().map(|write| execute_write(&registry, &permits, write));
             let (mut latest, mut outcome) = (0, Ok(()));
             for result in join_all(writes).await {
                 match result {
@@ -296,6 +320,7 @@ impl ControllerManager {
         let now = self.now();
         let Some(state) = self.states.get_mut(&item) else { return };
         state.is_in_flight = false;
+        self.in_flight_bytes -= std::mem::take(&mut state.in_flight_bytes);
         // Set this on failure too, because other writes of the plan may have succeeded.
         state.min_revision = revision;
         match outcome {
@@ -335,7 +360,11 @@ fn catch_panic<T>(controller: &dyn Controller, call: impl FnOnce() -> T) -> Opti
 }
 
 /// Performs one write. Returns the revision that the snapshot must reach before the next reconcile.
-async fn execute_write(registry: &Registry, write: Write) -> Result<Revision, Status> {
+async fn execute_write(
+    registry: &Registry,
+    delete_permits: &Semaphore,
+    write: Write,
+) -> Result<Revision, Status> {
     let revision =
         |object: &serde_json::Value| text(object, "metadata.resourceVersion").parse().unwrap_or(0);
     match write {
@@ -363,6 +392,12 @@ async fn execute_write(registry: &Registry, write: Write) -> Result<Revision, St
             ignore_not_found(updated.map(|object| revision(&object)))
         }
         Write::Delete { resource, key, uid, options } => {
+            let bytes = registry
+                .cache
+                .object(resource, &key.namespace, &key.name)
+                .map_or(0, |object| u32::try_from(object.raw.len()).unwrap_or(u32::MAX));
+            // The semaphore is never closed.
+            let _permit = delete_permits.acquire_many(bytes.min(DELETE_BYTES_MAX)).await;
             let preconditions = Preconditions { uid: Some(uid), revision: None };
             let outcome = registry
                 .delete(resource, &key.namespace, &key.name, &options, &preconditions, false)

@@ -16,10 +16,14 @@ use tripod_storage::{
 
 use super::{super::replica_set::ReplicaSetController, template};
 use crate::{
-    cache::WatchCache,
+    cache::{Change, WatchCache, snapshot::Snapshot},
+    object::{Key, Object},
     registry::Registry,
     resources::{events, namespaces, pods, replica_sets, service_accounts},
-    runtime::manager::ControllerManager,
+    runtime::{
+        controller::{Controller, Now, Plan, Write, key_if_kind},
+        manager::ControllerManager,
+    },
     settings::{Settings, tests::FakeEnvironment},
     store::{Store, StoreError, WatchEvent},
 };
@@ -31,6 +35,10 @@ type Pairs = BTreeMap<Vec<u8>, KeyValue>;
 struct MapStore {
     state: Mutex<(Revision, Pairs)>,
     cache: Arc<WatchCache>,
+    /// Cloned by each unanswered transaction.
+    pending: Arc<()>,
+    /// Highest number of unanswered transactions.
+    pending_peak: Mutex<usize>,
 }
 
 fn read(pairs: &Pairs, range: &Range) -> RangeResponse {
@@ -91,7 +99,14 @@ impl Store for MapStore {
             state.0 = mod_revision;
             self.cache.apply(WatchEvent::Events(changes), Duration::ZERO);
         }
-        Box::pin(ready(Ok((state.0, TxnResponse { succeeded, responses }))))
+        let mut peak = self.pending_peak.lock();
+        *peak = Arc::strong_count(&self.pending).max(*peak);
+        let (revision, pending) = (state.0, Arc::clone(&self.pending));
+        Box::pin(async move {
+            tokio::task::yield_now().await;
+            drop(pending);
+            Ok((revision, TxnResponse { succeeded, responses }))
+        })
     }
 }
 
@@ -154,4 +169,68 @@ async fn replica_set_reports_and_recovers_from_rejected_pods() {
         () = manager.run(0) => panic!("the manager has stopped"),
         () = test => {}
     }
+}
+
+/// Plans one write for each pod that has labels.
+struct WriteLabeledPods(fn(&Object) -> Write);
+
+impl Controller for WriteLabeledPods {
+    fn name(&self) -> &'static str {
+        "test"
+    }
+
+    fn keys_to_reconcile(&self, change: &Change, _snapshot: &Snapshot) -> Vec<Key> {
+        key_if_kind(change, pods()).into_iter().collect()
+    }
+
+    fn reconcile(&self, key: &Key, snapshot: &Snapshot, _now: Now) -> Plan {
+        let pod = snapshot.get(pods(), key).filter(|pod| !pod.labels.is_empty());
+        pod.map(|pod| vec![self.0(pod)].into()).unwrap_or_default()
+    }
+}
+
+/// Applies `write` to 12 pods of 1 MB each. Returns the highest number of concurrent writes.
+async fn peak_concurrency(write: fn(&Object) -> Write) -> usize {
+    let store = Arc::new(MapStore::default());
+    let (env, settings) = (Arc::new(FakeEnvironment::default()), Arc::new(Settings::default()));
+    let registry = Registry::new(
+        Arc::clone(&store.cache),
+        Arc::<MapStore>::clone(&store),
+        env,
+        settings,
+        "".into(),
+    );
+    let default = json!({ "metadata": { "name": "default" } });
+    registry.create(namespaces(), "", default, false).await.unwrap();
+    for index in 0..12 {
+        let mut pod = template(0);
+        pod["metadata"]["name"] = format!("p{index}").into();
+        pod["spec"]["containers"][0]["args"] = json!(["a".repeat(1_000_000)]);
+        registry.create(pods(), "default", pod, false).await.unwrap();
+    }
+    let controller = Box::new(WriteLabeledPods(write));
+    let manager = ControllerManager::new(registry, vec![controller], tokio::time::Instant::now());
+    let written = wait_until(&store.cache, "all pods are written", |cache| {
+        cache.objects(pods(), "default").iter().all(|pod| pod.labels.is_empty())
+    });
+    tokio::select! {
+        () = manager.run(0) => panic!("the manager has stopped"),
+        () = written => {}
+    }
+    *store.pending_peak.lock()
+}
+
+#[tokio::test]
+async fn concurrent_deletes_are_bounded_by_size() {
+    assert_eq!(peak_concurrency(Write::delete).await, 4);
+}
+
+#[tokio::test]
+async fn concurrent_updates_are_bounded_by_size() {
+    let remove_labels = |pod: &Object| {
+        let mut value = pod.value();
+        value["metadata"]["labels"] = json!({});
+        Write::update(pod, value)
+    };
+    assert_eq!(peak_concurrency(remove_labels).await, 9);
 }
