@@ -9,7 +9,7 @@ use tripod_kube_api::{
     selector::Selector,
 };
 
-use super::workload::controller_ref;
+use super::{workload::controller_ref, write_budget::WriteBudget};
 use crate::{
     cache::{Change, snapshot::Snapshot},
     object::{Key, Object, ZONE_LABEL},
@@ -198,7 +198,6 @@ fn sync_slices(
     plan: &mut Plan,
 ) {
     let publish_not_ready = value["spec"]["publishNotReadyAddresses"] == true;
-    let mut desired: Vec<Value> = Vec::new();
     // Rebuild the labels, so that those removed from the Service are dropped.
     let mut labels = value["metadata"]["labels"].as_object().cloned().unwrap_or_default();
     labels.insert(SERVICE_NAME_LABEL.to_owned(), (*service.key.name).into());
@@ -206,29 +205,32 @@ fn sync_slices(
     if text(value, "spec.clusterIP") == "None" {
         labels.insert("service.kubernetes.io/headless".to_owned(), "".into());
     }
-    for (ports, pods) in groups.values() {
-        for chunk in pods.chunks(ENDPOINTS_PER_SLICE_MAX) {
+    let desired = groups.values().flat_map(|(ports, pods)| {
+        pods.chunks(ENDPOINTS_PER_SLICE_MAX).map(move |chunk| {
             let list: Vec<Value> =
                 chunk.iter().map(|pod| endpoint(pod, publish_not_ready, snapshot)).collect();
-            desired.push(json!({ "ports": ports, "endpoints": list }));
-        }
-    }
-    if desired.is_empty() {
-        desired.push(json!({ "ports": null, "endpoints": null }));
-    }
-    reconcile_slices(service, &labels, desired, existing, plan);
+            json!({ "ports": ports, "endpoints": list })
+        })
+    });
+    let placeholder = groups.is_empty().then(|| json!({ "ports": null, "endpoints": null }));
+    reconcile_slices(service, &labels, desired.chain(placeholder), existing, plan);
 }
 
-/// Updates, creates and deletes an owner's EndpointSlices to match `desired`.
+/// Plans the next batch of writes that make an owner's EndpointSlices match `desired`.
 pub(super) fn reconcile_slices(
     owner: &Object,
     labels: &Map<String, Value>,
-    desired: Vec<Value>,
+    desired: impl IntoIterator<Item = Value>,
     existing: &[&Arc<Object>],
     plan: &mut Plan,
 ) {
     let mut existing = existing.iter();
+    let mut budget = WriteBudget::default();
     for content in desired {
+        if budget.is_exhausted(plan) {
+            // The remaining slices may still be needed, so do not delete them.
+            return;
+        }
         let old = existing.next();
         let before = old.map(|old| old.value());
         let mut slice = before.clone().unwrap_or_else(|| {
