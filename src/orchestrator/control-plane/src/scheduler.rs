@@ -41,12 +41,36 @@ const BIND_BATCH_MAX: usize = 512;
 const FAILURE_REPORTS_MAX: usize = 128;
 /// JSON size above which a pod is scheduled in small batches, because each write holds a parsed copy.
 const LARGE_POD_BYTES: usize = 32 << 10;
-/// Number of writes in a plan after which large pods wait for the next pass.
+/// Number of large pods bound or preempted that ends a pass. Also limits their failure reports.
 const LARGE_POD_BATCH: usize = 8;
 
 /// The controller that binds pending pods to nodes.
 #[derive(Debug)]
 pub struct Scheduler;
+
+fn is_large(pod: &Object) -> bool {
+    pod.raw.len() > LARGE_POD_BYTES
+}
+
+/// Counts the pods marked unschedulable in one pass. These limits never end the pass, so
+/// unschedulable pods cannot starve others.
+#[derive(Debug, Default)]
+struct ReportBudget {
+    total: usize,
+    large: usize,
+}
+
+impl ReportBudget {
+    /// Counts a report for `pod`, or returns `false` if it must wait for a later pass.
+    fn try_take(&mut self, pod: &Object) -> bool {
+        if self.total == FAILURE_REPORTS_MAX || is_large(pod) && self.large == LARGE_POD_BATCH {
+            return false;
+        }
+        self.total += 1;
+        self.large += usize::from(is_large(pod));
+        true
+    }
+}
 
 fn singleton_key() -> Key {
     Key::new("", "all")
@@ -100,16 +124,15 @@ impl Controller for Scheduler {
         });
         let mut nodes = NodeSet::from_snapshot(snapshot);
         let mut plan = Plan::default();
-        let (mut bound, mut reported) = (0, 0);
+        let (mut bound, mut large_writes) = (0, 0);
+        let mut reports = ReportBudget::default();
         let mut preempted = BTreeSet::new();
         // Equivalent pods fail in the same way, because later pods never have a higher priority.
         let mut unschedulable: BTreeMap<(String, bool), String> = BTreeMap::new();
         for pod in pending {
-            if bound == BIND_BATCH_MAX {
+            // Skipping a pod instead would give its place to one with a lower priority.
+            if bound == BIND_BATCH_MAX || large_writes >= LARGE_POD_BATCH {
                 break;
-            }
-            if pod.raw.len() > LARGE_POD_BYTES && plan.writes.len() >= LARGE_POD_BATCH {
-                continue;
             }
             let value = pod.value();
             if items(&value, "spec.schedulingGates").next().is_some() {
@@ -119,14 +142,14 @@ impl Controller for Scheduler {
             let may_preempt = preemption::is_allowed(&value);
             let class = (constraints.equivalence_class.clone(), may_preempt);
             if let Some(message) = unschedulable.get(&class) {
-                reported +=
-                    report_unschedulable(pod, value, message, None, reported, now, &mut plan);
+                report_unschedulable(pod, value, message, None, &mut reports, now, &mut plan);
                 continue;
             }
             let topology = TopologyState::new(&constraints, &nodes, snapshot);
             match nodes.schedule(pod, &constraints, &topology) {
                 Ok(node) => {
                     bound += 1;
+                    large_writes += usize::from(is_large(pod));
                     let name = node.to_owned();
                     let text = format!("Successfully assigned {} to {name}", pod.key);
                     plan.events.push(Event::normal(&value, SCHEDULER_NAME, "Scheduled", text));
@@ -148,8 +171,14 @@ impl Controller for Scheduler {
                         .flatten();
                     let Some(candidate) = candidate else {
                         let message = error.with_preemption_failure(may_preempt);
-                        reported += report_unschedulable(
-                            pod, value, &message, None, reported, now, &mut plan,
+                        report_unschedulable(
+                            pod,
+                            value,
+                            &message,
+                            None,
+                            &mut reports,
+                            now,
+                            &mut plan,
                         );
                         unschedulable.insert(class, message);
                         continue;
@@ -159,16 +188,17 @@ impl Controller for Scheduler {
                     let node = &nodes.infos[candidate.node_index].name;
                     for victim in candidate.victims.iter().filter(|victim| !victim.is_terminating) {
                         if preempted.insert(victim.uid.clone()) {
+                            large_writes += usize::from(is_large(victim));
                             preempt(victim, pod, node, now, &mut plan);
                         }
                     }
                     let message = error.to_string();
-                    reported += report_unschedulable(
+                    report_unschedulable(
                         pod,
                         value,
                         &message,
                         Some(node),
-                        reported,
+                        &mut reports,
                         now,
                         &mut plan,
                     );
@@ -190,22 +220,21 @@ fn preempt(victim: &Object, pod: &Object, node: &str, now: Now, plan: &mut Plan)
     plan.writes.push(Write::delete(victim));
 }
 
-/// Sets a pod's `Unschedulable` condition and nominated node. Returns 1 if it planned a write,
-/// otherwise 0.
+/// Sets a pod's `Unschedulable` condition and nominated node, if the budget allows.
 fn report_unschedulable(
     pod: &Arc<Object>,
     value: Value,
     message: &str,
     nominated: Option<&str>,
-    reported: usize,
+    reports: &mut ReportBudget,
     now: Now,
     plan: &mut Plan,
-) -> usize {
+) {
     let is_reported = condition(&value, "PodScheduled")
         .is_some_and(|existing| text(existing, "message") == message)
         && nominated.is_none_or(|node| text(&value, "status.nominatedNodeName") == node);
-    if is_reported || reported >= FAILURE_REPORTS_MAX {
-        return 0;
+    if is_reported || !reports.try_take(pod) {
+        return;
     }
     plan.events.push(Event::warning(
         &value,
@@ -225,5 +254,4 @@ fn report_unschedulable(
         }),
     );
     plan.writes.push(Write::status(pod, changed));
-    1
 }

@@ -447,3 +447,39 @@ fn large_pods_are_processed_in_small_batches() {
         assert_eq!(pod.value()["status"]["conditions"][0]["reason"], "Unschedulable");
     }
 }
+
+/// Creates a node with room for 10 pods, 10 large high-priority pods, and one small pod.
+fn large_pods_and_one_small(node_selector: &Value) -> TestCluster {
+    let mut cluster = TestCluster::new(vec![Box::new(Scheduler)]);
+    let status = json!({
+        "allocatable": { "cpu": "1", "memory": "1Gi", "pods": "10" },
+        "conditions": [{ "type": "Ready", "status": "True" }],
+    });
+    cluster.create(nodes(), "", json!({ "metadata": { "name": "n" }, "status": status }));
+    let large = json!({
+        "priority": 1, "preemptionPolicy": "Never", "nodeSelector": node_selector,
+        "containers": [{ "name": "c", "args": ["a".repeat(40_000)] }],
+    });
+    let small = json!({ "containers": [{ "name": "c" }] });
+    for spec in [&large; 10].into_iter().chain([&small]) {
+        let pod = json!({ "metadata": { "generateName": "p" }, "spec": spec });
+        cluster.create(pods(), "default", pod);
+    }
+    cluster
+}
+
+#[test]
+fn small_pods_do_not_overtake_large_pods_of_higher_priority() {
+    let mut cluster = large_pods_and_one_small(&json!({}));
+    cluster.run_until_idle();
+    for pod in cluster.pods() {
+        assert_eq!(pod.pod().node.is_empty(), pod.pod().priority == 0);
+    }
+}
+
+#[test]
+fn large_unschedulable_pods_do_not_delay_others() {
+    let mut cluster = large_pods_and_one_small(&json!({ "missing": "label" }));
+    let (_, plan) = cluster.reconcile_next(0).unwrap();
+    assert!(matches!(plan.writes.last(), Some(super::Write::Bind { .. })));
+}
