@@ -76,6 +76,12 @@ impl FieldError {
         error(field, "FieldValueForbidden", format!("Forbidden: {detail}"))
     }
 
+    /// The list has too many items.
+    pub fn too_many(field: impl Into<String>, count: usize, count_max: usize) -> Self {
+        let message = format!("Too many: {count}: must have at most {count_max} items");
+        error(field, "FieldValueTooMany", message)
+    }
+
     /// The value is too long.
     pub fn too_long(field: impl Into<String>, bytes_max: usize) -> Self {
         let message = format!("Too long: may not be more than {bytes_max} bytes");

@@ -12,6 +12,8 @@ use crate::{
 
 /// Maximum parallelism of an Indexed Job.
 const INDEXED_PARALLELISM_MAX: i64 = 100_000;
+/// Maximum number of rules in a success policy.
+const SUCCESS_RULES_MAX: usize = 20;
 
 /// Validates a Job's `spec`.
 pub(super) fn job(spec: &Value, path: &str, errors: &mut Errors) {
@@ -79,6 +81,11 @@ fn indexed_fields(spec: &Value, path: &str, errors: &mut Errors) {
                 detail,
             ));
         }
+    }
+    let rules = items(spec, "successPolicy.rules").count();
+    if rules > SUCCESS_RULES_MAX {
+        let field = format!("{path}.successPolicy.rules");
+        errors.push(FieldError::too_many(field, rules, SUCCESS_RULES_MAX));
     }
     let completions = spec["completions"].as_u64().unwrap_or(0);
     for (index, rule) in items(spec, "successPolicy.rules").enumerate() {
@@ -195,6 +202,20 @@ mod tests {
             let job = json!({"metadata": {"name": "j"}, "spec": job_spec(overrides)});
             assert_eq!(validation_errors("batch/v1", "Job", job), want);
         }
+    }
+
+    #[test]
+    fn success_policy_has_at_most_20_rules() {
+        let errors = |count: usize| {
+            let mut spec = job_spec(json!({"completionMode": "Indexed", "completions": 1}));
+            spec["successPolicy"] = json!({"rules": vec![json!({"succeededCount": 1}); count]});
+            validation_errors("batch/v1", "Job", json!({"metadata": {"name": "j"}, "spec": spec}))
+        };
+        assert_eq!(errors(20), [""; 0]);
+        assert_eq!(
+            errors(21),
+            ["spec.successPolicy.rules: Too many: 21: must have at most 20 items"]
+        );
     }
 
     #[test]
