@@ -159,5 +159,6 @@ pub async fn inject(cluster: &mut Cluster, fault: Fault, until: Until) -> Result
     }
     // Keep measuring while the old leader rejoins, which must not stall writes either.
     cluster.wait_healthy().await?;
+    writers.wait_for_progress().await?;
     writers.finish(since).await
 }
