@@ -99,9 +99,13 @@ async fn open_watches_do_not_delay_shutdown() -> Result<()> {
     let status = tokio::task::block_in_place(|| cluster.members[0].stop())?;
     let elapsed = start.elapsed();
     eprintln!("failover: stopped with {} watches in {elapsed:?}", watches.len());
-    ensure!(status.success() && elapsed < Duration::from_secs(3), "{status} after {elapsed:?}");
+    ensure!(status.success(), "{status}");
+    ensure!(!cluster.members[0].log().contains("drain timed out"), "shutdown waited for a client");
+    let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
     for mut watch in watches {
-        ensure!(watch.message().await.is_err(), "watch should fail on shutdown");
+        let error = watch.message().await.err().context("watch should fail on shutdown")?;
+        // A watch that lasts until the drain deadline gets a transport error instead.
+        ensure!(!is_tripod || error.message() == "etcdserver: server stopped", "{error}");
     }
     cluster.close()
 }

@@ -15,9 +15,6 @@ use tripod_test_support::{
 
 /// Number of entries that etcd 3.5 retains after a snapshot. Not configurable.
 const ETCD_35_CATCHUP_ENTRIES: usize = 5_000;
-/// Maximum time to catch up by snapshot. Below the 7 s request timeout, to catch a member that
-/// waits for a request already covered by the snapshot.
-const CATCH_UP_MAX: Duration = Duration::from_secs(6);
 /// Kept low because concurrent writes share a log entry, and this test needs many entries.
 const WRITERS: usize = 12;
 
@@ -41,15 +38,19 @@ async fn lagging_member_catches_up_by_snapshot() -> Result<()> {
     fill(&others, writes).await?;
     eprintln!("catch-up: {writes} writes during the outage took {:?}", start.elapsed());
 
+    // Make the request timeout (over two election timeouts) exceed `START_TIMEOUT`, so the start
+    // fails if the member waits for a request already covered by the snapshot. etcd may do that.
+    let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
+    if is_tripod {
+        let flag = format!("--election-timeout={}", START_TIMEOUT.as_millis());
+        cluster.members[lagging].add_flag(flag);
+    }
     let start = Instant::now();
     cluster.start_stopped().await?;
     let revision = cluster.members[lagging].client().revision().await?;
     cluster.wait_consistent(revision).await?;
     let caught_up = start.elapsed();
     eprintln!("catch-up: reached revision {revision} {caught_up:?} after the restart");
-    // etcd may hit that timeout.
-    let is_tripod = std::env::var_os("TRIPOD_SERVER_BIN").is_none();
-    ensure!(caught_up < CATCH_UP_MAX || !is_tripod, "catch-up took too long");
     let log = cluster.members[lagging].log()[before..].to_lowercase();
     assert!(
         ["applied snapshot", "installed snapshot"].iter().any(|phrase| log.contains(phrase)),
