@@ -86,9 +86,11 @@ impl Snapshot {
     /// # Errors
     /// Returns [`Error::Snapshot`] if the file cannot be read.
     pub async fn next(mut self) -> Result<(Self, Vec<u8>), Error> {
+        // Allocate on the thread that frees the chunk. mimalloc is slow to reuse large blocks that
+        // another thread freed.
+        let len = usize::try_from(self.remaining).unwrap_or(READ_BYTES).min(READ_BYTES);
+        let mut bytes = vec![0; len];
         let read = tokio::task::spawn_blocking(move || {
-            let len = usize::try_from(self.remaining).unwrap_or(READ_BYTES).min(READ_BYTES);
-            let mut bytes = vec![0; len];
             self.file.read_exact(&mut bytes)?;
             self.hash.update(&bytes);
             self.remaining -= len as u64;
