@@ -74,7 +74,12 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
         let sources = if krate == "src/" { library_sources()? } else { sources(&[krate])? };
         for source in sources {
             let module = modules_in(&source.path[krate.len()..].replace('/', "::")).remove(0);
-            let code: String = source.code_without_tests().collect::<Vec<_>>().join("\n");
+            let mut code = source.code_without_tests().collect::<Vec<_>>().join("\n");
+            // In a module's root file, `super::` refers to sibling modules.
+            if source.path == format!("{krate}{}.rs", module.replace("::", "/")) {
+                let parent = if module.starts_with("net::") { "crate::net::" } else { "crate::" };
+                code = code.replace("super::", parent);
+            }
             if module != "lib" && module != "main" {
                 uses.entry(module).or_default().extend(referenced_modules(&code));
             }
@@ -83,7 +88,7 @@ fn modules_have_no_dependency_cycles() -> Result<()> {
         for (module, used) in &mut uses {
             used.retain(|name| name != module && modules.contains(name));
         }
-        assert!(uses.values().map(BTreeSet::len).sum::<usize>() > 5, "{krate}: {uses:?}");
+        assert!(uses.values().map(BTreeSet::len).sum::<usize>() > 10, "{krate}: {uses:?}");
         let cycles = modules.iter().filter_map(|module| find_cycle(module, &uses));
         findings.extend(cycles.map(|path| format!("{krate}: {}", path.join(" -> "))));
     }

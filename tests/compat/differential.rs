@@ -10,7 +10,7 @@ mod runner;
 mod shrink;
 mod step;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -30,8 +30,6 @@ use self::{
 const SEEDS: u64 = 4;
 /// Default for `TRIPOD_DIFFERENTIAL_STEPS`, the number of steps per seed.
 const STEPS: u64 = 1500;
-/// No new seed starts after this time, which bounds the run on slow machines.
-const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
 fn random_requests_match_etcd() -> Result<()> {
@@ -48,9 +46,6 @@ fn random_requests_match_etcd() -> Result<()> {
             panic!("seed {seed}: the servers differ\n{shortest}");
         }
         executed += steps;
-        if start.elapsed() > TIME_LIMIT {
-            break;
-        }
     }
     eprintln!("differential: {executed} matching responses in {:?}", start.elapsed());
     Ok(())

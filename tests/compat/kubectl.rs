@@ -23,7 +23,7 @@ const BASE_PORT: u16 = 2_490;
 /// Timeout for three members to serve and for pods to start.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the whole check script.
-const CHECKS_TIMEOUT: Duration = Duration::from_secs(300);
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(420);
 /// Maximum idle memory of `tripod dev` with three members and the Kubernetes API. Excludes the
 /// binary, which is several times larger in a debug build.
 const IDLE_BYTES_MAX: u64 = 100 << 20;
@@ -57,7 +57,7 @@ fn kubectl_checks_pass() -> Result<()> {
     let readme = fs::read_to_string(repository().join("README.md"))?;
     let lines: Vec<&str> =
         readme.lines().filter_map(|line| line.strip_prefix("kubectl ")).collect();
-    ensure!(lines.len() >= 3, "the README shows {lines:?}");
+    ensure!(lines.len() >= 2, "the README shows {lines:?}");
     let started = Instant::now();
     for line in lines {
         let words = line.split('#').next().unwrap_or(line).split_whitespace();

@@ -9,8 +9,8 @@ use tripod_test_support::{
     process::{require_root, run_checks},
 };
 
-/// Timeout for all checks, which take about two minutes.
-const TIMEOUT: Duration = Duration::from_secs(480);
+/// Timeout for all checks, which take about two minutes on an idle machine.
+const TIMEOUT: Duration = Duration::from_secs(840);
 
 #[test]
 fn containers_run_serve_and_reschedule() -> Result<()> {

@@ -12,9 +12,9 @@ use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     consistency::{compact, sleep_between, verify},
+    lab,
     lab::NetNs,
     power::PowerDisk,
-    process::require_root,
     random::{Random, env_number, seed},
     wait,
     workload::Load,
@@ -57,6 +57,9 @@ const IMPORTING: InstallStep = InstallStep { syscalls: "pread64", file: "install
 const IMPORTED: InstallStep = InstallStep { syscalls: "unlink,unlinkat", file: "install.snap" };
 
 /// A cluster with one file system per member.
+///
+/// Call [`lab::enter`] first to keep the mounts private. Otherwise a mount namespace of another
+/// test may inherit them, which keeps a failed file system alive across a remount.
 pub(crate) struct DiskCluster {
     pub(crate) cluster: Cluster,
     /// One disk per member, in member order.
@@ -168,7 +171,9 @@ impl DiskCluster {
 }
 
 async fn survives(kind: &str, size: usize) -> Result<()> {
-    require_root()?;
+    if !lab::enter()? {
+        return Ok(());
+    }
     let (seed, rounds) = (seed(), env_number("TRIPOD_POWER_CUTS").unwrap_or(ROUNDS));
     eprintln!("power: {kind}, {size} members, TRIPOD_TEST_SEED={seed} TRIPOD_POWER_CUTS={rounds}");
     let scenarios: &[Scenario] = match size {
@@ -230,7 +235,9 @@ power_cuts! {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn site_durable_writes_survive_remote_power_loss() -> Result<()> {
     const WRITES: u64 = 30;
-    require_root()?;
+    if !lab::enter()? {
+        return Ok(());
+    }
     let mut fixture = DiskCluster::start("xfs", 3, Vec::new()).await?;
     for (member, location) in fixture.cluster.members.iter_mut().zip(["home", "home", "away"]) {
         member.stop()?;

@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(value["node-id"], "8e9e");
         assert_eq!(value["ok"], true);
         assert!(line.starts_with(r#"{"level":"info","ts":"20"#), "{line}");
-        assert!(line.contains(r#","caller":"cli/logging.rs:"#), "{line}");
+        assert!(line.contains(r#","caller":"tripod/logging.rs:"#), "{line}");
         assert!(line.ends_with("}\n"), "{line}");
     }
 

@@ -73,7 +73,7 @@ fn errors_have_expected_status_and_message() -> Result<()> {
         ("PUT", "/kv/k", &[("If-Match", "x")], b"", 400, "MOD_REVISION"),
         ("DELETE", "/kv/none", &[], b"", 404, "no such key"),
         ("DELETE", "/kv/k", &[("If-Match", "\"2\"")], b"", 412, "mod_revision 3"),
-        ("DELETE", "/kv/k?prefix", &[("If-Match", "\"3\"")], b"", 400, "condition"),
+        ("DELETE", "/kv/k?prefix", &[("If-Match", "\"3\"")], b"", 400, "not supported"),
         ("GET", "/kv/k?watch", &[("Last-Event-ID", "x")], b"", 400, "Last-Event-ID"),
     ];
     for (method, path, headers, body, status, text) in cases {

@@ -460,6 +460,12 @@ def diagnostics(lab):
             yield f"{member}: {error}"
 
 
+def print_logs(lab):
+    for machine in lab.machines.values():
+        for log in machine.logs:
+            print(f"--- tail of {log.name} on {machine.name}", *log.read_text().splitlines()[-15:], sep="\n")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tripod", required=True)
@@ -492,15 +498,17 @@ def main():
                 print(failed[-1], *diagnostics(lab), sep="\n", flush=True)
             print(f"{verdict} - {check_fn.__doc__} [{check_fn.__name__}, {time.monotonic() - started:.1f} s]", flush=True)
         if failed:
-            for machine in lab.machines.values():
-                for log in machine.logs:
-                    print(f"--- tail of {log.name} on {machine.name}", *log.read_text().splitlines()[-15:], sep="\n")
+            print_logs(lab)
         if args.keep:
             pids = {name: machine.pid for name, machine in lab.machines.items()}
             print(f"{lab.dir} is kept until Ctrl-C; the machines are {pids}: nsenter -t PID -n -m -p", flush=True)
             time.sleep(1e6)
     except KeyboardInterrupt:
-        pass
+        if not args.keep:
+            raise
+    except Exception:
+        print_logs(lab)
+        raise
     finally:
         lab.down()
         shutil.rmtree(directory, ignore_errors=True)
