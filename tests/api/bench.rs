@@ -9,6 +9,7 @@ use std::{
 };
 
 use tripod::bench::{Op, Plan, Protocol, Stop, load};
+use tripod_test_support::port::Port;
 
 /// A small orchestrator benchmark must pass with generous thresholds and fail when one is exceeded.
 #[test]
@@ -105,8 +106,8 @@ fn counts_lost_connections_and_reconnects() {
 
 #[test]
 fn fails_on_unreachable_endpoint() {
-    let unused_address =
-        TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let port = Port::claim().unwrap();
+    let unused_address = format!("127.0.0.1:{}", port.number);
     let plan = json_plan(unused_address, Stop::Total(1));
     assert!(matches!(load::run(&plan, &mut ()), Err(load::LoadError::Connect { .. })));
 }

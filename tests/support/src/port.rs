@@ -3,9 +3,10 @@
 //! Servers listen only on TCP, so binding the UDP port of the same number acts as a lock across
 //! test processes. The ports are below the ephemeral range, so outgoing connections never use them.
 
-use std::net::{TcpListener, UdpSocket};
+use std::net::UdpSocket;
 
 use anyhow::{Context as _, Result};
+use tokio::net::TcpSocket;
 
 /// First candidate port, above those of well-known services.
 const FIRST: u16 = 24_000;
@@ -31,7 +32,10 @@ impl Port {
             })
             .find_map(|number| {
                 let claim = UdpSocket::bind(("127.0.0.1", number)).ok()?;
-                TcpListener::bind(("127.0.0.1", number)).ok()?;
+                // Do not listen: a concurrently forked process could keep the listener open.
+                let probe = TcpSocket::new_v4().ok()?;
+                probe.set_reuseaddr(true).ok()?;
+                probe.bind(([127, 0, 0, 1], number).into()).ok()?;
                 Some(Self { number, _claim: claim })
             })
             .context("no free port on 127.0.0.1")
